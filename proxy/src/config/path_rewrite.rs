@@ -32,40 +32,42 @@ impl FromStr for PathPrefix {
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let prefix = text.trim_end_matches('/');
-        let allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/".contains(&b);
+        let allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~!$&'()+,;=:@/".contains(&b);
         let is_good = prefix.starts_with('/')
             && prefix.bytes().all(allowed)
             && prefix[1..].split('/').all(|name| !matches!(name, "" | "." | ".."));
-        let what = "is not the beginning of a path: use whole segments, such as /api/v1";
+        let what = "is not the beginning of a path: use whole segments without *, such as /api/v1";
         is_good.then(|| Self(prefix.into())).ok_or_else(|| InvalidText::new(text, what))
     }
 }
 
 impl PathRewrite {
-    /// Returns the target for a task.
-    pub(crate) fn apply<'a>(&self, target: &'a Uri) -> Cow<'a, Uri> {
+    /// Returns the target for a task, or the reason why the request is refused.
+    pub(crate) fn apply<'a>(&self, target: &'a Uri) -> Result<Cow<'a, Uri>, &'static str> {
         let path = target.path();
         if !path.starts_with('/') {
-            return Cow::Borrowed(target);
+            return Ok(Cow::Borrowed(target));
         }
         let strip = self.strip.as_ref().map_or("", |PathPrefix(prefix)| prefix);
         let add = self.add.as_ref().map_or("", |PathPrefix(prefix)| prefix);
         let rest = without_prefix(path, strip).unwrap_or(path);
-        // Two slashes at the beginning could pass for a host.
-        let mut rewritten = format!("{add}/{}", rest.trim_start_matches('/'));
+        let mut rewritten = format!("{add}{}", if rest.is_empty() { "/" } else { rest });
+        // Two slashes at the beginning could pass for a host. With one, the path might be that of another route, with other rules.
+        if rewritten.starts_with("//") && !path.starts_with("//") {
+            return Err(TWO_SLASHES);
+        }
         if let Some(query) = target.query() {
             rewritten.push('?');
             rewritten.push_str(query);
         }
         let mut parts = target.clone().into_parts();
-        // Only a path of 64 KiB can be too long.
-        let Ok(rewritten) = PathAndQuery::try_from(rewritten) else {
-            return Cow::Borrowed(target);
-        };
-        parts.path_and_query = Some(rewritten);
-        Uri::from_parts(parts).map_or(Cow::Borrowed(target), Cow::Owned)
+        parts.path_and_query = Some(PathAndQuery::try_from(rewritten).map_err(|_| TOO_LONG)?);
+        Uri::from_parts(parts).map(Cow::Owned).map_err(|_| TOO_LONG)
     }
 }
+
+const TWO_SLASHES: &str = "the path has two slashes in a row: send it with one";
+const TOO_LONG: &str = "the path is too long for this route: send less than 64 KiB";
 
 /// Removes whole segments at the beginning, in any spelling. An encoded slash belongs to its segment, as in the conditions
 /// of routes.
@@ -96,15 +98,29 @@ mod tests {
             ("/api/users?a=/api", "/v1/users?a=/api"),
             ("/api", "/v1/"),
             ("/%61pi/caf%C3%A9", "/v1/caf%C3%A9"),
-            ("/api//evil.example/", "/v1/evil.example/"),
+            ("/api//users/", "/v1//users/"),
             ("/apis/users", "/v1/apis/users"),
             ("/api%2Fusers", "/v1/api%2Fusers"),
             ("*", "*"),
         ] {
-            assert_eq!(rewrite.apply(&path.parse().unwrap()).to_string(), rewritten, "{path}");
+            let target = path.parse().unwrap();
+            assert_eq!(rewrite.apply(&target).unwrap().to_string(), rewritten, "{path}");
         }
-        for bad in ["", "/", "api", "/a//b", "/a/../b", "/a?b", "/a b", "/%41"] {
+        for bad in ["", "/", "api", "/a//b", "/a/../b", "/a?b", "/a b", "/%41", "/api/*"] {
             assert!(bad.parse::<PathPrefix>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_path_that_cannot_be_rewritten_is_refused() {
+        let check = |rewrite: &PathRewrite, path: &str| {
+            rewrite.apply(&path.parse().unwrap()).map(|target| target.to_string())
+        };
+        let strips = PathRewrite { strip: "/api".parse().ok(), add: None };
+        assert_eq!(check(&strips, "/api//admin/x"), Err(TWO_SLASHES));
+        assert_eq!(check(&strips, "/api/a//b"), Ok("/a//b".to_owned()));
+        assert_eq!(check(&strips, "//admin/x"), Ok("//admin/x".to_owned()));
+        let adds = PathRewrite { strip: None, add: "/v1".parse().ok() };
+        assert_eq!(check(&adds, &format!("/{}", "a".repeat(65_532))), Err(TOO_LONG));
     }
 }

@@ -83,6 +83,16 @@ async fn a_task_gets_another_path_than_the_proxy() {
 }
 
 #[tokio::test]
+async fn a_second_slash_does_not_lead_to_the_path_of_another_route() {
+    let task = task().await;
+    let stage = Stage::with(Owners::all(task.address).await, |config| {
+        options(config, "rewrite: {strip: /k/a}");
+    });
+    let answer = stage.talk("GET /k/a//admin HTTP/1.0\r\nhost: a\r\n\r\n").await;
+    assert!(answer.contains(" 400 ") && answer.contains("two slashes in a row"), "{answer}");
+}
+
+#[tokio::test]
 async fn errors_have_the_texts_of_the_route_in_the_form_that_clients_accept() {
     let stage = Stage::with(Owners::none(), |config| {
         options(config, "errors: {503: <h1>Back soon</h1>, 4xx: No}");

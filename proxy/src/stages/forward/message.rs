@@ -96,7 +96,9 @@ pub(crate) fn request<'a>(
     }
     // Another proxy rewrites the path itself.
     let target = match options.rewrite.as_ref().filter(|_| !may_forward) {
-        Some(rewrite) => rewrite.apply(&head.uri),
+        Some(rewrite) => rewrite
+            .apply(&head.uri)
+            .map_err(|why| AttemptError::Final(ProxyError::Malformed(why)))?,
         None => Cow::Borrowed(&head.uri),
     };
     // The stage `identify` has checked the client's host, but not what a rule makes of it.
