@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use mandoline::{Generation, SliceKey};
 use mandoline_http1::encode::percent_encode;
 use rand::Rng;
@@ -49,6 +49,30 @@ impl HeaderRules {
             headers.insert(name.clone(), values.fill(template));
         }
     }
+
+    /// Adds the headers that the rules set to an answer of the proxy itself. The answer keeps all of its own.
+    pub(crate) fn add_to_own(&self, headers: &mut HeaderMap, values: &RequestValues<'_>) {
+        for (FieldName(HeaderKey(name)), template) in &self.set {
+            if !describes_content(name) && !headers.contains_key(name) {
+                headers.insert(name.clone(), values.fill(template));
+            }
+        }
+    }
+}
+
+/// Returns true if a header is about the content of tasks. On an error it would make caches keep it, or clients misread it.
+fn describes_content(name: &HeaderName) -> bool {
+    let is_of_content = matches!(
+        *name,
+        header::CONTENT_TYPE
+            | header::CONTENT_ENCODING
+            | header::CONTENT_DISPOSITION
+            | header::ETAG
+            | header::LAST_MODIFIED
+            | header::EXPIRES
+    );
+    // Also `cdn-cache-control` and the like (RFC 9213).
+    is_of_content || name.as_str().ends_with("cache-control") || name == "surrogate-control"
 }
 
 impl RequestValues<'_> {

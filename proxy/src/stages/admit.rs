@@ -26,10 +26,7 @@ pub(crate) fn admit<E: Effects>(
     host: Host,
 ) -> Result<Box<Admitted>, ProxyError> {
     if let Some(route) = preflight_route(request, &host) {
-        if let Some(request) = E::real(request) {
-            request.exchange.set_route(&route);
-            request.exchange.origin = request.head.headers.get(header::ORIGIN).cloned();
-        }
+        enter_route(request, &route, &host);
         let cors = route.options().cors.as_ref().expect("the route was found by it");
         return Err(ProxyError::Preflight(Box::new(cors.answer(&request.head.headers))));
     }
@@ -39,19 +36,10 @@ pub(crate) fn admit<E: Effects>(
         draft.route(&request.setup, (&request.head, &host), found.as_ref().ok().copied());
     });
     let route = Rc::clone(found.map_err(refusal)?);
-    if let Some(request) = E::real(request) {
-        request.exchange.set_route(&route);
-        if route.options().cors.is_some() {
-            request.exchange.origin = request.head.headers.get(header::ORIGIN).cloned();
-        }
-    }
+    let request_id = enter_route(request, &route, &host);
     let IncomingRequest { worker, setup, head, body, exchange, switch, .. } = &*request;
     let body_bytes = || body_bytes(&route, setup, head);
     exchange.explain(|draft| draft.messages(&route, body_bytes()));
-    let request_id = match route.uses(TemplateValue::RequestId) {
-        true => request_id(&head.headers, &mut worker.prng.borrow_mut()),
-        false => HeaderValue::from_static(""),
-    };
     // An explanation is for clients of any protocol.
     let protocol = match switch.is_some() || exchange.explanation().is_some() {
         true => accepted_upgrade(head, !body.is_empty(), route.options().upgrades())?,
@@ -81,6 +69,28 @@ pub(crate) fn admit<E: Effects>(
         cache_key: None,
         session: None,
     }))
+}
+
+/// Records the route, and keeps what its headers need for any answer. Returns the ID of the request, if the route uses one.
+fn enter_route<E: Effects>(
+    request: &mut IncomingRequest<E>,
+    route: &Rc<RouteSetup>,
+    host: &Host,
+) -> HeaderValue {
+    let id = match route.uses(TemplateValue::RequestId) {
+        true => request_id(&request.head.headers, &mut request.worker.prng.borrow_mut()),
+        false => HeaderValue::from_static(""),
+    };
+    if let Some(IncomingRequest { exchange, head, .. }) = E::real(request) {
+        exchange.set_route(route);
+        if route.options().cors.is_some() {
+            exchange.origin = head.headers.get(header::ORIGIN).cloned();
+        }
+        if route.options().response.is_some() {
+            exchange.id_and_host = Some(Box::new((id.clone(), host.clone())));
+        }
+    }
+    id
 }
 
 /// Finds the route of the request that a page wants to send, if a browser asks for leave and the route has rules for it.

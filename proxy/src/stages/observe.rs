@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use crate::config::route::RouteOptions;
 use crate::config::shield::ShieldDecision;
 use crate::hold::in_flight::{InFlightId, RequestFacts};
-use crate::identity::client::ClientInfo;
+use crate::identity::client::{ClientInfo, Host};
+use crate::identity::header_rewrite::RequestValues;
 use crate::metrics::counters::CounterId;
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;
@@ -66,6 +67,8 @@ pub(crate) struct Exchange {
     pub(crate) limits: TakenLimits,
     /// The origin of the page that sends the request, if the route has rules for that.
     pub(crate) origin: Option<HeaderValue>,
+    /// The request's ID and host, if the route has rules for the headers of responses.
+    pub(crate) id_and_host: Option<Box<(HeaderValue, Host)>>,
 }
 
 impl Exchange {
@@ -109,6 +112,7 @@ impl Exchange {
             debug_header,
             limits: TakenLimits::default(),
             origin: None,
+            id_and_host: None,
         }
     }
 
@@ -201,6 +205,26 @@ impl Exchange {
         self.limits.announce(self.setup.config.shield.as_deref(), headers);
         if let Some(cors) = self.options().and_then(|options| options.cors.as_ref()) {
             cors.apply(self.origin.as_ref(), headers);
+        }
+    }
+
+    /// Gives an answer of the proxy itself the headers of the route.
+    pub(crate) fn add_route_headers(&self, client: &ClientInfo, headers: &mut HeaderMap) {
+        if let Some(route) = &self.route
+            && let Some(rules) = &route.options().response
+            && let Some((request_id, host)) = self.id_and_host.as_deref()
+        {
+            let values = RequestValues {
+                request_id,
+                client,
+                host,
+                route: &route.counters.name,
+                key: self.record.key,
+                translation: None,
+                task: None,
+                generation: self.record.generation,
+            };
+            rules.add_to_own(headers, &values);
         }
     }
 

@@ -376,7 +376,9 @@ fn pass_on_task(
 
 /// Answers the request with an error of the proxy.
 fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Response<Download> {
-    let IncomingRequest { worker, mut exchange, body, waits_for_leave, waits, head, .. } = *request;
+    let IncomingRequest {
+        worker, client, mut exchange, body, waits_for_leave, waits, head, ..
+    } = *request;
     // A client that waits for `100 Continue` reads the response before it sends its body.
     if !waits_for_leave && *refusal != ProxyError::ClientLeft {
         linger(&worker, body);
@@ -396,6 +398,7 @@ fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Response<Downl
     {
         texts.apply(&head.headers, &mut response);
     }
+    exchange.add_route_headers(&client, response.headers_mut());
     let status = response.status();
     exchange.refuse(refusal, waits.held);
     exchange.begin_response(status, response.headers_mut());

@@ -73,6 +73,32 @@ async fn a_route_without_rules_for_origins_leaves_them_to_its_task() {
 }
 
 #[tokio::test]
+async fn answers_of_the_proxy_have_the_headers_of_the_route() {
+    let stage = Stage::with(Owners::none(), |config| {
+        options(
+            config,
+            "cors: {origins: '*'}\n\
+             response:\n  remove: [www-authenticate]\n  set: {x-id: '{request_id} at {host}', \
+             cache-control: max-age=3600, content-type: image/png, proxy-status: none}",
+        );
+        require(config, [by_api_key()]);
+    });
+    for (method, lines, status) in
+        [("OPTIONS", ASKS, 204), ("GET", "", 401), ("GET", "x-api-key: secret\r\n", 503)]
+    {
+        let lines = format!("x-request-id: r7\r\n{lines}");
+        let answer = stage.talk(&from_page(method, "https://app.example", &lines)).await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        assert!(answer.contains("\r\nx-id: r7 at a.org\r\n"), "{answer}");
+        assert!(!answer.contains("3600") && !answer.contains("image/png"), "{answer}");
+        if status == 401 {
+            assert!(answer.contains("www-authenticate: "), "{answer}");
+            assert!(!answer.contains("proxy-status: none"), "{answer}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_task_gets_another_path_than_the_proxy() {
     let task = task().await;
     let stage = Stage::with(Owners::all(task.address).await, |config| {
