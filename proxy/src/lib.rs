@@ -10,6 +10,7 @@
 #[macro_use]
 mod text;
 mod lock;
+mod preferences;
 pub mod file_stamp;
 mod log_throttle;
 pub mod descriptors;

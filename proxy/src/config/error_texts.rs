@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::config::invalid_text::InvalidText;
+use crate::preferences::weighted;
 
 /// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the text (RFC 9457).
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -51,20 +52,27 @@ impl ErrorTexts {
         let code = status.as_u16();
         let own = [ErrorStatus::One(code), ErrorStatus::Class(code / 100)];
         let own = own.iter().find_map(|status| self.0.get(status));
-        let accepts_json = asked.get_all(header::ACCEPT).iter().any(|ranges| {
-            ranges.to_str().is_ok_and(|ranges| ranges.to_ascii_lowercase().contains("json"))
-        });
         let (kind, text) = match own {
-            _ if accepts_json => {
+            _ if accepts_json(asked) => {
+                let own = own.filter(|text| !is_html(text));
                 ("application/problem+json", problem(status, own, response.body()))
             }
-            Some(text) if text.starts_with('<') => ("text/html; charset=utf-8", text.clone()),
+            Some(text) if is_html(text) => ("text/html; charset=utf-8", text.clone()),
             Some(text) => ("text/plain; charset=utf-8", text.clone()),
             None => return,
         };
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
         *response.body_mut() = text.into();
     }
+}
+
+fn accepts_json(asked: &HeaderMap) -> bool {
+    weighted(asked, header::ACCEPT)
+        .any(|(kind, weight)| weight > 0 && kind.to_ascii_lowercase().ends_with("json"))
+}
+
+fn is_html(text: &str) -> bool {
+    text.starts_with('<')
 }
 
 fn problem(status: StatusCode, own: Option<&String>, usual: &Bytes) -> String {

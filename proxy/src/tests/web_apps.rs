@@ -132,8 +132,10 @@ async fn errors_have_the_texts_of_the_route_in_the_form_that_clients_accept() {
     assert!(object.contains("content-type: application/problem+json\r\n"), "{object}");
     let text = object.split("\r\n\r\n").nth(1).unwrap();
     let problem: serde_json::Value = serde_json::from_str(text).unwrap();
-    assert_eq!(
-        (&problem["status"], &problem["detail"]),
-        (&503.into(), &"<h1>Back soon</h1>".into())
-    );
+    assert_eq!(problem["status"], 503);
+    assert!(!problem["detail"].as_str().unwrap().contains("<h1>"), "{problem}");
+    let no_json = ask("accept: text/html, application/json;q=0\r\n").await;
+    assert!(no_json.ends_with("<h1>Back soon</h1>"), "{no_json}");
+    let no_key = stage.talk("GET / HTTP/1.0\r\nhost: a\r\naccept: Application/JSON\r\n\r\n").await;
+    assert!(no_key.contains(r#""detail":"No""#), "{no_key}");
 }

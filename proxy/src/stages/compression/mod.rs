@@ -12,6 +12,7 @@ use mandoline::http::headers::lists;
 
 use crate::config::compression::{ContentCoding, ResponseCoding};
 use crate::config::conditions::content_length;
+use crate::preferences::weighted;
 
 /// What a client accepts for the response to one request. It is found before headers are changed for the task.
 pub(crate) struct AcceptedCoding {
@@ -101,14 +102,7 @@ fn vary_by_coding(headers: &mut HeaderMap) {
 /// send nothing and understand nothing.
 fn preference(request: &HeaderMap, coding: &str) -> u16 {
     let (mut named, mut any) = (None, None);
-    let lines =
-        request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
-    for item in lines.flat_map(|line| line.split(',')) {
-        let mut parts = item.split(';').map(str::trim);
-        let name = parts.next().unwrap_or_default();
-        let weight = parts.find_map(|part| part.strip_prefix(['q', 'Q'])?.strip_prefix('='));
-        let weight = weight.map_or(Ok(1.0), str::parse::<f32>).unwrap_or(0.0);
-        let weight = (weight.clamp(0.0, 1.0) * 1000.0) as u16;
+    for (name, weight) in weighted(request, header::ACCEPT_ENCODING) {
         if name.eq_ignore_ascii_case(coding)
             || (coding == "gzip" && name.eq_ignore_ascii_case("x-gzip"))
         {
