@@ -37,7 +37,7 @@ pub(crate) enum ConfigCommand {
         name: DocumentName,
         /// The file with its new text; `-` reads standard input
         file: PathBuf,
-        /// Refuse a document with a mistake
+        /// Refuse a document with a mistake. Only names that end with .yaml, .yml or .lua are checked
         #[arg(long)]
         strict: bool,
         #[command(flatten)]

@@ -13,7 +13,7 @@ use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_proxy::active_config::ActiveConfig;
 use mandoline_proxy::config::error::ProxyConfigError;
 use mandoline_proxy::config::route::{RouteConfig, RouteDestination};
-use mandoline_proxy::config::route_table::{AmbiguousRoutes, Match};
+use mandoline_proxy::config::route_table::Match;
 use mandoline_proxy::config::script::ScriptConfig;
 use mandoline_proxy::config::transport::UpstreamTransport;
 use mandoline_proxy::config::{CheckedConfig, ProxyConfig};
@@ -26,7 +26,7 @@ use crate::proxy::named_texts::document_name;
 use crate::proxy::sections::auth::accepted_auth;
 use crate::proxy::sections::names::{AuthName, LookupName, suggest};
 use crate::proxy::sections::observe::{AccessLogSection, TracesSection};
-use crate::proxy::sections::route::RouteSection;
+use crate::proxy::sections::route::{RouteSection, ambiguity_error};
 use crate::proxy::settings::{ProxySettings, local};
 
 /// A valid configuration, and what has to run for it.
@@ -223,10 +223,7 @@ impl ProxySettings {
     fn explain(&self, error: &ProxyConfigError) -> UserError {
         let failure = UserError::new("the configuration is invalid").because(error);
         match (error, &self.args.sections.routes) {
-            (ProxyConfigError::Ambiguous(AmbiguousRoutes { first, second, .. }), Some(routes)) => {
-                let (one, other) = (routes[first - 1].place(), routes[second - 1].place());
-                UserError::new(error).because(format!("one is at {one}")).at(other)
-            }
+            (ProxyConfigError::Ambiguous(error), Some(routes)) => ambiguity_error(error, routes),
             (ProxyConfigError::Route(place, _), Some(routes)) => failure.at(routes[*place].place()),
             _ => failure,
         }

@@ -15,6 +15,7 @@ use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_input::yaml_file::{self, ParsedFile};
 use mandoline_proxy::config::limits::ProxyLimits;
 use mandoline_proxy::config::pattern::RouteHostPattern;
+use mandoline_proxy::config::route_table::RouteTable;
 use mandoline_proxy::config::script::ScriptConfig;
 use serde::Deserialize;
 
@@ -24,7 +25,7 @@ use crate::proxy::sections::auth::AuthSection;
 use crate::proxy::sections::lookup::LookupSection;
 use crate::proxy::sections::names::{AuthName, LookupName};
 use crate::proxy::sections::pool::{JobSection, PoolSection};
-use crate::proxy::sections::route::RouteSection;
+use crate::proxy::sections::route::{RouteSection, ambiguity_error};
 use crate::proxy::sections::shield::ShieldRuleSection;
 
 /// The documents that a proxy uses.
@@ -145,6 +146,24 @@ impl DocumentsSection {
     }
 }
 
+impl IncludedSections {
+    /// Finds the mistakes that depend on neither the file of a proxy nor its machine.
+    fn check(&self) -> Result<(), UserError> {
+        for (Text(name), pool) in &self.pools {
+            pool.build(|pool| pool.check(name))?;
+        }
+        let mut matches = Vec::new();
+        for route in &self.routes {
+            matches.push(route.build(|route| {
+                let route = route.route()?;
+                route.check(&ProxyLimits::default()).map_err(UserError::new)?;
+                Ok(route.matches)
+            })?);
+        }
+        RouteTable::new(&matches).map(drop).map_err(|error| ambiguity_error(&error, &self.routes))
+    }
+}
+
 impl LimitedDocuments {
     /// Fails if a document has more than it may. Its other sections could reach the tasks of any job by their addresses.
     fn check(&self, added: &IncludedSections, source: &str) -> Result<(), UserError> {
@@ -172,12 +191,7 @@ pub(crate) fn check_document(name: &DocumentName, text: &str) -> Result<(), User
     match name.as_str().rsplit_once('.') {
         Some((_, "yaml" | "yml")) => {
             let read = yaml_file::parse_with_warnings::<IncludedSections>(text, name.as_str())?;
-            for route in &read.value.routes {
-                route.build(|route| {
-                    let checked = route.route()?.check(&ProxyLimits::default());
-                    checked.map_err(UserError::new)
-                })?;
-            }
+            read.value.check()?;
             read.warnings.into_iter().next().map_or(Ok(()), Err)
         }
         Some((_, "lua")) => ScriptConfig { name: name.as_str().into(), text: text.into() }
@@ -208,7 +222,23 @@ fn merge<K: Ord + fmt::Display, V>(
 mod tests {
     use std::fs;
 
+    use super::check_document;
     use crate::proxy::settings::ProxySettings;
+
+    #[test]
+    fn mistakes_of_a_document_are_found_without_a_proxy() {
+        let check = |text: &str| check_document(&"a.yaml".parse().unwrap(), text);
+        for (text, mistake) in [
+            ("pools:\n  q: {servers: []}", "a.yaml:2:6: pool q has no servers"),
+            ("routes:\n  - {job: a}\n  - {job: b}", "a.yaml:3:5: routes 1 and 2 both match"),
+            ("routes: [{path: /a}]", "this route leads nowhere"),
+        ] {
+            let found = check(text).unwrap_err().to_string();
+            assert!(found.contains(mistake), "{found}");
+        }
+        // Only the proxy knows its own pools and files.
+        check("routes: [{pool: web}]\npools: {q: {servers: ['a:1'], tls: {ca: ca.pem}}}").unwrap();
+    }
 
     #[tokio::test]
     async fn a_document_stays_within_its_limits() {

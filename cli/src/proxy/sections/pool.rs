@@ -8,6 +8,7 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, from_text, unwrap_texts};
 use mandoline_input::units::duration;
+use mandoline_proxy::config::transport::UpstreamTransport;
 use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds};
 use mandoline_proxy::services::server_pools::{HealthCheckSchedule, PoolConfig};
 use serde::Deserialize;
@@ -65,7 +66,19 @@ const UNHEALTHY_AFTER: u32 = 3;
 impl PoolSection {
     /// Returns the servers and their health checks. Relative paths start at the folder `beside`.
     pub(crate) fn config(&self, pool: &JobName, beside: &Path) -> Result<PoolConfig, UserError> {
-        let transport = self.transport.load(beside)?;
+        self.with_transport(pool, self.transport.load(beside)?)
+    }
+
+    /// Checks all but the files, which lie on the machines of proxies.
+    pub(crate) fn check(&self, pool: &JobName) -> Result<(), UserError> {
+        self.with_transport(pool, UpstreamTransport::default()).map(drop)
+    }
+
+    fn with_transport(
+        &self,
+        pool: &JobName,
+        transport: UpstreamTransport,
+    ) -> Result<PoolConfig, UserError> {
         let health = self.health.as_ref().map(|health| health.schedule(pool)).transpose()?;
         let config = PoolConfig { servers: unwrap_texts(self.servers.clone()), transport, health };
         config.check(pool).map(|()| config)

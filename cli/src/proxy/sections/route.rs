@@ -14,7 +14,7 @@ use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_proxy::config::headers::HeaderKey;
 use mandoline_proxy::config::pattern::{RouteHostPattern, RoutePathPattern};
 use mandoline_proxy::config::route::{RouteConfig, RouteDestination, RouteOptions};
-use mandoline_proxy::config::route_table::Match;
+use mandoline_proxy::config::route_table::{AmbiguousRoutes, Match};
 use mandoline_proxy::config::session_cookie::SessionCookie;
 use serde::Deserialize;
 
@@ -140,6 +140,15 @@ impl RouteSection {
     pub(crate) fn needs_cache(&self) -> bool {
         self.options.is_cached() || self.options.obeys_control_headers()
     }
+}
+
+/// Returns the error for two routes that match the same request, with the places of both.
+pub(crate) fn ambiguity_error(
+    error: &AmbiguousRoutes,
+    routes: &[Spanned<RouteSection>],
+) -> UserError {
+    let (one, other) = (routes[error.first - 1].place(), routes[error.second - 1].place());
+    UserError::new(error).because(format!("one is at {one}")).at(other)
 }
 
 fn one_of<T: fmt::Display>(allowed: &[Text<T>]) -> String {
