@@ -1,5 +1,5 @@
 //! Replaces the configuration of a running proxy. Each worker switches between two requests, and either all workers
-//! switch or none. A change that needs a restart is rejected by name, and the old configuration stays in force.
+//! switch or none. The command line refuses changes that need a restart before: see `cli/src/proxy/restart_not_reload.rs`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +13,6 @@ use tracing::info;
 
 use crate::access_log::writer::LogWriter;
 use crate::active_config::ActiveConfig;
-use crate::config::ProxyConfig;
 use crate::explain::dry_run::Explanation;
 use crate::hold::pause_registry::PauseRegistry;
 use crate::identity::auth_method::Proof;
@@ -63,11 +62,6 @@ pub(crate) enum WorkerMessage {
     Question(Box<Parts>, IpAddr, oneshot::Sender<Explanation>),
 }
 
-/// A configuration is rejected, because it changes this setting. The old one stays in force.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} cannot change while the proxy runs: restart the proxy, or undo the change")]
-pub struct ReloadError(pub &'static str);
-
 impl Reloader {
     pub(crate) fn new(
         config: Arc<ActiveConfig>,
@@ -99,14 +93,12 @@ impl Reloader {
         }
     }
 
-    /// Applies a configuration. When this returns, all new requests use it.
-    pub async fn reload(&self, config: ActiveConfig) -> Result<(), ReloadError> {
-        let told = self.apply(config)?;
-        for worker in told {
+    /// Applies a configuration. When this returns, all new requests use it. Sockets and threads stay as they are.
+    pub async fn reload(&self, config: ActiveConfig) {
+        for worker in self.apply(config) {
             // A worker that has ended needs no configuration.
             let _: Result<(), _> = worker.await;
         }
-        Ok(())
     }
 
     /// Counts a configuration that did not come into force.
@@ -114,12 +106,9 @@ impl Reloader {
         lock(&self.0.reloads).count(false);
     }
 
-    fn apply(&self, config: ActiveConfig) -> Result<Vec<oneshot::Receiver<()>>, ReloadError> {
+    fn apply(&self, config: ActiveConfig) -> Vec<oneshot::Receiver<()>> {
         let config = Arc::new(config);
         let mut in_force = lock(&self.0.in_force);
-        if let Some(what) = restart_only_change(&in_force, &config) {
-            return Err(ReloadError(what));
-        }
         *in_force = Arc::clone(&config);
         let told = self.0.workers.iter().map(|worker| {
             let (done, is_done) = oneshot::channel();
@@ -130,7 +119,7 @@ impl Reloader {
         let told = told.collect();
         lock(&self.0.reloads).count(true);
         info!(routes = config.routes.len(), "Configuration is in force");
-        Ok(told)
+        told
     }
 
     /// Asks a worker to explain a request. Returns `None` if no worker is running.
@@ -149,7 +138,7 @@ impl Reloader {
     }
 
     /// Returns the configuration in force.
-    pub(crate) fn in_force(&self) -> Arc<ActiveConfig> {
+    pub fn in_force(&self) -> Arc<ActiveConfig> {
         Arc::clone(&lock(&self.0.in_force))
     }
 
@@ -192,15 +181,4 @@ fn key_fetch_failures(config: &ActiveConfig) -> BTreeMap<Arc<str>, u64> {
         Proof::ApiKey(_) | Proof::Service(_) => None,
     });
     keys.collect()
-}
-
-/// Returns the name of a changed setting that needs a restart: those of sockets and threads.
-fn restart_only_change(old: &ProxyConfig, new: &ProxyConfig) -> Option<&'static str> {
-    let changes = [
-        ("listen", old.listeners != new.listeners),
-        ("admin", old.admin != new.admin),
-        ("workers", old.workers != new.workers),
-        ("id", old.id != new.id),
-    ];
-    changes.into_iter().find_map(|(what, changed)| changed.then_some(what))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file::log_warning;
 use mandoline_proxy::active_config::ActiveConfig;
-use mandoline_proxy::reload::{ReloadError, ReloadRequest, Reloader};
+use mandoline_proxy::reload::{ReloadRequest, Reloader};
 use mandoline_proxy::services::ProxyServices;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -18,6 +18,7 @@ use tracing::{error, info};
 
 use crate::proxy::ProxyArgs;
 use crate::proxy::documents_in_force::{DocumentsInForce, NextConfig};
+use crate::proxy::restart_not_reload::check_reload;
 use crate::proxy::settings::{ProxyFile, ProxySettings};
 use crate::proxy::watched_files::WatchedFiles;
 
@@ -107,9 +108,7 @@ impl ConfigReload {
         }
         let NextConfig { settings, built, documents } =
             self.documents.build(&file, TEXTS_WITHIN, &mut self.watched).await?;
-        if let Some(what) = settings.needs_restart(&self.started) {
-            return Err(UserError::new(ReloadError(what)));
-        }
+        check_reload((&self.started, &self.reloader.in_force()), (&settings, &built.config))?;
         settings.warnings().iter().for_each(log_warning);
         let (started, services) = self.services.start(&built.plan)?;
         // Jobs with an assignment must not lose it through a reload.
@@ -119,7 +118,7 @@ impl ConfigReload {
             () = stop.cancelled() => return Err(UserError::new("the proxy is shutting down")),
         }
         let config = ActiveConfig { config: built.config, services };
-        self.reloader.reload(config).await.map_err(UserError::new)?;
+        self.reloader.reload(config).await;
         self.services.adopt(started);
         if cause != ReloadCause::Documents {
             self.pending = None;

@@ -14,6 +14,7 @@ mod check_command;
 mod explain_command;
 mod test_command;
 pub(crate) mod shield_command;
+mod restart_not_reload;
 mod config_reload;
 mod socket_source;
 mod unknown_jobs;

@@ -163,25 +163,6 @@ impl ProxySettings {
         id.clone()
     }
 
-    /// Returns the name of a changed setting that needs a restart. The proxy itself checks the settings that are not
-    /// listed here.
-    pub(crate) fn needs_restart(&self, started: &Self) -> Option<&'static str> {
-        let (old, new) = (&started.args, &self.args);
-        let changes = [
-            ("watch_listen", old.watch_listen != new.watch_listen),
-            ("handover", old.handover != new.handover),
-            ("tls_cert", old.access.tls_cert != new.access.tls_cert),
-            ("tls_key", old.access.tls_key != new.access.tls_key),
-            ("tls_ca", old.access.tls_ca != new.access.tls_ca),
-            ("tls_crl", old.access.tls_crl != new.access.tls_crl),
-            ("access_file", old.access.access_file != new.access.access_file),
-            ("token_file", old.access.token_file != new.access.token_file),
-            ("insecure", old.access.insecure != new.access.insecure),
-            ("documents.cache", started.document_cache() != self.document_cache()),
-        ];
-        changes.into_iter().find_map(|(what, changed)| changed.then_some(what))
-    }
-
     /// Returns the names of the jobs and pools, for messages.
     pub(crate) fn jobs(&self) -> String {
         let jobs = self.job_names().into_iter().map(|job| format!("job {job}"));

@@ -101,7 +101,7 @@ async fn a_request_that_meets_one_after_a_reload_is_held_by_what_it_began_with()
     until("the request to be under way", || stage.stats().in_flight == 1).await;
     // By then the job has another clerk, and no request is waiting.
     let config = config(&stage.owners, |_| {});
-    stage.proxy.reloader().reload(config.active()).await.unwrap();
+    stage.proxy.reloader().reload(config.active()).await;
     go.notify_one();
     held(&stage, 1).await;
     stage.owners.give(3, &[(0, 2, new.address)]).await;

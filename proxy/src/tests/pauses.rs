@@ -672,7 +672,7 @@ async fn a_reload_may_tell_of_pauses_from_elsewhere() {
     let (other, told) = Operator::new();
     let mut config = super::harness::config(&stage.owners, |config| config.services.flags = told);
     config.listeners = vec!["127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()];
-    stage.proxy.reloader().reload(config.active()).await.unwrap();
+    stage.proxy.reloader().reload(config.active()).await;
     // The new source has not reported anything yet, so no pause has ended. Another request uses the new configuration.
     let mut late = stage.connect().await;
     late.send(GET).await;
@@ -698,7 +698,7 @@ async fn a_reload_may_tell_of_pauses_from_elsewhere() {
     wire.send(GET).await;
     held(&stage, 1).await;
     third.add(4, order("path=/elsewhere", LONG));
-    stage.proxy.reloader().reload(config.active()).await.unwrap();
+    stage.proxy.reloader().reload(config.active()).await;
     in_force(&stage, 4).await;
     held(&stage, 1).await;
     // The new source catches up.

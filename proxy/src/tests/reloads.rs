@@ -84,7 +84,7 @@ async fn a_hundred_reloads_under_load_cost_no_request() {
     for n in 0..100 {
         let before = served.load(Relaxed);
         let next = if n % 2 == 0 { other.clone() } else { plain.clone() };
-        reloader.reload(next.active()).await.unwrap();
+        reloader.reload(next.active()).await;
         let expected = if n % 2 == 0 { "two GET" } else { "one GET" };
         let answer = stage.talk(GET).await;
         assert!(answer.contains(expected), "{n}: {answer}");
@@ -115,7 +115,7 @@ async fn a_request_under_way_ends_by_what_it_began_with() {
     let mut other = config(&stage.owners, |_| {});
     other.add_job(&next);
     other.routes.clear();
-    stage.proxy.reloader().reload(other.active()).await.unwrap();
+    stage.proxy.reloader().reload(other.active()).await;
     assert_eq!(stage.stats().in_flight, 1);
     let answer = stage.talk(GET).await;
     assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
@@ -146,11 +146,6 @@ async fn a_bad_configuration_leaves_the_old_one_in_force() {
         let error = bad.check().unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     }
-    let elsewhere = changed(|config| {
-        config.listeners = vec!["127.0.0.2:0".parse::<std::net::SocketAddr>().unwrap().into()];
-    });
-    let error = reloader.reload(elsewhere.active()).await.unwrap_err().to_string();
-    assert!(error.contains("listen cannot change while the proxy runs"), "{error}");
     reloader.count_refused();
     let answer = stage.talk(GET).await;
     assert!(answer.contains("one GET /kv/a"), "{answer}");
@@ -162,7 +157,7 @@ async fn a_bad_configuration_leaves_the_old_one_in_force() {
     let page = metrics().await;
     assert!(page.contains("mandoline_proxy_reloads_refused_total 1"), "{page}");
     assert!(page.contains("mandoline_proxy_reload_last_refused 1"), "{page}");
-    reloader.reload(changed(|_| {}).active()).await.unwrap();
+    reloader.reload(changed(|_| {}).active()).await;
     let page = metrics().await;
     assert!(page.contains("mandoline_proxy_reload_last_refused 0"), "{page}");
 }
