@@ -18,6 +18,7 @@ use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs}
 use mandoline_terminal::status_output::{self, OutputArgs, job_name};
 use serde_json::json;
 use tokio::time::Instant;
+use tonic::{Code, Response};
 
 /// The output format, and the assigners to ask.
 #[derive(Debug, Args)]
@@ -240,13 +241,13 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
 /// Lists the tasks of one job or of all.
 async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
-    let jobs = client.status().await?.jobs;
-    let wanted =
-        |status: &&pb::JobStatus| job.as_ref().is_none_or(|job| job_name(status) == job.as_str());
-    let jobs: Vec<&pb::JobStatus> = jobs.iter().filter(wanted).collect();
-    if let (Some(job), []) = (&job, &jobs[..]) {
-        return Ok(no_such_job(&client, job).await);
-    }
+    let jobs = match &job {
+        Some(job) => match job_status(&client, job).await? {
+            Some(status) => vec![status],
+            None => return Ok(no_such_job(&client, job).await),
+        },
+        None => client.status().await?.jobs,
+    };
     let json = jobs.iter().flat_map(|status| {
         status.tasks.iter().map(|task| {
             let mut json = status_output::task_json(task);
@@ -254,7 +255,7 @@ async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, U
             json
         })
     });
-    ask.output.print(&json.collect(), status_output::task_table(jobs.iter().copied()));
+    ask.output.print(&json.collect(), status_output::task_table(jobs.iter()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -339,8 +340,14 @@ pub(crate) async fn job_status(
     client: &AssignerClient,
     job: &JobName,
 ) -> Result<Option<pb::JobStatus>, UserError> {
-    let jobs = client.status().await?.jobs;
-    Ok(jobs.into_iter().find(|status| job_name(status) == job.as_str()))
+    // A list would leave out a job that the caller may not read, and not say so.
+    let request = pb::GetJobRequest { name: job.to_string() };
+    let call = async |admin: &mut AdminStub, request| match admin.get_job(request).await {
+        Ok(reply) => Ok(reply.map(Some)),
+        Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
+        Err(status) => Err(status),
+    };
+    client.ask(request, call).await
 }
 
 /// Drains a task, or cancels its drain. Returns the task's job.

@@ -14,7 +14,7 @@ use mandoline_terminal::shutdown_signal;
 use mandoline_terminal::status_output::{job_name, units};
 use rustix::termios::tcgetwinsize;
 
-use crate::admin_commands::similar_job;
+use crate::admin_commands::{job_status, similar_job};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// Switches to the other screen of the terminal, and back to the one before.
@@ -89,7 +89,12 @@ struct TopRow {
 }
 
 async fn page(client: &AssignerClient, job: Option<&JobName>) -> Result<TopPage, UserError> {
-    TopPage::new(&client.status().await?, job.map(JobName::as_str))
+    let page = TopPage::new(&client.status().await?, job.map(JobName::as_str));
+    if let (Err(_), Some(job)) = (&page, job) {
+        // This fails with the missing right, if that is why the status lacks the job.
+        job_status(client, job).await?;
+    }
+    page
 }
 
 impl TopPage {

@@ -557,6 +557,28 @@ fn a_task_does_not_get_the_address_of_another_team() {
 }
 
 #[test]
+fn the_job_of_another_team_is_refused_and_not_called_missing() {
+    let node = TeamNode::start();
+    for command in [
+        &["job", "get", "sessions"][..],
+        &["job", "history", "sessions"],
+        &["job", "delete", "sessions"],
+        &["assignment", "show", "sessions"],
+        &["task", "list", "--job", "sessions"],
+        // The answer does not tell whether a job exists.
+        &["job", "get", "unknown"],
+    ] {
+        let refused = node.run("carts", command, "");
+        let why = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(2), "{command:?}: {why}");
+        assert!(why.contains("needs the right `call "), "{command:?}: {why}");
+    }
+    let check = text(&node.run("operators", &["check"], "").stdout);
+    assert!(check.contains("call sessions"), "{check}");
+    assert_eq!(node.run("operators", &["job", "get", "unknown"], "").status.code(), Some(1));
+}
+
+#[test]
 fn a_proxy_without_its_right_says_what_does_not_work() {
     let node = TeamNode::start();
     let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap();

@@ -14,9 +14,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Response};
 
-use crate::admin_commands::similar_job;
+use crate::admin_commands::{job_status, similar_job};
 use crate::agent::problems::{print_once, unchanged};
 use crate::agent::registrar::{AgentContext, exclusive_job_error, keep_registered};
 use crate::agent::server_entry::ServerEntry;
@@ -97,14 +96,7 @@ async fn consistency(
     job: &JobName,
     client: &AssignerClient,
 ) -> Result<Option<pb::Consistency>, UserError> {
-    let request = pb::GetJobRequest { name: job.to_string() };
-    let status = client
-        .ask(request, async |admin, request| match admin.get_job(request).await {
-            Ok(reply) => Ok(Response::new(Some(reply.into_inner()))),
-            Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
-            Err(status) => Err(status),
-        })
-        .await?;
+    let status = job_status(client, job).await?;
     Ok(status.map(|status| status.spec.unwrap_or_default().consistency()))
 }
 
