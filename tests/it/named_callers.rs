@@ -120,6 +120,10 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
         let why = text(&refused.stderr);
         assert!(refused.status.code() == Some(2) && why.contains(says), "{name}: {why}");
     }
+    let counted = text(&as_caller("ann", &ports[0], &["check"]).stdout);
+    for why in ["has expired", "is revoked", "is from another authority", "names no caller"] {
+        assert!(counted.contains(&format!("its certificate {why}")), "{why}: {counted}");
+    }
     let nobody = run(&["status", "--assigners", &ports[0], "--tls-ca", &authorities]);
     assert!(text(&nobody.stderr).contains("requires a token"), "{}", text(&nobody.stderr));
 

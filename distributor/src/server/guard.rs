@@ -112,8 +112,7 @@ impl AccessGuard {
                 Ok(Some(caller)) => return self.named(caller, callers, headers),
                 Ok(None) => {}
                 Err(ended @ CallerProofError::TokenEnded(..)) => {
-                    self.counts.refuse("", "shows a token that has ended");
-                    return Err(Status::unauthenticated(ended.to_string()));
+                    return Err(self.refuse_proof(&ended));
                 }
                 // The shared token still counts beside a certificate without a name.
                 Err(why) => problem = Some(why),
@@ -134,7 +133,7 @@ impl AccessGuard {
             });
         }
         let (why, advice) = match problem {
-            Some(why) => ("cannot prove its name", why.to_string()),
+            Some(problem) => return Err(self.refuse_proof(&problem)),
             None if headers.contains_key(AUTHORIZATION) => (
                 "shows an unknown token",
                 "the token is not this cluster's: check --token-file or MANDOLINE_TOKEN".to_owned(),
@@ -146,6 +145,20 @@ impl AccessGuard {
         };
         self.counts.refuse("", why);
         Err(Status::unauthenticated(advice))
+    }
+
+    /// Counts a token or a certificate that proves no name, by its cause.
+    fn refuse_proof(&self, problem: &CallerProofError) -> Status {
+        let (caller, why) = match problem {
+            CallerProofError::TokenEnded(caller, _) => (&**caller, "shows a token that has ended"),
+            CallerProofError::Certificate(why) => ("", &**why),
+            // The names are the client's own text, so they stay out of the counts.
+            CallerProofError::UnknownNames(_) => {
+                ("", "its certificate names no caller of the access file")
+            }
+        };
+        self.counts.refuse(caller, why);
+        Status::unauthenticated(problem.to_string())
     }
 
     /// Keeps what a request shows. Returns `None` without an access file, since nothing else changes.
