@@ -76,13 +76,17 @@ fn init(args: &InitArgs) -> Result<(), UserError> {
         return Err(UserError::new(format!("{} exists already", file.display()))
             .try_this("add callers to it, with tokens from `mandoline access token FILE`"));
     }
+    let callers = first_callers(&args.job)?;
+    let token_file = |name: &str| args.dir.join(format!("{name}.token"));
+    if let Some(taken) = callers.iter().map(|(name, _)| token_file(name)).find(|file| file.exists())
+    {
+        return Err(UserError::new(format!("{} exists already", taken.display()))
+            .try_this("name another folder with --dir"));
+    }
     std::fs::create_dir_all(&args.dir).map_err(|error| cannot_write(&args.dir, &error))?;
-    let tasks = args.job.iter().map(|Text(job)| (job.as_str(), format!("serve {job}")));
-    let callers = [("nodes", "peer"), ("operators", "admin"), ("proxies", "proxy")];
-    let callers = callers.map(|(name, may)| (name, may.to_owned())).into_iter().chain(tasks);
     let mut text = HEAD.to_owned();
     for (name, may) in callers {
-        let digest = write_token(&args.dir.join(format!("{name}.token")))?;
+        let digest = write_token(&token_file(name))?;
         let _: std::fmt::Result =
             write!(text, "  {name}:\n    tokens: [{digest}]\n    may: [{may}]\n");
     }
@@ -96,6 +100,22 @@ fn init(args: &InitArgs) -> Result<(), UserError> {
         args.dir.display()
     );
     Ok(())
+}
+
+/// Returns the callers of a new file, each with its right.
+fn first_callers(jobs: &[Text<JobName>]) -> Result<Vec<(&str, String)>, UserError> {
+    let own = [("nodes", "peer"), ("operators", "admin"), ("proxies", "proxy")];
+    let mut callers = Vec::from(own.map(|(name, may)| (name, may.to_owned())));
+    for Text(job) in jobs {
+        if callers.iter().any(|(name, _)| *name == job.as_str()) {
+            return Err(UserError::new(format!("two callers would have the name {job}"))
+                .try_this(format!(
+                    "leave out this --job {job}. To add a caller of another name later, use `mandoline access token FILE`"
+                )));
+        }
+        callers.push((job.as_str(), format!("serve {job}")));
+    }
+    Ok(callers)
 }
 
 const HEAD: &str = "\
@@ -164,6 +184,21 @@ mod tests {
     use mandoline_distributor::callers::Need;
 
     use super::*;
+
+    #[test]
+    fn a_name_that_is_taken_leaves_no_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = |jobs: &[&str]| {
+            let job = jobs.iter().map(|job| Text(job.parse().unwrap())).collect();
+            init(&InitArgs { dir: dir.path().to_owned(), job }).map_err(|error| error.to_string())
+        };
+        std::fs::write(dir.path().join("old.token"), "").unwrap();
+        assert!(check(&["nodes"]).unwrap_err().contains("two callers would have the name nodes"));
+        assert!(check(&["kv", "kv"]).unwrap_err().contains("the name kv"));
+        assert!(check(&["old"]).unwrap_err().contains("old.token exists already"));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(check(&["kv"]), Ok(()));
+    }
 
     #[test]
     fn a_caller_without_rights_is_found() {
