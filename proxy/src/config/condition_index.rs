@@ -129,9 +129,10 @@ pub(crate) struct ClientFindings {
     networks: LatestText,
 }
 
-/// The latest text of a client, such as its `User-Agent`. Most clients send the same one each time.
+/// The latest text of a client, such as its `User-Agent`. Most clients send the same one each time. It is boxed, so that
+/// a proxy without such conditions has no room for it in each connection.
 #[derive(Debug, Default)]
-struct LatestText(RefCell<Option<KnownText>>);
+struct LatestText(RefCell<Option<Box<KnownText>>>);
 
 #[derive(Debug)]
 struct KnownText {
@@ -162,7 +163,7 @@ impl LatestText {
             return known.unmet;
         }
         let unmet = ConditionSet::of(conditions, |condition| !is_met(condition));
-        *latest = Some(KnownText { text: text.into(), index, unmet });
+        *latest = Some(Box::new(KnownText { text: text.into(), index, unmet }));
         unmet
     }
 }

@@ -257,6 +257,7 @@ const FIRST_READ_BYTES: usize = 2048;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity::client::ClientInfo;
 
     /// Returns the size of what a function with five arguments returns.
     fn size_of_result<A, B, C, D, E, R>(_: impl Fn(A, B, C, D, E) -> R) -> usize {
@@ -269,5 +270,14 @@ mod tests {
     fn the_task_of_an_idle_connection_fits_into_512_bytes() {
         let bytes = size_of_result(connection);
         assert!(bytes <= 400, "{bytes} bytes");
+    }
+
+    /// The allocator keeps blocks of one size together, and gives back only pages that are all free. An idle connection keeps blocks of
+    /// 256 and 512 bytes. A block of such a size that only a busy connection needs would stay as a hole between them.
+    #[test]
+    fn the_client_of_a_busy_connection_leaves_no_hole_between_idle_ones() {
+        // `Rc` adds two counts.
+        let bytes = size_of::<ClientInfo>() + 16;
+        assert!(bytes <= 224 || (257..=448).contains(&bytes), "{bytes} bytes");
     }
 }
