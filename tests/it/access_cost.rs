@@ -1,7 +1,7 @@
 //! What names and rights cost the leader of a job with 1,000 tasks.
 //!
-//! Run it by hand, with an optimized program: `MANDOLINE_BIN=target/release/mandoline cargo test -p mandoline-cli --test it
-//! access_cost -- --ignored --nocapture`. It compares processor time, so other processes hardly disturb it.
+//! Run it by hand, with an optimized program: `MANDOLINE_BIN=$PWD/target/dist/mandoline cargo test -p mandoline-cli --test it
+//! access_cost -- --ignored --nocapture`. It needs 4,096 open files.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,22 +24,44 @@ use crate::processes::Cluster;
 use crate::session::scripted_task::{Raw, info, register};
 
 const TASKS: u64 = 1_000;
-/// Twice as often as usual, so that little else counts.
-const HEARTBEAT: Duration = Duration::from_millis(500);
-const WATCHERS: usize = 4;
-const WINDOW: Duration = Duration::from_secs(3);
-const WINDOWS: usize = 9;
+const HEARTBEAT: Duration = Duration::from_secs(1);
+const WATCHERS: usize = 2;
+/// Whole heartbeat intervals, so that each task counts equally often.
+const WINDOW: Duration = Duration::from_secs(4);
 
-/// Returns the processor time of a process for each event. Other work disturbs some windows, so the quietest counts.
-async fn price(process: u32, events: &AtomicU64) -> Duration {
-    let mut least = Duration::MAX;
-    for _ in 0..WINDOWS {
-        let (began, before) = (processor_time(process), events.load(Ordering::Relaxed));
+/// A leader with 1,000 tasks.
+struct BusyLeader {
+    process: u32,
+    address: String,
+    headers: MetadataMap,
+    /// The heartbeats and watches that it has answered.
+    events: Arc<AtomicU64>,
+    is_quiet: Arc<AtomicBool>,
+    callers: JoinSet<()>,
+    _cluster: Cluster,
+}
+
+impl BusyLeader {
+    /// Returns the seconds of processor time for each event of the next window.
+    async fn price(&self) -> f64 {
+        let (began, before) = (processor_time(self.process), self.events.load(Ordering::Relaxed));
         sleep(WINDOW).await;
-        let count = u32::try_from(events.load(Ordering::Relaxed) - before).unwrap();
-        least = least.min((processor_time(process) - began) / count);
+        let count = self.events.load(Ordering::Relaxed) - before;
+        (processor_time(self.process) - began).as_secs_f64() / count as f64
     }
-    least
+
+    /// Ends the heartbeats, and begins to open watches.
+    fn switch_to_watches(&mut self) {
+        self.is_quiet.store(true, Ordering::Relaxed);
+        for _ in 0..WATCHERS {
+            let address = format!("http://{}", self.address);
+            self.callers.spawn(open_watches(
+                address,
+                self.headers.clone(),
+                Arc::clone(&self.events),
+            ));
+        }
+    }
 }
 
 /// Opens one watch after another, each until it has the whole assignment.
@@ -60,8 +82,8 @@ async fn open_watches(address: String, headers: MetadataMap, opened: Arc<AtomicU
     }
 }
 
-/// Starts a leader with 1,000 tasks. Returns its processor time for a registration, a heartbeat and a watch.
-async fn measure(program: &Path, has_names: bool) -> [Duration; 3] {
+/// Starts a leader, and returns when all its tasks send heartbeats.
+async fn start(program: &Path, has_names: bool) -> BusyLeader {
     let mut cluster = Cluster::describe(program, 1).unwrap();
     let folder = cluster.dir().join("access");
     let path = |name: &str| folder.join(name).display().to_string();
@@ -92,7 +114,6 @@ async fn measure(program: &Path, has_names: bool) -> [Duration; 3] {
 
     let node = &cluster.nodes[0];
     let (address, process) = (node.client.to_string(), node.process.as_ref().unwrap().id());
-    let begun = processor_time(process);
     let (registered, beats) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let is_quiet = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
@@ -119,16 +140,24 @@ async fn measure(program: &Path, has_names: bool) -> [Duration; 3] {
     }
     let all = async |_: &Cluster| (registered.load(Ordering::Relaxed) == TASKS).then_some(());
     cluster.until("the tasks to register", PATIENCE, all).await.unwrap();
-
-    let registering = processor_time(process) - begun;
-    let heartbeat = price(process, &beats).await;
-    is_quiet.store(true, Ordering::Relaxed);
-    let opened = Arc::new(AtomicU64::new(0));
-    for _ in 0..WATCHERS {
-        let opened = Arc::clone(&opened);
-        tasks.spawn(open_watches(format!("http://{address}"), headers.clone(), opened));
+    BusyLeader {
+        process,
+        address,
+        headers,
+        events: beats,
+        is_quiet,
+        callers: tasks,
+        _cluster: cluster,
     }
-    [registering / TASKS as u32, heartbeat, price(process, &opened).await]
+}
+
+/// Returns the price with names over that without. Both leaders work at the same time, so other processes slow both alike.
+async fn ratio(what: &str, with: &BusyLeader, without: &BusyLeader) -> f64 {
+    // What the leaders did before must be over.
+    sleep(HEARTBEAT).await;
+    let (with, without) = tokio::join!(with.price(), without.price());
+    println!("{what}: {:.1} us with names, {:.1} us without", with * 1e6, without * 1e6);
+    with / without
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,24 +166,28 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let _turn = my_turn().await;
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
-    let mut ratios = [vec![], vec![], vec![]];
-    for round in 0..number("MANDOLINE_ROUNDS", 9) {
-        // Which one comes first alternates.
+    let (mut heartbeats, mut watches) = (vec![], vec![]);
+    for round in 0..number("MANDOLINE_ROUNDS", 10) {
+        // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;
-        let (one, other) = (measure(&measured, first).await, measure(&measured, !first).await);
-        let (with, without) = if first { (one, other) } else { (other, one) };
-        println!("with names: {with:.2?}, without: {without:.2?}");
-        for (place, ratios) in ratios.iter_mut().enumerate() {
-            ratios.push(with[place].as_secs_f64() / without[place].as_secs_f64());
-        }
+        let (one, other) = (start(&measured, first).await, start(&measured, !first).await);
+        let (mut with, mut without) = if first { (one, other) } else { (other, one) };
+        // The later one is still placing slices on its new tasks.
+        sleep(WINDOW).await;
+        heartbeats.push(ratio("a heartbeat", &with, &without).await);
+        with.switch_to_watches();
+        without.switch_to_watches();
+        watches.push(ratio("a watch", &with, &without).await);
+        // Callers would fail without their leader.
+        tokio::join!(with.callers.shutdown(), without.callers.shutdown());
     }
-    let [registration, heartbeat, watch] = ratios.map(|mut all| {
+    let [heartbeat, watch] = [heartbeats, watches].map(|all| {
+        // A heartbeat costs the later leader a seventh more, with names or without. So two rounds in a row count as one.
+        let mut all: Vec<f64> = all.chunks_exact(2).map(|two| (two[0] * two[1]).sqrt()).collect();
         all.sort_by(f64::total_cmp);
         all[all.len() / 2]
     });
-    println!(
-        "with names over without, median: a registration {registration:.3}, a heartbeat {heartbeat:.3}, a watch {watch:.3}"
-    );
+    println!("with names over without, median: a heartbeat {heartbeat:.3}, a watch {watch:.3}");
     assert!(heartbeat < 1.02, "a heartbeat costs {heartbeat:.3} times as much");
     assert!(watch < 1.02, "a watch costs {watch:.3} times as much");
 }
