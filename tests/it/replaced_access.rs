@@ -48,7 +48,7 @@ impl Machines {
         for (process, _) in PROCESSES {
             fs::create_dir(machines.dir.path().join(process)).unwrap();
         }
-        machines.step(0);
+        machines.step(0, |_| ());
         machines
     }
 
@@ -56,8 +56,8 @@ impl Machines {
         self.dir.path().join(process).join(name).to_str().unwrap().to_owned()
     }
 
-    /// Writes the files of a step for one process after another.
-    fn step(&self, step: usize) {
+    /// Writes the files of a step for one process after another, and calls `wait_for` after each.
+    fn step(&self, step: usize, wait_for: impl Fn(&str)) {
         let known = match step {
             0 => vec![&self.old],
             3 => vec![&self.new],
@@ -94,6 +94,7 @@ impl Machines {
             if process.starts_with("node") {
                 write("access.yaml", &access);
             }
+            wait_for(process);
         }
     }
 
@@ -191,15 +192,17 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     let callers = [60, 61].map(|keys| Callers::start(local(ports[6]), keys));
     // How often each node has read certificates or authorities, and access files.
     for (step, certificates, files) in [(1, 1, 1), (2, 2, 1), (3, 3, 2)] {
-        machines.step(step);
-        until(&format!("all nodes to follow step {step}"), || {
-            let has_followed = |node: &Process| {
+        machines.step(step, |process| {
+            // Only nodes say when they have read their files.
+            let Some(place) = process.strip_prefix("node-") else { return };
+            let node = &nodes[place.parse::<usize>().unwrap()];
+            until(&format!("{process} to follow step {step}"), || {
                 let log = node.stderr();
                 let count = |line| log.matches(line).count();
-                count("Using the renewed certificate") >= certificates
-                    && count("Using the changed access file") >= files
-            };
-            nodes.iter().all(has_followed).then_some(())
+                let has_followed = count("Using the renewed certificate") >= certificates
+                    && count("Using the changed access file") >= files;
+                has_followed.then_some(())
+            });
         });
     }
     // Each connection opens anew, with what the files have by now.
