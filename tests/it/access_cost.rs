@@ -153,8 +153,8 @@ async fn start(program: &Path, has_names: bool) -> BusyLeader {
 
 /// Returns the price with names over that without. Both leaders work at the same time, so other processes slow both alike.
 async fn ratio(what: &str, with: &BusyLeader, without: &BusyLeader) -> f64 {
-    // What the leaders did before must be over.
-    sleep(HEARTBEAT).await;
+    // The first window does not count: right after the registrations, a heartbeat seems to cost twice as much.
+    tokio::join!(with.price(), without.price());
     let (with, without) = tokio::join!(with.price(), without.price());
     println!("{what}: {:.1} us with names, {:.1} us without", with * 1e6, without * 1e6);
     with / without
@@ -167,13 +167,11 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
     let (mut heartbeats, mut watches) = (vec![], vec![]);
-    for round in 0..number("MANDOLINE_ROUNDS", 10) {
+    for round in 0..number("MANDOLINE_ROUNDS", 10).next_multiple_of(2) {
         // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;
         let (one, other) = (start(&measured, first).await, start(&measured, !first).await);
         let (mut with, mut without) = if first { (one, other) } else { (other, one) };
-        // The later one is still placing slices on its new tasks.
-        sleep(WINDOW).await;
         heartbeats.push(ratio("a heartbeat", &with, &without).await);
         with.switch_to_watches();
         without.switch_to_watches();

@@ -200,7 +200,6 @@ async fn update(old: &Path, consistency: Consistency, knows_documents: bool) {
     }
     for (callers, version) in callers.into_iter().zip(["old", "new"]) {
         let outcomes = callers.stop().await;
-        println!("{} requests by the {version} proxy", outcomes.len());
         assert!(outcomes.len() > KEYS, "hardly any load: {}", outcomes.len());
         let failed = outcomes.iter().filter(|outcome| !outcome.is_good());
         // A released proxy gives up after half a second if a busy machine holds up the tasks while a key moves.
@@ -208,6 +207,8 @@ async fn update(old: &Path, consistency: Consistency, knows_documents: bool) {
             let answer = outcome.answer.as_ref();
             version == "old" && answer.is_ok_and(|answer| answer.body.contains("key is moving"))
         });
+        let (all, bad) = (outcomes.len(), given_up.len() + failed.len());
+        println!("{all} requests by the {version} proxy, {bad} failed");
         assert!(given_up.len() <= outcomes.len() / 1_000, "{} keys moved slowly", given_up.len());
         assert_none(&format!("requests by the {version} proxy failed"), failed);
     }
