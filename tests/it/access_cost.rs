@@ -13,6 +13,7 @@ use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_proto::pb::update::Update;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tonic::Request;
@@ -116,15 +117,19 @@ async fn start(program: &Path, has_names: bool) -> BusyLeader {
     let (address, process) = (node.client.to_string(), node.process.as_ref().unwrap().id());
     let (registered, beats) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let is_quiet = Arc::new(AtomicBool::new(false));
+    // Unlike real tasks, these do not connect again after a reset. So only a few connect at a time.
+    let turns = Arc::new(Semaphore::new(32));
     let mut tasks = JoinSet::new();
     for task in 1..=TASKS {
         let (address, headers) = (address.clone(), headers.clone());
         let (registered, beats) = (Arc::clone(&registered), Arc::clone(&beats));
         let is_quiet = Arc::clone(&is_quiet);
+        let turn = Arc::clone(&turns).acquire_owned().await.unwrap();
         tasks.spawn(async move {
             let first = register(info(&format!("kv-{task}"), task, &format!("h:{task}")));
             let mut session = Raw::open_with(&address, &headers, Some(first)).await.unwrap();
             session.session().await;
+            drop(turn);
             registered.fetch_add(1, Ordering::Relaxed);
             let mut tick = interval(HEARTBEAT);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
