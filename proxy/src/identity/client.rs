@@ -107,6 +107,17 @@ impl ClientInfo {
         self.address
     }
 
+    /// Returns the address as text, which is the beginning of `X-Forwarded-For`.
+    pub(crate) fn address_text(&self) -> HeaderValue {
+        let chain = self.x_for.as_bytes();
+        match chain.iter().position(|byte| *byte == b',') {
+            Some(end) => {
+                HeaderValue::from_bytes(&chain[..end]).expect("a part of a header is valid")
+            }
+            None => self.x_for.clone(),
+        }
+    }
+
     /// Returns the value of `Forwarded`.
     pub(crate) fn forwarded(&self, host: &Host) -> HeaderValue {
         let mut latest = self.forwarded.borrow_mut();

@@ -79,6 +79,7 @@ impl RequestValues<'_> {
     fn fill(&self, template: &HeaderTemplate) -> HeaderValue {
         match &template.0[..] {
             [TemplatePart::Value(TemplateValue::RequestId)] => return self.request_id.clone(),
+            [TemplatePart::Value(TemplateValue::Client)] => return self.client.address_text(),
             [TemplatePart::Value(TemplateValue::Host)] => return self.host.0.clone(),
             [TemplatePart::Value(TemplateValue::Task)] if let Some(task) = self.task => {
                 return task.clone();
@@ -98,7 +99,7 @@ impl RequestValues<'_> {
     fn write(&self, value: TemplateValue, text: &mut String) {
         let written = match value {
             TemplateValue::RequestId => text.write_str(visible(self.request_id)),
-            TemplateValue::Client => write!(text, "{}", self.client.address().to_canonical()),
+            TemplateValue::Client => text.write_str(visible(&self.client.address_text())),
             TemplateValue::ClientSubject => text
                 .write_str(self.client.identity.as_ref().map_or("", |identity| &identity.subject)),
             TemplateValue::ClientNames => {
@@ -147,8 +148,12 @@ pub(crate) fn request_id(headers: &HeaderMap, prng: &mut SplitMix64) -> HeaderVa
     {
         return one.clone();
     }
-    let text = format!("{:016x}{:016x}", prng.next_u64(), prng.next_u64());
-    HeaderValue::from_maybe_shared(Bytes::from(text)).expect("digits fit a header")
+    // By hand, since `format!` takes a thirtieth of a request's instructions.
+    let random = [prng.next_u64(), prng.next_u64()];
+    let digits: [u8; 32] = std::array::from_fn(|place| {
+        b"0123456789abcdef"[(random[place / 16] >> (60 - place % 16 * 4)) as usize & 0xf]
+    });
+    HeaderValue::from_bytes(&digits).expect("digits fit a header")
 }
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
