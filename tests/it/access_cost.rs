@@ -15,9 +15,10 @@ use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_proto::pb::update::Update;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
 
 use crate::callers::{PATIENCE, my_turn, number, program};
 use crate::large_cluster::processor_time;
@@ -26,19 +27,20 @@ use crate::session::scripted_task::{Raw, info, register};
 
 const TASKS: u64 = 1_000;
 const HEARTBEAT: Duration = Duration::from_secs(1);
-const WATCHERS: usize = 2;
 /// Whole heartbeat intervals, so that each task counts equally often.
-const WINDOW: Duration = Duration::from_secs(4);
+const WINDOW: Duration = Duration::from_secs(8);
+/// The time before a window: right after the registrations, a heartbeat seems to cost twice as much.
+const WARM_UP: Duration = Duration::from_secs(3);
 
 /// A leader with 1,000 tasks.
 struct BusyLeader {
     process: u32,
-    address: String,
+    client: AssignmentsClient<Channel>,
     headers: MetadataMap,
     /// The heartbeats and watches that it has answered.
     events: Arc<AtomicU64>,
     is_quiet: Arc<AtomicBool>,
-    callers: JoinSet<()>,
+    tasks: JoinSet<()>,
     _cluster: Cluster,
 }
 
@@ -51,40 +53,35 @@ impl BusyLeader {
         (processor_time(self.process) - began).as_secs_f64() / count as f64
     }
 
-    /// Ends the heartbeats, and begins to open watches.
-    fn switch_to_watches(&mut self) {
-        self.is_quiet.store(true, Ordering::Relaxed);
-        for _ in 0..WATCHERS {
-            let address = format!("http://{}", self.address);
-            self.callers.spawn(open_watches(
-                address,
-                self.headers.clone(),
-                Arc::clone(&self.events),
-            ));
-        }
-    }
-}
-
-/// Opens one watch after another, each until it has the whole assignment.
-async fn open_watches(address: String, headers: MetadataMap, opened: Arc<AtomicU64>) {
-    let mut client = AssignmentsClient::connect(address).await.unwrap();
-    loop {
+    /// Opens a watch, and reads until it has the whole assignment.
+    async fn watch(&self) {
         let asked = pb::WatchRequest { job: "kv".to_owned(), ..Default::default() };
         let mut request = Request::new(asked);
-        *request.metadata_mut() = headers.clone();
-        let mut updates = client.watch(request).await.unwrap().into_inner();
+        *request.metadata_mut() = self.headers.clone();
+        let mut updates = self.client.clone().watch(request).await.unwrap().into_inner();
         loop {
             let update = updates.message().await.unwrap().unwrap().update.unwrap();
             if matches!(update, Update::Full(part) if part.last) {
                 break;
             }
         }
-        opened.fetch_add(1, Ordering::Relaxed);
+        self.events.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Starts a leader, and returns when all its tasks send heartbeats.
-async fn start(program: &Path, has_names: bool) -> BusyLeader {
+/// Ends the heartbeats, and opens watches at both leaders in turn, without end.
+async fn watch_in_turn(leaders: [&BusyLeader; 2]) {
+    for leader in leaders {
+        leader.is_quiet.store(true, Ordering::Relaxed);
+    }
+    for leader in leaders.iter().cycle() {
+        leader.watch().await;
+    }
+}
+
+/// Starts a leader, and returns when all its tasks send heartbeats. They are spread evenly over each interval since `origin`, since heartbeats that
+/// arrive together cost less.
+async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
     let mut cluster = Cluster::describe(program, 1).unwrap();
     let folder = cluster.dir().join("access");
     let path = |name: &str| folder.join(name).display().to_string();
@@ -131,8 +128,9 @@ async fn start(program: &Path, has_names: bool) -> BusyLeader {
             session.session().await;
             drop(turn);
             registered.fetch_add(1, Ordering::Relaxed);
-            let mut tick = interval(HEARTBEAT);
-            tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let phase = HEARTBEAT.mul_f64(task as f64 / TASKS as f64);
+            let mut tick = interval_at(origin + phase, HEARTBEAT);
+            tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
             for request in 1.. {
                 tick.tick().await;
                 if is_quiet.load(Ordering::Relaxed) {
@@ -145,24 +143,24 @@ async fn start(program: &Path, has_names: bool) -> BusyLeader {
     }
     let all = async |_: &Cluster| (registered.load(Ordering::Relaxed) == TASKS).then_some(());
     cluster.until("the tasks to register", PATIENCE, all).await.unwrap();
-    BusyLeader {
-        process,
-        address,
-        headers,
-        events: beats,
-        is_quiet,
-        callers: tasks,
-        _cluster: cluster,
-    }
+    let client = AssignmentsClient::connect(format!("http://{address}")).await.unwrap();
+    BusyLeader { process, client, headers, events: beats, is_quiet, tasks, _cluster: cluster }
 }
 
 /// Returns the price with names over that without. Both leaders work at the same time, so other processes slow both alike.
 async fn ratio(what: &str, with: &BusyLeader, without: &BusyLeader) -> f64 {
-    // The first window does not count: right after the registrations, a heartbeat seems to cost twice as much.
-    tokio::join!(with.price(), without.price());
+    sleep(WARM_UP).await;
     let (with, without) = tokio::join!(with.price(), without.price());
     println!("{what}: {:.1} us with names, {:.1} us without", with * 1e6, without * 1e6);
     with / without
+}
+
+/// Returns the geometric mean of ratios, and its standard error as a share of it.
+fn mean(ratios: &[f64]) -> (f64, f64) {
+    let count = ratios.len() as f64;
+    let mean = ratios.iter().map(|ratio| ratio.ln()).sum::<f64>() / count;
+    let squares: f64 = ratios.iter().map(|ratio| (ratio.ln() - mean).powi(2)).sum();
+    (mean.exp(), (squares / (count - 1.0) / count).sqrt())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,25 +170,24 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
     let (mut heartbeats, mut watches) = (vec![], vec![]);
-    for round in 0..number("MANDOLINE_ROUNDS", 10).next_multiple_of(2) {
+    for round in 0..number("MANDOLINE_ROUNDS", 8).next_multiple_of(2) {
         // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;
-        let (one, other) = (start(&measured, first).await, start(&measured, !first).await);
+        let origin = Instant::now();
+        let (one, other) =
+            tokio::join!(start(&measured, first, origin), start(&measured, !first, origin));
         let (mut with, mut without) = if first { (one, other) } else { (other, one) };
         heartbeats.push(ratio("a heartbeat", &with, &without).await);
-        with.switch_to_watches();
-        without.switch_to_watches();
-        watches.push(ratio("a watch", &with, &without).await);
-        // Callers would fail without their leader.
-        tokio::join!(with.callers.shutdown(), without.callers.shutdown());
+        tokio::select! {
+            ratio = ratio("a watch", &with, &without) => watches.push(ratio),
+            () = watch_in_turn([&with, &without]) => {}
+        }
+        // Tasks would fail without their leader.
+        tokio::join!(with.tasks.shutdown(), without.tasks.shutdown());
     }
-    let [heartbeat, watch] = [heartbeats, watches].map(|all| {
-        // A heartbeat costs the later leader a seventh more, with names or without. So two rounds in a row count as one.
-        let mut all: Vec<f64> = all.chunks_exact(2).map(|two| (two[0] * two[1]).sqrt()).collect();
-        all.sort_by(f64::total_cmp);
-        all[all.len() / 2]
-    });
-    println!("with names over without, median: a heartbeat {heartbeat:.3}, a watch {watch:.3}");
-    assert!(heartbeat < 1.02, "a heartbeat costs {heartbeat:.3} times as much");
-    assert!(watch < 1.02, "a watch costs {watch:.3} times as much");
+    let means = [("a heartbeat", mean(&heartbeats)), ("a watch", mean(&watches))];
+    for (what, (ratio, error)) in means {
+        println!("{what}, with names over without: {ratio:.3}, standard error {error:.3}");
+    }
+    assert!(means.iter().all(|(_, (ratio, _))| *ratio < 1.02), "names cost more than 2 %");
 }
