@@ -170,17 +170,20 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
     let (mut heartbeats, mut watches) = (vec![], vec![]);
-    for round in 0..number("MANDOLINE_ROUNDS", 8).next_multiple_of(2) {
+    for round in 0..number("MANDOLINE_ROUNDS", 10).next_multiple_of(2) {
         // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;
         let origin = Instant::now();
-        let (one, other) =
-            tokio::join!(start(&measured, first, origin), start(&measured, !first, origin));
+        let one = start(&measured, first, origin).await;
+        let other = start(&measured, !first, origin).await;
         let (mut with, mut without) = if first { (one, other) } else { (other, one) };
         heartbeats.push(ratio("a heartbeat", &with, &without).await);
         tokio::select! {
             ratio = ratio("a watch", &with, &without) => watches.push(ratio),
             () = watch_in_turn([&with, &without]) => {}
+        }
+        for leader in [&mut with, &mut without] {
+            assert!(leader.tasks.try_join_next().is_none(), "a task has lost its session");
         }
         // Tasks would fail without their leader.
         tokio::join!(with.tasks.shutdown(), without.tasks.shutdown());
