@@ -149,10 +149,9 @@ pub(crate) fn request_id(headers: &HeaderMap, prng: &mut SplitMix64) -> HeaderVa
         return one.clone();
     }
     // By hand, since `format!` takes a thirtieth of a request's instructions.
-    let random = [prng.next_u64(), prng.next_u64()];
-    let digits: [u8; 32] = std::array::from_fn(|place| {
-        b"0123456789abcdef"[(random[place / 16] >> (60 - place % 16 * 4)) as usize & 0xf]
-    });
+    let mut digits = [0; 32];
+    prng.fill_bytes(&mut digits);
+    let digits = digits.map(|random| b"0123456789abcdef"[usize::from(random % 16)]);
     HeaderValue::from_bytes(&digits).expect("digits fit a header")
 }
 
