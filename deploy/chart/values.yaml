@@ -2,7 +2,8 @@
 
 image:
   repository: mandoline
-  tag: latest
+  # Empty: the version of the chart.
+  tag: ''
   # Such as sha256:9f86d0..: counts instead of the tag.
   digest: ''
   # Always, IfNotPresent or Never. Empty: the default of Kubernetes.

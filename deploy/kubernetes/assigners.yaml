@@ -46,7 +46,7 @@ spec:
             weight: 100
       containers:
         - name: assigner
-          image: mandoline:latest
+          image: mandoline:0.1.0
           args: [assigner]
           env:
             - name: POD_NAME

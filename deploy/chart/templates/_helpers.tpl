@@ -15,7 +15,7 @@ app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: {{ .Release.Name 
 {{- end }}
 
 {{- define "mandoline.image" -}}
-image: {{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag }}{{ end }}
+image: {{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
 {{- with .Values.image.pullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}
