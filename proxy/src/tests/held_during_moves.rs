@@ -1,6 +1,6 @@
 //! Requests for a moving slice: they wait in order, within limits, until the move ends or their client disconnects.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -227,6 +227,30 @@ async fn a_new_owner_that_has_not_heard_yet_is_asked_again() {
     let (answer, ()) = tokio::join!(stage.talk(GET), moves);
     assert!(answer.ends_with("mine now"), "{answer}");
     assert_eq!((asked.load(SeqCst), stage.stats().failed), (5, 0));
+}
+
+#[tokio::test]
+async fn a_new_owner_that_lags_is_waited_for_while_a_hundred_assignments_come() {
+    let is_ready = Arc::new(AtomicBool::new(false));
+    let has_slice = Arc::clone(&is_ready);
+    let new = Backend::serve(move |_| {
+        let lags = !has_slice.load(SeqCst);
+        async move {
+            if lags { status(421, &[("mandoline-generation", "1.1")]) } else { text("mine now") }
+        }
+    })
+    .await;
+    let stage = Stage::new(Owners::all(new.address).await);
+    stage.owners.give(2, &[(0, 1, new.address)]).await;
+    let other_moves = async {
+        for number in 3..=102 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            stage.owners.give(number, &[(0, 1, new.address)]).await;
+        }
+        is_ready.store(true, SeqCst);
+    };
+    let (answer, ()) = tokio::join!(stage.talk(GET), other_moves);
+    assert!(answer.ends_with("mine now"), "{answer}");
 }
 
 #[tokio::test]

@@ -94,7 +94,8 @@ impl OwnerSearch<'_> {
             }
         };
         let next = self.or_owner_to_come(next).await?;
-        debug!(%key, from = %target.session(), to = %next.session(), "Request is tried again");
+        let (from, to, chosen_by) = (target.session(), next.session(), target.generation);
+        debug!(%key, %from, %chosen_by, ?failure, %to, "Request is tried again");
         Ok(next)
     }
 

@@ -111,8 +111,9 @@ pub(crate) enum Next {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retries {
     tries: usize,
-    // By which assignment the last task was chosen, and how often tasks chosen by it have lagged behind it.
-    chosen_by: Generation,
+    // The assignments of the proxy and of a task that lags, at the first pause for it. And the pauses since then.
+    proxy_knew: Generation,
+    task_knew: Generation,
     lags: usize,
     // Whether the last refusal was answered by waiting for news, and for which assignment.
     awaited: Option<Generation>,
@@ -156,9 +157,6 @@ impl Retries {
     /// be what breaks them, so no third one gets it.
     pub(crate) fn next(&mut self, tried: &Tried) -> Next {
         self.tries += 1;
-        if tried.chosen_by > self.chosen_by {
-            (self.chosen_by, self.lags) = (tried.chosen_by, 0);
-        }
         let may_be_repeated = tried.failure != Failure::Broken || tried.is_idempotent;
         if !may_be_repeated || !tried.has_body || self.tries == TRIES_MAX {
             return Next::GiveUp;
@@ -174,17 +172,26 @@ impl Retries {
             Failure::Unreached | Failure::Broken => return self.without_answer(tried),
         };
         if told < tried.chosen_by {
-            let Some(pause) = LAG_PAUSES_MS.get(self.lags) else {
-                return self.await_consent(CONTRADICTIONS_MAX);
-            };
-            self.lags += 1;
-            return Next::Ask { after: Duration::from_millis(*pause) };
+            return self.after_lag(tried.chosen_by, told);
         }
         if let Failure::InTransit(_) = tried.failure {
             self.is_fresh = false;
             return Next::AwaitMove(told);
         }
         self.await_news(Some(told), tried)
+    }
+
+    /// The pauses begin anew if both the proxy and the task name another assignment. The proxy's alone is not enough: in a drain it
+    /// changes every few milliseconds, and short pauses would use up the tries before the task has its slice.
+    fn after_lag(&mut self, chosen_by: Generation, told: Generation) -> Next {
+        if chosen_by > self.proxy_knew && told != self.task_knew {
+            (self.proxy_knew, self.task_knew, self.lags) = (chosen_by, told, 0);
+        }
+        let Some(pause) = LAG_PAUSES_MS.get(self.lags) else {
+            return self.await_consent(CONTRADICTIONS_MAX);
+        };
+        self.lags += 1;
+        Next::Ask { after: Duration::from_millis(*pause) }
     }
 
     fn after_refusal(&mut self) -> Next {
@@ -323,8 +330,23 @@ mod tests {
             LAG_PAUSES_MS.iter().map(|pause| (misdirected(1), 5, ask(*pause))).collect();
         steps.push((misdirected(1), 5, await_consent(0)));
         check(&steps);
-        // By a newer assignment it is given its time anew.
-        check(&[(misdirected(1), 5, ask(5)), (misdirected(1), 6, ask(5))]);
+        // The owner of the next move is given its time anew.
+        check(&[(misdirected(4), 5, ask(5)), (misdirected(5), 6, ask(5))]);
+    }
+
+    #[test]
+    fn a_burst_of_assignments_does_not_use_up_the_tries_of_a_task_that_lags() {
+        // A new owner waits up to a second for the last changes of its slice. Other hand-offs end meanwhile.
+        for assignment_every_ms in [1, 20, 100] {
+            let (mut retries, mut waited) = (Retries::default(), Duration::ZERO);
+            while waited < Duration::from_secs(2) {
+                let newest = 5 + u64::try_from(waited.as_millis()).unwrap() / assignment_every_ms;
+                match retries.next(&tried(misdirected(1), newest)) {
+                    Next::Ask { after } => waited += after,
+                    next => panic!("{next:?} after {waited:?}"),
+                }
+            }
+        }
     }
 
     #[test]
