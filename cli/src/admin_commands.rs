@@ -335,7 +335,7 @@ pub(crate) async fn cluster(command: ClusterCommand) -> Result<ExitCode, UserErr
 /// The command that shows whether a change of the cluster took effect.
 const SHOW_NODES: &str = "mandoline cluster status";
 
-/// Returns a job's status. It uses `Status` and not `GetJob`, because `GetJob` fails if the job does not exist.
+/// Returns a job's status, or `None` if the job does not exist.
 pub(crate) async fn job_status(
     client: &AssignerClient,
     job: &JobName,

@@ -12,7 +12,9 @@ use tonic::{Request, Status};
 
 use crate::api::admin::context::{AdminContext, CATCH_UP_TIMEOUT};
 use crate::api::admin::job_status::job_status;
-use crate::api::admin::leader_router::{apply_at_leader, at_leader};
+use crate::api::admin::leader_router::{
+    LEADER_STATUS_TIMEOUT, apply_at_leader, ask_leader, at_leader,
+};
 use crate::api::admin::operator::operator_of;
 use crate::api::admin::rights::sees;
 use crate::api::admin::statuses::refused;
@@ -56,12 +58,16 @@ fn unchanged(context: &AdminContext, spec: &JobSpec, if_version: Option<u64>) ->
     is_same.then_some(job.version)
 }
 
-/// Returns the status of one job.
+/// Returns the status of one job. Only the leader knows its loads and connections. If it does not answer, the reply has
+/// what this node knows.
 pub(super) async fn get(
     context: &AdminContext,
     request: Request<pb::GetJobRequest>,
 ) -> Result<pb::JobStatus, Status> {
     let name = job_name(&request.get_ref().name)?;
+    if let Ok(Some(status)) = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, get_job).await {
+        return Ok(status);
+    }
     let state = context.consensus.state();
     let job = state.job(&name).map_err(|error| refused(&error))?;
     let offered = context.leader.caller_totals().remove(&name).unwrap_or_default();
