@@ -94,14 +94,13 @@ fn state(tasks: u64) -> ClusterState {
     state
 }
 
-/// Returns the processor time of all threads of a process.
+/// Returns the processor time of a process, in steps of 10 ms. A sum over its threads would be finer, but it falls when a thread ends.
 pub(crate) fn processor_time(process: u32) -> Duration {
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
-    let time = |thread: std::io::Result<std::fs::DirEntry>| {
-        let text = std::fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
-        text.split(' ').next()?.parse::<u64>().ok()
-    };
-    Duration::from_nanos(threads.filter_map(time).sum())
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
+    // `utime` and `stime` of proc_pid_stat(5). The name before them may have spaces.
+    let (_, fields) = stat.rsplit_once(") ").unwrap();
+    let ticks = fields.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap());
+    Duration::from_millis(10 * ticks.sum::<u64>())
 }
 
 /// Returns the share of a core that a process uses for a while.

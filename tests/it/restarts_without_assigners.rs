@@ -45,19 +45,26 @@ fn routing_goes_on_without_any_assigner_and_can_even_begin() {
         ])
     };
     let _tasks = [task("kv-0"), task("kv-1")];
-    until("both tasks to serve", || {
-        let job = json(&["job", "get", "kv", "-o", "json", "--assigners", &node]);
-        (job["tasks"].as_array()?.len() == 2 && job["unserved"] == 0).then_some(())
+    let slices = || {
+        let shown = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &node]);
+        shown["slices"].as_array().unwrap().clone()
+    };
+    let serves = |task: &str| slices().iter().any(|slice| slice["replicas"][0]["task"] == task);
+    until("both tasks to serve", || (serves("kv-0") && serves("kv-1")).then_some(()));
+    // If the last assigner dies during a move, a proxy may miss the newest assignment. That is not the subject here.
+    assert!(run_with(&["assignment", "freeze", "kv", "--assigners", &node], "").status.success());
+    until("the moves to end", || {
+        slices().iter().all(|slice| slice["transit"].is_null()).then_some(())
     });
     let proxy = |listen: &str, admin: &str, more: &[&str]| {
         let args = ["proxy", "--listen", listen, "--admin", admin, "--assigners", &node];
         Process::start(&[&args[..], more].concat())
     };
     let routes = |listen: &str| {
-        until("the proxy to route", || {
-            let put = ask(at(listen), "PUT", "/kv/a", "hello")?;
-            (put.status == 204).then_some(())
-        });
+        let is_taken = |key| {
+            ask(at(listen), "PUT", &format!("/kv/{key}"), "v").is_some_and(|put| put.status == 204)
+        };
+        until("the proxy to route", || (0..32).all(is_taken).then_some(()));
     };
     let _first = proxy(&first, &first_admin, &["--watch-listen", &watch, "--cache", &cache]);
     routes(&first);

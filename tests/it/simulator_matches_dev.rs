@@ -24,7 +24,7 @@ use mandoline_sim::timed_request::TimedRequest;
 use serde_json::Value;
 
 use crate::callers::my_turn_blocking;
-use crate::harness::{Process, json, until};
+use crate::harness::{Process, json, mandoline, until};
 use crate::rehearsal::{Rehearsal, RehearsalFigures};
 
 const TASKS: usize = 5;
@@ -111,7 +111,7 @@ fn simulated(events: &[TimedRequest], Start { layout, leaves }: &Start) -> Vec<R
 fn real(path: &Path) -> (Value, Start) {
     let (tasks, rate) = (TASKS.to_string(), RATE.to_string());
     let length = format!("{}s", LENGTH.as_secs());
-    let mut dev = Process::start(&[
+    let mut command = mandoline(&[
         "dev",
         "--json",
         "--port-base",
@@ -121,7 +121,7 @@ fn real(path: &Path) -> (Value, Start) {
         "--tasks",
         &tasks,
         "--replay",
-        path.to_str().unwrap(),
+        "-",
         "--rate",
         &rate,
         "--for",
@@ -131,6 +131,9 @@ fn real(path: &Path) -> (Value, Start) {
         "--drain-task-at",
         &format!("{}s", DRAIN_AT.as_secs()),
     ]);
+    let (input, mut feed) = std::io::pipe().unwrap();
+    command.stdin(input);
+    let mut dev = Process::spawn(command);
     let node = dev.line("assigners ").split_whitespace().next().unwrap().to_owned();
     // On a busy machine, the last task may join a moment later.
     let shown = until("every task to have slices", || {
@@ -150,6 +153,9 @@ fn real(path: &Path) -> (Value, Start) {
     let replicas = slices.iter().map(|slice| &slice["replicas"][0]);
     let leaves = replicas.into_iter().find(|replica| replica["task"] == "kv-0").unwrap();
     let leaves = SessionId(leaves["session"].as_u64().unwrap());
+    // The load begins now. The run ends before the trace does, which breaks the pipe.
+    drop(std::io::copy(&mut std::fs::File::open(path).unwrap(), &mut feed));
+    drop(feed);
     assert_eq!(dev.ended(), Some(0), "{}", dev.stderr());
     let out = dev.stdout();
     let sums: Value = serde_json::from_str(out.lines().last().unwrap()).unwrap();

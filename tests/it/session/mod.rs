@@ -190,8 +190,12 @@ fn task(cluster: &Cluster, number: u16) -> Builder {
 async fn ready(slicelet: &Slicelet) -> SessionId {
     let ready = timeout(PATIENCE, slicelet.ready()).await;
     ready.unwrap_or_else(|_| panic!("never ready: {slicelet:?}")).unwrap();
-    let State::Attached { session, .. } = slicelet.state() else { panic!("just attached") };
-    session
+    // On a busy machine, the task may already be looking for the leader again.
+    eventually("a session", || match slicelet.state() {
+        State::Attached { session, .. } => Some(session),
+        _ => None,
+    })
+    .await
 }
 
 async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> bool) {
@@ -254,7 +258,11 @@ async fn load_that_tasks_count_reaches_the_balancer() {
 
 #[tokio::test]
 async fn a_task_outlives_the_leader() {
-    let mut cluster = Cluster::with_job(3).await;
+    let mut cluster = Cluster::start(3).await;
+    // The task has three heartbeats to come back, and loses half of that to the silent node. Quick ones would leave a
+    // busy machine no time.
+    let spec = JobSpec { heartbeat: Duration::from_secs(2), ..quick() };
+    cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     let slicelet = task(&cluster, 1).start().unwrap();
     let session = ready(&slicelet).await;
     comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
