@@ -170,7 +170,7 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
     let (mut heartbeats, mut watches) = (vec![], vec![]);
-    for round in 0..number("MANDOLINE_ROUNDS", 10).next_multiple_of(2) {
+    for round in 0..number("MANDOLINE_ROUNDS", 20).next_multiple_of(2) {
         // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;
         let origin = Instant::now();
