@@ -13,11 +13,13 @@ use mandoline_distributor::node_address::NodeAddress;
 use mandoline_distributor::serve::{DocumentsService, FlagsService, WatchService};
 use mandoline_distributor::server::access::connector;
 use mandoline_distributor::server::admission::PortRoutes;
+use mandoline_distributor::server::autosharding::Autosharding;
 use mandoline_distributor::server::certificates::{CertificateError, ServerTls};
 use mandoline_distributor::server::connections::PortKind;
 use mandoline_distributor::server::guard::AccessGuard;
-use mandoline_distributor::server::port::{PortSecurity, ServeError, serve};
-use mandoline_distributor::server::sse_watch::{self, HubSource};
+use mandoline_distributor::server::job_access::{HubSource, JobAccess};
+use mandoline_distributor::server::load_relay::LoadRelay;
+use mandoline_distributor::server::port::{PortSecurity, ServeError, job_routes, serve};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -166,6 +168,10 @@ impl Assigner {
         let recording = heat.clone().run(consensus.clone(), node.clone());
         streams.spawn(closing.clone().run_until_cancelled_owned(recording));
         let connector = connector(&access).with_node_proof(operators);
+        let relay = LoadRelay::default();
+        // This node tells the relay who leads.
+        let relaying = relay.clone().run(hub.clone(), vec![seat.client], connector.clone());
+        streams.spawn(closing.clone().run_until_cancelled_owned(relaying));
         let counted = metrics.clone();
         let watched = (alarms.clone(), heat, entrance.guard().counts());
         let admin = AdminService::new(consensus.clone(), node.clone(), connector, counted, watched);
@@ -175,12 +181,11 @@ impl Assigner {
         let proxies = ProxyService::new(consensus.clone(), node.clone(), rejected_documents);
         let follower = consensus.clone();
         let follows_leader = move || follower.status().role != RaftRole::Follower { leader: None };
-        let feed = sse_watch::routes(
-            HubSource::Node(Arc::new(follows_leader)),
-            hub.clone(),
-            entrance.guard(),
-            closing.clone(),
-        );
+        let source = HubSource::Node(Arc::new(follows_leader));
+        let jobs = JobAccess { source, hub: hub.clone(), guard: entrance.guard() };
+        let feed = job_routes(&jobs, &relay, closing.clone());
+        let autosharding =
+            Autosharding::server(config.autosharding.then_some(jobs), closing.clone());
         let pages = Arc::new(NodePages {
             consensus: consensus.clone(),
             hub: hub.clone(),
@@ -196,7 +201,8 @@ impl Assigner {
             .add_service(proxies)
             .add_service(watch)
             .add_service(flags)
-            .add_service(documents);
+            .add_service(documents)
+            .add_service(autosharding);
         let page = web_page::routes(WebPage {
             admin: admin.clone(),
             guard: entrance.guard(),

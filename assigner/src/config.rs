@@ -26,6 +26,8 @@ pub struct AssignerConfig {
     pub access: AccessConfig,
     /// The token that changes by people need. `None`: they need no more than other calls.
     pub operator_token: Option<JoinToken>,
+    /// Whether the node serves the autosharding protocol.
+    pub autosharding: bool,
 }
 
 /// A node's way into a cluster. Only the first start counts: later starts find the answer on disk.
@@ -100,6 +102,7 @@ mod tests {
             start: StartMode::Init,
             access,
             operator_token: None,
+            autosharding: false,
         }
     }
 

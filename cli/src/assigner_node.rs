@@ -82,6 +82,15 @@ pub(crate) struct AssignerArgs {
     /// Joins the cluster of the node at this peer address
     #[arg(long, env = "MANDOLINE_JOIN", value_name = "HOST:PEER_PORT")]
     join: Option<Text<Address>>,
+    /// Experimental: also serves the autosharding protocol of gRPC's own clients (gRFC A119)
+    #[arg(
+        long,
+        env = "MANDOLINE_AUTOSHARDING",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    autosharding: Option<bool>,
     /// File with the token of operators. With it, tasks and proxies can change nothing by their own token: only callers
     /// with this one can change jobs, pauses, documents and members, and only nodes with it can join. Give all nodes the
     /// same file
@@ -111,6 +120,7 @@ impl AssignerArgs {
                 overlay!(self, from_file; peers, init, join);
             }
             overlay!(self, from_file; listen, peer_listen, advertise, data_dir, operator_token_file);
+            overlay!(self, from_file; autosharding);
             self.access.overlay(from_file.access);
         }
         let start = match (self.peers, self.init == Some(true), self.join) {
@@ -137,6 +147,7 @@ impl AssignerArgs {
             start,
             operator_token: self.operator_token_file.as_deref().map(read_token).transpose()?,
             access: self.access.load()?,
+            autosharding: self.autosharding == Some(true),
         })
     }
 }

@@ -25,7 +25,7 @@ use mandoline_core::user_error::UserError;
 use mandoline_distributor::server::access::connector;
 use mandoline_distributor::server::metric_table::{MetricRow, record};
 use mandoline_distributor::server::open_metrics::{self, OpenMetricsRecorder};
-use mandoline_distributor::server::port::serve_watch_and_pages;
+use mandoline_distributor::server::port::FollowerPort;
 use mandoline_input::overlay;
 use mandoline_input::text::{self, Text};
 use mandoline_input::units::HumanDuration;
@@ -48,8 +48,8 @@ use tracing::warn;
 /// It holds the assignments of its jobs in memory and sends each change once to every watcher. While all assigners are
 /// down, it serves the last assignments, also to new callers. With --cache-dir it does so even after a restart.
 ///
-/// Only assigners register tasks and take load reports. Tasks, and callers that report load, need the assigners'
-/// addresses too.
+/// Only assigners register tasks and take the load reports of clerks and proxies. So these need the assigners' addresses
+/// too. The distributor passes reports by plain HTTP on to an assigner among its upstreams.
 ///
 /// The same port serves /livez, /readyz (ready once the assignment of every job is known) and /metrics.
 #[derive(Debug, Default, Args, Deserialize)]
@@ -72,6 +72,15 @@ pub(crate) struct DistributorArgs {
     /// Directory for the last assignment of each job, to start from if no assigner answers [default: none]
     #[arg(long, env = "MANDOLINE_CACHE_DIR", value_name = "DIR")]
     cache_dir: Option<PathBuf>,
+    /// Experimental: also serves the autosharding protocol of gRPC's own clients (gRFC A119)
+    #[arg(
+        long,
+        env = "MANDOLINE_AUTOSHARDING",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    autosharding: Option<bool>,
     #[command(flatten)]
     access: AccessArgs,
 }
@@ -80,7 +89,7 @@ pub(crate) struct DistributorArgs {
 pub(crate) async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError> {
     if let Some(path) = &args.config {
         let from_file: DistributorArgs = yaml_file::read(path)?;
-        overlay!(args, from_file; jobs, upstream, listen, cache_dir);
+        overlay!(args, from_file; jobs, upstream, listen, cache_dir, autosharding);
         args.access.overlay(from_file.access);
     }
     let jobs = jobs(args.jobs)?;
@@ -138,7 +147,9 @@ pub(crate) async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError
     let names: Vec<&str> = jobs.iter().map(JobName::as_str).collect();
     eprintln!("distributor: serving {} at {listen}", names.join(", "));
     let pages = pages(Arc::new(FollowedJobs { jobs: followed, hub: hub.clone() }));
-    serve_watch_and_pages(listener, hub, pages, &access, stop)
+    let autosharding = args.autosharding == Some(true);
+    FollowerPort { hub, assigners: upstream, pages, autosharding, ..FollowerPort::default() }
+        .serve(listener, &access, stop)
         .await
         .map_err(|error| UserError::new("the server for callers failed").caused_by(&error))?;
     eprintln!("distributor: stopped");

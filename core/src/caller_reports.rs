@@ -16,6 +16,7 @@
 //! On its slices only the callers' reports count.
 
 mod comparison;
+pub mod key_counts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Deref};
@@ -273,6 +274,16 @@ impl CallerReports {
         merge_by_key(&mut hot, &named.collect::<Vec<_>>(), Add::add);
         hot
     }
+}
+
+/// Keeps only the heaviest slices, if there are more than a report may have.
+pub fn heaviest(mut parts: Vec<CallerLoad>) -> Vec<CallerLoad> {
+    if parts.len() > CALLER_SLICES_MAX {
+        parts.sort_unstable_by_key(|part| (std::cmp::Reverse(part.load), part.slice));
+        parts.truncate(CALLER_SLICES_MAX);
+        parts.sort_unstable_by_key(|part| part.slice);
+    }
+    parts
 }
 
 /// Returns the requests in a load over a window, in millionths.

@@ -424,6 +424,12 @@ enum NextMessage {
 }
 
 impl Subscription {
+    /// Notes why the watcher has rejected an assignment, or that it has accepted one. A watcher that rejects counts as
+    /// lagging.
+    pub fn note_rejection(&self, why: Option<&str>) {
+        self.topic.watchers.note_rejection(self.number, why);
+    }
+
     /// Returns the next message, as soon as there is one. Safe to cancel: no message is lost.
     pub async fn next(&mut self) -> Frame {
         loop {

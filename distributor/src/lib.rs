@@ -17,6 +17,8 @@ pub mod serve;
 pub mod clock;
 pub mod join_token;
 pub mod connect;
+pub mod dialer;
+pub mod leader_client;
 pub mod follow;
 pub mod follow_subject;
 pub mod follow_flags;

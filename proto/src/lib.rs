@@ -13,6 +13,9 @@ pub mod pb {
 /// Protocols of others, as far as Mandoline speaks them. They are generated from the schemas in `external`.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
 pub mod external {
+    pub mod autosharding {
+        include!("generated/google.cloud.autosharding.v1.rs");
+    }
     pub mod envoy_auth {
         include!("generated/envoy.service.auth.v3.rs");
     }
@@ -36,6 +39,7 @@ pub mod task;
 pub mod transfer;
 pub mod job;
 pub mod update;
+pub mod autosharding;
 pub mod flags;
 pub mod documents;
 pub mod purges;

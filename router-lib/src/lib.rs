@@ -76,8 +76,6 @@ mod counters;
 mod key_texts;
 mod hot;
 pub mod spill;
-mod dialer;
-mod leader_client;
 mod runtime_thread;
 pub mod clerk;
 pub mod documents;

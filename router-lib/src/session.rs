@@ -18,13 +18,13 @@ use mandoline_core::delta::Delta;
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
+use mandoline_distributor::dialer::Dialer;
 use mandoline_distributor::job_callers::job_callers;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use tokio::time::{Instant, timeout};
 
-use crate::dialer::Dialer;
 use crate::owned_slices::load_report::ReportPeriod;
 use crate::owned_slices::pending_holdings::AfterSession;
 use crate::session::assignment_feed::AssignmentFeed;

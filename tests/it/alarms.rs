@@ -23,7 +23,7 @@ pub(crate) fn raised(assigner: &str, name: &str) -> Value {
     raised_with(assigner, name, access)
 }
 
-fn raised_with(assigner: &str, name: &str, access: &[&str]) -> Value {
+pub(crate) fn raised_with(assigner: &str, name: &str, access: &[&str]) -> Value {
     let line = format!("mandoline_assigner_alarms{{alarm=\"{name}\"}} ");
     let is_counted = || {
         let page = ask(assigner.parse().unwrap(), "GET", "/metrics", "")?.body;

@@ -303,7 +303,8 @@ async fn call(port: &str, path: &str, message: Vec<u8>, token: &str) -> String {
     framed.put_u8(0);
     framed.put_u32(message.len().try_into().unwrap());
     framed.put_slice(&message);
-    let request = http::Request::post(format!("http://{port}/mandoline.v1.{path}"))
+    let package = if path.contains('.') { "" } else { "mandoline.v1." };
+    let request = http::Request::post(format!("http://{port}/{package}{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("authorization", format!("Bearer {token}"));
@@ -372,7 +373,7 @@ fn teams_are_apart() {
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         start(&[&args[..], how, &shared].concat(), "nodes")
     };
-    let _first = node(0, &["--init"]);
+    let _first = node(0, &["--init", "--autosharding"]);
     let _second = node(1, &["--join", &ports[1]]);
     let at = ["--assigners", &ports[0]];
     let operate = |args: &[&str], input: &str| {
@@ -452,8 +453,17 @@ fn teams_are_apart() {
             assert!(is_refused && is_silent(&heard), "{path} at {port}: {heard}");
         }
     }
+    let report = http::Request::post(format!("http://{}/api/v1/jobs/sessions/load", ports[4]));
+    let report = report.header("authorization", format!("Bearer {carts}")).body(Body::empty());
+    let heard = runtime.block_on(exchange(&ports[4], report.unwrap()));
+    assert!(heard.starts_with("403"), "{heard}");
+    let watch = "google.cloud.autosharding.v1.AutoshardingService/WatchShardingAssignment";
+    let first = crate::autosharding::first_message("sessions", 0).encode_to_vec();
+    let heard = runtime.block_on(call(&ports[0], watch, first, carts));
+    assert!(heard.contains(&format!("\"grpc-status\": \"{PERMISSION_DENIED}\"")), "{heard}");
     for (path, status, at) in [
         ("/api/v1/jobs/sessions/watch", "403", &[0, 2, 4, 7][..]),
+        ("/api/v1/jobs/sessions/owner?key=k", "403", &[0, 2, 4, 7]),
         ("/api/jobs/sessions/tasks/sess-0/may-restart", "403", &[0, 2]),
         // The page asks its user for another token then.
         ("/ui/api/events?job=sessions", "401", &[0, 2]),

@@ -11,62 +11,9 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
 use mandoline_core::key_source::RequestParts;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use crate::harness::{PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until};
-
-/// Assigner nodes as processes.
-struct Nodes {
-    nodes: Vec<Process>,
-    ports: Vec<u16>,
-    list: String,
-    _data: TempDir,
-}
-
-impl Nodes {
-    fn start(count: usize, more: &[&str]) -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let all = free_ports(2 * count);
-        let (ports, peers) = all.split_at(count);
-        let seat = |(client, peer)| format!("127.0.0.1:{client}/{peer}");
-        let seats: Vec<String> = ports.iter().zip(peers).map(seat).collect();
-        let node = |index: usize| {
-            let (listen, peer) = (local(ports[index]).to_string(), local(peers[index]).to_string());
-            let dir = data.path().join(index.to_string());
-            let own = ["assigner", "--listen", &listen, "--peer-listen", &peer];
-            let both = ["--peers", &seats.join(","), "--data-dir", dir.to_str().unwrap()];
-            Process::start(&[&own[..], &both, more].concat())
-        };
-        let nodes = (0..count).map(node).collect();
-        for port in ports {
-            until("a node to be ready", || {
-                ask(local(*port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-            });
-        }
-        let list: Vec<String> = ports.iter().map(|port| local(*port).to_string()).collect();
-        Self { nodes, ports: ports.to_vec(), list: list.join(","), _data: data }
-    }
-
-    fn make_job(&self) {
-        let spec = "name: kv\nheartbeat: 500ms\nreport_every: 500ms\nbalance_every: 1s\n";
-        let applied = run_with(&["job", "apply", "-", "--assigners", &self.list], spec);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
-    }
-
-    fn task(&self, name: &str) -> Process {
-        let own = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0"];
-        Process::start(&[&own[..], &["--assigners", &self.list]].concat())
-    }
-
-    fn shown(&self) -> Value {
-        json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list])
-    }
-
-    fn pin(&self, slice: &str, task: &str) {
-        let pinned = run(&["assignment", "pin", "kv", slice, task, "--assigners", &self.list]);
-        assert!(pinned.status.success(), "{}", text(&pinned.stderr));
-    }
-}
+use crate::harness::{PATIENCE, ask, local, run_with, text, until};
+use crate::nodes::Nodes;
 
 /// An event.
 #[derive(Debug, Default)]

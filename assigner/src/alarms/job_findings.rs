@@ -114,7 +114,17 @@ fn tasks_without_secret(job: &Job) -> Option<Finding> {
 
 /// Returns a finding for each caller without the newest assignment.
 pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
-    let one = |LaggingWatcher { job, number, name, has, newest }: LaggingWatcher| {
+    let one = |LaggingWatcher { job, number, name, has, newest, rejection }: LaggingWatcher| {
+        if let Some(why) = rejection {
+            return Finding {
+                kind: AlarmKind::CallersLag,
+                about: AlarmSubject::Job(job),
+                detail: number.to_string(),
+                what: format!("{name} rejects the assignment: {why}"),
+                advice: "check that its gRPC version fits this protocol (docs/grpc.md). It still uses the old assignment"
+                    .to_owned(),
+            };
+        }
         let known = has.map_or_else(|| "nothing".to_owned(), |has| has.to_string());
         Finding {
             kind: AlarmKind::CallersLag,

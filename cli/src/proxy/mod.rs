@@ -35,7 +35,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::server::access::AccessConfig;
-use mandoline_distributor::server::port::serve_peers;
+use mandoline_distributor::server::port::FollowerPort;
 use mandoline_input::text::Text;
 use mandoline_input::units::{ByteSize, HumanDuration};
 use mandoline_input::yaml_file::log_warning;
@@ -250,6 +250,8 @@ async fn serve(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     eprintln!("proxy: requests for {} at {}", settings.jobs(), places.join(", "));
     // This task ends by itself after a second.
     drop(tokio::spawn(report_unknown_jobs(kept.clerks())));
+    let port =
+        FollowerPort { hub, assigners: settings.assigners(), calls: lender, ..Default::default() };
     let reload = ConfigReload {
         args,
         pending: None,
@@ -263,7 +265,8 @@ async fn serve(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     };
     let reloading = tokio::spawn(reload.run(stop.clone()));
     match watch {
-        Some(listener) => serve_peers(listener, hub, lender, &access, stop.clone())
+        Some(listener) => port
+            .serve(listener, &access, stop.clone())
             .await
             .map_err(|error| UserError::new("the server for watchers failed").caused_by(&error))?,
         None => stop.cancelled().await,

@@ -56,7 +56,8 @@ impl ClusterState {
         id: ClusterId,
         nodes: u64,
     ) -> Self {
-        let mut state = self.restored(id, now.as_millis());
+        // The autosharding protocol has only the seconds of an incarnation.
+        let mut state = self.restored(id, now.as_millis().max(self.incarnation + 1_000));
         state.last_node = state.last_node.max(nodes);
         let age = Duration::from_millis(now.as_millis().saturating_sub(saved_at.as_millis()));
         let pauses = self.pauses_after(age).pauses;

@@ -20,6 +20,8 @@ pub struct LaggingWatcher {
     pub has: Option<Generation>,
     /// The newest generation.
     pub newest: Generation,
+    /// Its reason, if it has rejected the last assignment that it got.
+    pub rejection: Option<Arc<str>>,
 }
 
 /// The watchers of one job.
@@ -33,13 +35,15 @@ pub(super) struct WatcherList {
 struct Watcher {
     name: Arc<str>,
     has: Option<Generation>,
+    rejection: Option<Arc<str>>,
 }
 
 impl WatcherList {
     /// Adds a watcher, and returns its number.
     pub(super) fn add(&self, name: &str, has: Option<Generation>) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed);
-        self.with(|watchers| watchers.insert(number, Watcher { name: name.into(), has }));
+        let watcher = Watcher { name: name.into(), has, rejection: None };
+        self.with(|watchers| watchers.insert(number, watcher));
         number
     }
 
@@ -50,6 +54,13 @@ impl WatcherList {
         });
     }
 
+    /// Notes why a watcher has rejected an assignment, or that it has accepted one.
+    pub(super) fn note_rejection(&self, number: u64, why: Option<&str>) {
+        self.with(|watchers| {
+            watchers.entry(number).and_modify(|watcher| watcher.rejection = why.map(Arc::from));
+        });
+    }
+
     pub(super) fn remove(&self, number: u64) {
         self.with(|watchers| watchers.remove(&number));
     }
@@ -57,13 +68,15 @@ impl WatcherList {
     /// Returns the watchers that lack the newest generation.
     pub(super) fn behind(&self, job: &JobName, newest: Generation) -> Vec<LaggingWatcher> {
         self.with(|watchers| {
-            let behind = watchers.iter().filter(|(_, watcher)| watcher.has < Some(newest));
+            let behind =
+                watchers.iter().filter(|(_, it)| it.has < Some(newest) || it.rejection.is_some());
             let lagging = |(number, watcher): (&u64, &Watcher)| LaggingWatcher {
                 job: job.clone(),
                 number: *number,
                 name: Arc::clone(&watcher.name),
                 has: watcher.has,
                 newest,
+                rejection: watcher.rejection.clone(),
             };
             behind.map(lagging).collect()
         })

@@ -7,21 +7,26 @@ use std::time::Duration;
 
 use crate::cross_site::KnownHosts;
 use futures_util::future::BoxFuture;
+use mandoline_core::task::Address;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::hub::Hub;
 use crate::join_token::JoinToken;
 use crate::serve::{DocumentsService, FlagsService, WatchService};
-use crate::server::access::AccessConfig;
+use crate::server::access::{AccessConfig, connector};
 use crate::server::admission::PortRoutes;
+use crate::server::autosharding::Autosharding;
 use crate::server::certificates::{CertificateError, ServerTls};
 use crate::server::connections::{PortKind, accept};
 use crate::server::guard::AccessGuard;
-use crate::server::sse_watch::{self, HubSource};
+use crate::server::job_access::{HubSource, JobAccess};
+use crate::server::load_relay::LoadRelay;
+use crate::server::{load_call, owner_call, sse_watch};
 
 /// A reason why a port is not served.
 #[derive(Debug, thiserror::Error)]
@@ -120,44 +125,51 @@ async fn run_server(
     }
 }
 
-/// Serves watches from a hub, over gRPC and server-sent events, and `calls`, until `stop`. Proxies serve their peers with
-/// it.
-pub async fn serve_peers(
-    listener: TcpListener,
-    hub: Hub,
-    calls: Routes,
-    access: &AccessConfig,
-    stop: CancellationToken,
-) -> Result<(), ServeError> {
-    serve_all(listener, hub, (calls, axum::Router::new()), access, stop).await
+/// Returns the calls of plain HTTP about a job: its watch, the owner of a key, and load reports.
+pub fn job_routes(jobs: &JobAccess, relay: &LoadRelay, stop: CancellationToken) -> axum::Router {
+    sse_watch::routes(jobs.clone(), stop)
+        .merge(owner_call::routes(jobs.clone(), relay.clone()))
+        .merge(load_call::routes(jobs.clone(), relay.clone()))
 }
 
-/// Serves watches from a hub, over gRPC and server-sent events, with HTTP pages beside them, until `stop`. Distributors
-/// use it. The pages need no token.
-pub async fn serve_watch_and_pages(
-    listener: TcpListener,
-    hub: Hub,
-    pages: axum::Router,
-    access: &AccessConfig,
-    stop: CancellationToken,
-) -> Result<(), ServeError> {
-    serve_all(listener, hub, (Routes::default(), pages), access, stop).await
+/// What a distributor or a proxy serves to the processes that follow it.
+#[derive(Default)]
+pub struct FollowerPort {
+    /// The assignments, the flags and the documents.
+    pub hub: Hub,
+    /// The addresses at which this process finds the leader, for the load that others report to it.
+    pub assigners: Vec<Address>,
+    /// Further gRPC calls.
+    pub calls: Routes,
+    /// Pages that need no token.
+    pub pages: axum::Router,
+    /// Whether it serves the autosharding protocol.
+    pub autosharding: bool,
 }
 
-async fn serve_all(
-    listener: TcpListener,
-    hub: Hub,
-    (calls, pages): (Routes, axum::Router),
-    access: &AccessConfig,
-    stop: CancellationToken,
-) -> Result<(), ServeError> {
-    let entrance = PortSecurity::new(access, &[])?;
-    let api = sse_watch::routes(HubSource::Follower, hub.clone(), entrance.guard(), stop.clone());
-    let calls = calls
-        .add_service(WatchService::new(hub.clone(), stop.clone()))
-        .add_service(FlagsService::new(hub.clone(), stop.clone()))
-        .add_service(DocumentsService::new(hub, stop.clone()));
-    serve(listener, PortKind::Clients, PortRoutes { calls, api, pages }, entrance, stop).await
+impl FollowerPort {
+    /// Serves a socket until `stop`.
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        access: &AccessConfig,
+        stop: CancellationToken,
+    ) -> Result<(), ServeError> {
+        let Self { hub, assigners, calls, pages, autosharding } = self;
+        let entrance = PortSecurity::new(access, &[])?;
+        let guard = entrance.guard();
+        let jobs = JobAccess { source: HubSource::Follower, hub: hub.clone(), guard };
+        let relay = LoadRelay::default();
+        let api = job_routes(&jobs, &relay, stop.clone());
+        let calls = calls
+            .add_service(WatchService::new(hub.clone(), stop.clone()))
+            .add_service(FlagsService::new(hub.clone(), stop.clone()))
+            .add_service(DocumentsService::new(hub.clone(), stop.clone()))
+            .add_service(Autosharding::server(autosharding.then_some(jobs), stop.clone()));
+        let _relay =
+            AbortOnDropHandle::new(tokio::spawn(relay.run(hub, assigners, connector(access))));
+        serve(listener, PortKind::Clients, PortRoutes { calls, api, pages }, entrance, stop).await
+    }
 }
 
 /// The most connections that wait for the server, which takes them at once.
@@ -195,7 +207,8 @@ mod tests {
         let stopped = stop.clone();
         let pages = axum::Router::new().route("/livez", get(async || "ok\n"));
         tokio::spawn(async move {
-            serve_watch_and_pages(listener, Hub::new(), pages, &access, stopped).await.unwrap();
+            let port = FollowerPort { pages, ..FollowerPort::default() };
+            port.serve(listener, &access, stopped).await.unwrap();
         });
         (address, stop.drop_guard())
     }

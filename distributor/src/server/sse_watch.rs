@@ -6,15 +6,14 @@
 //! one in pieces. So a watcher costs one piece, and a reference to an assignment that is in memory anyway.
 
 use std::convert::Infallible;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
@@ -23,7 +22,6 @@ use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
 use mandoline_core::delta::{Delta, TaskChange};
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::Transit;
-use mandoline_core::name::JobName;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskPhase};
 use mandoline_proto::update::{Assembler, Update};
@@ -33,10 +31,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::callers::Need;
-use crate::hub::{Hub, Subscription, SubscriptionUpdate};
-use crate::server::admission::answer;
-use crate::server::guard::AccessGuard;
+use crate::hub::{Subscription, SubscriptionUpdate};
+use crate::server::job_access::{JobAccess, JobRequestError};
 
 /// The most HTTP watchers of one node. Each event is encoded for each of them, in some 10 ms for 10,000 slices. gRPC
 /// watchers share one encoding, so there may be many more of them.
@@ -49,103 +45,33 @@ const ITEMS_PER_PIECE: usize = 256;
 /// The client's wait, in milliseconds, before it reconnects by itself.
 const RETRY: &str = "retry: 1000\n\n";
 
-/// The source of the hub. It decides the answer for an unknown job.
-#[derive(Clone)]
-pub enum HubSource {
-    /// An assigner node. It knows every job while it follows a leader, which this function reports.
-    Node(Arc<dyn Fn() -> bool + Send + Sync>),
-    /// A distributor or a proxy. It knows only its own jobs, once it has received their assignments.
-    Follower,
-}
-
-impl HubSource {
-    fn unknown_job_error(&self, job: JobName) -> SseWatchError {
-        match self {
-            Self::Node(follows_leader) if follows_leader() => SseWatchError::NoSuchJob(job),
-            Self::Node(_) => SseWatchError::NotReady(job),
-            Self::Follower => SseWatchError::NotHeard(job),
-        }
-    }
-}
-
 /// Returns the route of the watch. It requires the cluster's token, like every call.
-pub fn routes(teller: HubSource, hub: Hub, guard: AccessGuard, stop: CancellationToken) -> Router {
-    let places = Arc::new(Semaphore::new(WATCHERS_MAX));
-    let source = SseWatchService { teller, hub, guard, places, stop };
+pub fn routes(jobs: JobAccess, stop: CancellationToken) -> Router {
+    let source = SseWatchService { jobs, places: Arc::new(Semaphore::new(WATCHERS_MAX)), stop };
     Router::new().route("/api/v1/jobs/{job}/watch", get(watch)).with_state(source)
 }
 
 #[derive(Clone)]
 struct SseWatchService {
-    teller: HubSource,
-    hub: Hub,
-    guard: AccessGuard,
+    jobs: JobAccess,
     places: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-/// A reason why a watch is rejected.
-#[derive(Debug, thiserror::Error)]
-enum SseWatchError {
-    #[error("{0}")]
-    Unauthenticated(String),
-    #[error("{0}")]
-    Forbidden(String),
-    #[error("job: {0}")]
-    Job(#[from] mandoline_core::name::NameError),
-    #[error("{field}: {problem}")]
-    Invalid { field: &'static str, problem: String },
-    #[error("unknown parameter {0:?}: the only one is known=INCARNATION.NUMBER")]
-    Parameter(String),
-    #[error("no job {0}: `mandoline job list` shows those that are")]
-    NoSuchJob(JobName),
-    #[error(
-        "this node has no source yet, so it cannot say whether job {0} exists: ask another node"
-    )]
-    NotReady(JobName),
-    #[error("nothing was heard of a job {0} here, or not yet: ask another, such as an assigner")]
-    NotHeard(JobName),
-    #[error(
-        "this node has reached its limit of {WATCHERS_MAX} HTTP watchers: use another node, or watch over gRPC"
-    )]
-    Full,
-    #[error(transparent)]
-    HubFull(#[from] crate::hub::TooManyWatchers),
-}
-
-impl IntoResponse for SseWatchError {
-    fn into_response(self) -> Response {
-        let status = match self {
-            Self::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-            Self::Forbidden(_) => StatusCode::FORBIDDEN,
-            Self::Job(_) | Self::Invalid { .. } | Self::Parameter(_) => StatusCode::BAD_REQUEST,
-            Self::NoSuchJob(_) => StatusCode::NOT_FOUND,
-            Self::NotReady(_) | Self::NotHeard(_) | Self::Full | Self::HubFull(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-        };
-        answer(status, &self.to_string())
-    }
-}
-
 async fn watch(
     State(source): State<SseWatchService>,
-    Path(job): Path<String>,
-    RawQuery(query): RawQuery,
     request: Parts,
-) -> Result<Response, SseWatchError> {
-    let caller = source.guard.admit(&request.headers, &request.extensions);
-    let caller =
-        caller.map_err(|status| SseWatchError::Unauthenticated(status.message().to_owned()))?;
-    let job = JobName::from_str(&job)?;
-    let allowed = caller.require(Need::Call(job.as_str()));
-    allowed.map_err(|status| SseWatchError::Forbidden(status.message().to_owned()))?;
-    let known = known(query.as_deref(), &request.headers)?;
-    let place = Arc::clone(&source.places).try_acquire_owned().map_err(|_| SseWatchError::Full)?;
-    let subscription = source.hub.subscribe(&job, known)?;
-    if source.hub.get(&job).is_none() {
-        return Err(source.teller.unknown_job_error(job));
-    }
+) -> Result<Response, JobRequestError> {
+    let (caller, job) = source.jobs.admit(&request)?;
+    let known = known(request.uri.query(), &request.headers).map_err(JobRequestError::invalid)?;
+    let place = Arc::clone(&source.places).try_acquire_owned().map_err(|_| {
+        JobRequestError::unavailable(format!(
+            "this node has reached its limit of {WATCHERS_MAX} HTTP watchers: use another node, or watch over gRPC"
+        ))
+    })?;
+    let subscription = source.jobs.hub.subscribe(&job, known);
+    let subscription = subscription.map_err(JobRequestError::unavailable)?;
+    source.jobs.assignment(&job)?;
     debug!(%job, ?known, "Watch by HTTP began");
     let feed = SseStream {
         subscription,
@@ -176,15 +102,17 @@ pub fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Respo
 }
 
 /// Returns the generation that the watcher has: from its last event if it reconnects by itself, else from the query.
-fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>, SseWatchError> {
+fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>, String> {
     let mut asked = None;
     for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let Some(value) = pair.strip_prefix("known=") else {
-            return Err(SseWatchError::Parameter(pair.chars().take(100).collect()));
+            let pair: String = pair.chars().take(100).collect();
+            return Err(format!(
+                "unknown parameter {pair:?}: the only one is known=INCARNATION.NUMBER"
+            ));
         };
         if asked.replace(generation("known", value)?).is_some() {
-            let problem = "is given twice".to_owned();
-            return Err(SseWatchError::Invalid { field: "known", problem });
+            return Err("known: is given twice".to_owned());
         }
     }
     let Some(last) = headers.get(LAST_EVENT_ID) else { return Ok(asked) };
@@ -192,9 +120,9 @@ fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>,
     generation(LAST_EVENT_ID, &last).map(Some)
 }
 
-fn generation(field: &'static str, text: &str) -> Result<Generation, SseWatchError> {
+fn generation(field: &'static str, text: &str) -> Result<Generation, String> {
     let short = text.chars().take(100).collect::<String>();
-    short.parse().map_err(|error| SseWatchError::Invalid { field, problem: format!("{error}") })
+    short.parse().map_err(|error| format!("{field}: {error}"))
 }
 
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -373,10 +301,12 @@ fn slice_json(slice: Slice, assigned: &SliceAssignment) -> Value {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use mandoline_core::name::JobName;
     use mandoline_core::slice_map::SliceMap;
     use mandoline_core::task::{SessionId, TaskInfo};
 
     use super::*;
+    use crate::hub::Hub;
 
     fn number(number: u64) -> Generation {
         Generation { incarnation: 1, number }

@@ -51,6 +51,7 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
             start: StartMode::Peers(seats.clone()),
             access: AccessConfig::default(),
             operator_token: None,
+            autosharding: false,
         };
         starting.push(spawn(index, config, listeners, seats[index].clone())?);
     }

@@ -11,23 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mandoline_core::caller_reports::{
-    AVOIDED_MAX, CALLER_SLICES_MAX, CallerId, CallerLoad, CallerReport,
-};
+use mandoline_core::caller_reports::{AVOIDED_MAX, CallerId, CallerLoad, CallerReport, heaviest};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::Connector;
-use mandoline_proto::pb::offer_reply::Reply;
-use mandoline_proto::pb::tasks_client::TasksClient;
-use mandoline_proto::task::caller_report_message;
+use mandoline_distributor::leader_client::LeaderClient;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::counters::{SliceCounters, per_second};
 use crate::hot::HotKeyFinder;
-use crate::leader_client::LeaderClient;
 use crate::snapshot::Snapshot;
 
 /// The report interval until the leader sends the job's.
@@ -109,16 +104,6 @@ impl OfferCounters {
     }
 }
 
-/// Keeps only the heaviest slices, if there are more than a report may have.
-fn heaviest(mut parts: Vec<CallerLoad>) -> Vec<CallerLoad> {
-    if parts.len() > CALLER_SLICES_MAX {
-        parts.sort_unstable_by_key(|part| (std::cmp::Reverse(part.load), part.slice));
-        parts.truncate(CALLER_SLICES_MAX);
-        parts.sort_unstable_by_key(|part| part.slice);
-    }
-    parts
-}
-
 /// The reporter of the offered load to the leader, period by period.
 pub(crate) struct OfferReporter {
     job: JobName,
@@ -176,20 +161,7 @@ impl OfferReporter {
 
     /// Sends a report. If no assigner accepts it, the next period tries again with new counts.
     async fn report(&mut self, offer: &CallerReport) {
-        let message = caller_report_message(&self.job, offer);
-        let ask = |channel| {
-            let message = message.clone();
-            async move {
-                let reply = TasksClient::new(channel).offer(message).await?.into_inner().reply;
-                Ok(match reply {
-                    Some(Reply::Taken(taken)) => Ok(taken.report_every_ms),
-                    Some(Reply::Redirect(leader)) => Err(Some(leader)),
-                    None => Err(None),
-                })
-            }
-        };
-        if let Ok(every_ms) = self.leader.report(ask).await {
-            let every = Duration::from_millis(every_ms);
+        if let Some(every) = self.leader.report_load(&self.job, offer).await {
             let is_sensible = (Duration::from_millis(10)..=WINDOW_MAX).contains(&every);
             self.every = if is_sensible { every } else { INITIAL_PERIOD };
             self.leader.set_interval(self.every);
@@ -200,6 +172,7 @@ impl OfferReporter {
 #[cfg(test)]
 mod tests {
     use mandoline_core::assignment::Assignment;
+    use mandoline_core::caller_reports::CALLER_SLICES_MAX;
     use mandoline_core::generation::Generation;
     use mandoline_core::report::HotKey;
     use mandoline_core::slice::Slice;

@@ -8,6 +8,8 @@ use mandoline_core::pause_flags::{PauseCounts, PauseReport};
 use mandoline_core::pause_tracker::PAUSE_REPORT_EVERY;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::Connector;
+use mandoline_distributor::dialer::random_seed;
+use mandoline_distributor::leader_client::LeaderClient;
 use mandoline_proto::flags::pause_report_message;
 use mandoline_proto::pb;
 use mandoline_proto::pb::proxies_client::ProxiesClient;
@@ -15,9 +17,6 @@ use mandoline_proto::pb::standing_reply::Reply;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::dialer::random_seed;
-use crate::leader_client::LeaderClient;
 
 /// The delay of a report about a change that is not urgent.
 const REPORT_DELAY: Duration = Duration::from_millis(500);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mandoline_core::lease::LeaseEvent;
 use mandoline_core::task::{Address, SessionId};
+use mandoline_distributor::dialer::PAUSE_MAX;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request;
 use tokio::time::Instant;
 
-use crate::dialer::PAUSE_MAX;
 use crate::owned_slices::load_report::FIRST_REPORT_EVERY;
 use crate::owned_slices::pending_holdings::AfterSession;
 use crate::session::heartbeat::{FIRST_HEARTBEAT, Heartbeats};
@@ -31,7 +31,7 @@ impl Session {
             self.link = LeaderLink::wait(self.heartbeat_timer.interval);
             return;
         }
-        self.link = match self.dialer.next() {
+        self.link = match self.dialer.next_assigner() {
             Err(pause) => {
                 self.serve_for_predecessor();
                 LeaderLink::wait(pause)
@@ -85,6 +85,7 @@ impl Session {
             }
             Err(AttachError::Failed(problem)) => {
                 tracing::debug!(%address, problem, "Could not attach to the assigner");
+                self.dialer.unreached(address.clone());
                 problem
             }
         };
@@ -169,7 +170,7 @@ impl Session {
             tracing::warn!(assigner = %by, %why, "The leader refused the task");
         }
         self.detach(why);
-        self.dialer.refused(by);
+        self.dialer.refused(by, code);
         self.dial();
     }
 

@@ -12,6 +12,7 @@ use mandoline_core::report::Size;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
 use mandoline_distributor::connect::Connector;
+use mandoline_distributor::dialer::random_seed;
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;
@@ -20,7 +21,6 @@ use tonic::transport::{Certificate, CertificateDer, ServerTlsConfig};
 
 use crate::boot_clock::LeaseClock;
 use crate::counters::ServedTotals;
-use crate::dialer::random_seed;
 use crate::disk_cache::{load_assignment, load_at_start};
 use crate::owned_slices::{OwnedSlices, SliceMeter, SlicesCallback};
 use crate::port_guard::{ClientCheck, PortGuard};

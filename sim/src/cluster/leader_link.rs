@@ -182,7 +182,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const PAUSE_REFUSED: Duration = Duration::from_secs(1);
 const HOPS_MAX: u32 = 3;
 
-/// Finds the leading assigner for a task, as `router-lib/src/dialer.rs` does, with numbers of machines instead of
+/// Finds the leading assigner for a task, as `distributor/src/dialer.rs` does, with numbers of machines instead of
 /// addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaderFinder {

@@ -53,6 +53,7 @@ impl Node {
             start,
             access: AccessConfig::default(),
             operator_token: None,
+            autosharding: false,
         };
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

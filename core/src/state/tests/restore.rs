@@ -27,6 +27,10 @@ fn a_restored_cluster_is_another_and_all_that_it_gives_is_greater() {
     let again = after.state.restored(NEW, 7);
     assert_eq!(again.incarnation, after.state.incarnation + 1);
     assert!(again.last_session > after.state.last_session + 1_000_000_000);
+    // The autosharding protocol sees only whole seconds.
+    let early = WallTime::from_millis(7);
+    let again = after.state.restored_at(early, early, NEW, 1);
+    assert_eq!(again.incarnation, after.state.incarnation + 1_000);
 }
 
 #[test]

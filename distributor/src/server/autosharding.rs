@@ -1,0 +1,255 @@
+//! The autosharding protocol of gRPC's own clients (gRFC A119). `docs/grpc.md` describes its use.
+//!
+//! The protocol has no deltas, so a client gets all slices after each move. All clients of a job share one encoding. A
+//! slow client skips outdated assignments.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use mandoline_core::assignment::Assignment;
+use mandoline_core::name::JobName;
+use mandoline_proto::autosharding::{encode_chunks, packed_generation};
+use mandoline_proto::external::autosharding::autosharding_service_server::{
+    AutoshardingService, AutoshardingServiceServer,
+};
+use mandoline_proto::external::autosharding::{
+    AssignmentAck, AssignmentMetadata, WatchShardingAssignmentRequest as ClientMessage,
+    WatchShardingAssignmentResponse as ServerMessage,
+};
+use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+use tracing::warn;
+
+use crate::caller::Caller;
+use crate::callers::Need;
+use crate::hub::Subscription;
+use crate::server::job_access::{JobAccess, UnknownJob};
+
+/// The timeout for the first message of a stream.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The largest message of a client. We ask for no load reports, so there are only short texts.
+const MESSAGE_MAX_BYTES: usize = 16 * 1024;
+/// The longest error text of a client, as the protocol says.
+const ERROR_MAX_CHARS: usize = 512;
+/// The length of a UUID as text.
+const UUID_CHARS: usize = 36;
+
+/// Serves `google.cloud.autosharding.v1.AutoshardingService`.
+#[derive(Clone)]
+pub struct Autosharding {
+    /// `None` if the protocol is off.
+    jobs: Option<JobAccess>,
+    /// The newest encoding of each job, while a client has it.
+    encodings: Arc<Mutex<BTreeMap<JobName, Weak<Encoding>>>>,
+    stop: CancellationToken,
+}
+
+/// An assignment and its chunks. The first client that needs the chunks encodes them.
+struct Encoding {
+    assignment: Arc<Assignment>,
+    chunks: OnceCell<Vec<Bytes>>,
+}
+
+impl Autosharding {
+    /// Serves `jobs` until `stop`. Without them, it tells clients how to turn the protocol on.
+    pub fn server(
+        jobs: Option<JobAccess>,
+        stop: CancellationToken,
+    ) -> AutoshardingServiceServer<Self> {
+        AutoshardingServiceServer::new(Self { jobs, encodings: Arc::default(), stop })
+            .max_decoding_message_size(MESSAGE_MAX_BYTES)
+    }
+
+    fn encoding(&self, assignment: Arc<Assignment>) -> Arc<Encoding> {
+        let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = encodings.get(&assignment.job).and_then(Weak::upgrade);
+        known.filter(|known| Arc::ptr_eq(&known.assignment, &assignment)).unwrap_or_else(|| {
+            let job = assignment.job.clone();
+            let encoding = Arc::new(Encoding { assignment, chunks: OnceCell::new() });
+            encodings.retain(|_, encoding| encoding.strong_count() > 0);
+            encodings.insert(job, Arc::downgrade(&encoding));
+            encoding
+        })
+    }
+}
+
+impl Encoding {
+    /// Encodes on a blocking thread, because an assigner's heartbeats run beside this.
+    async fn chunks(&self) -> Result<&Vec<Bytes>, Status> {
+        let assignment = Arc::clone(&self.assignment);
+        let encode = || spawn_blocking(move || encode_chunks(&assignment));
+        self.chunks.get_or_try_init(encode).await.map_err(|_| stopping())
+    }
+}
+
+#[tonic::async_trait]
+impl AutoshardingService for Autosharding {
+    type WatchShardingAssignmentStream = BoxStream<'static, Result<ServerMessage, Status>>;
+
+    async fn watch_sharding_assignment(
+        &self,
+        request: Request<Streaming<ClientMessage>>,
+    ) -> Result<Response<Self::WatchShardingAssignmentStream>, Status> {
+        let jobs = self.jobs.clone().ok_or_else(|| {
+            Status::unimplemented(
+                "the autosharding protocol is off here: start an assigner or a distributor with --autosharding",
+            )
+        })?;
+        let caller = Caller::of(request.extensions());
+        let mut messages = request.into_inner();
+        let first = timeout(OPENING_TIMEOUT, messages.message()).await.unwrap_or(Ok(None))?;
+        let config = first.and_then(|first| first.initial_client_config).ok_or_else(|| {
+            Status::invalid_argument("send initial_client_config first, within 5 s")
+        })?;
+        let job: JobName = config.target.parse().map_err(|error| {
+            Status::not_found(format!("the target must be the name of a job: {error}"))
+        })?;
+        caller.require(Need::Call(job.as_str()))?;
+        affinity_assignment(&jobs, &job)?;
+        let name = format!("gRPC client {}", printable(&config.client_uuid, UUID_CHARS));
+        let client = ClientStream {
+            subscription: jobs.hub.subscribe_as(&name, &job, None)?,
+            service: self.clone(),
+            jobs,
+            job,
+            name,
+            messages: Some(messages),
+            had: config.latest_generation,
+            sent: None,
+            complaint: String::new(),
+        };
+        let assignments = stream::unfold(Some(client), async |client| {
+            let mut client = client?;
+            Some(match client.next().await {
+                Ok(messages) => (messages.into_iter().map(Ok).collect(), Some(client)),
+                Err(status) => (vec![Err(status)], None),
+            })
+        });
+        Ok(Response::new(assignments.flat_map(stream::iter).boxed()))
+    }
+}
+
+/// The stream of one client.
+struct ClientStream {
+    service: Autosharding,
+    jobs: JobAccess,
+    job: JobName,
+    name: String,
+    subscription: Subscription,
+    /// `None` once the client has closed its side.
+    messages: Option<Streaming<ClientMessage>>,
+    /// The generation that the client had when it came.
+    had: i64,
+    /// The last assignment that was sent, with its generation.
+    sent: Option<(i64, Arc<Encoding>)>,
+    /// The client's last error text. The log has each only once in a row.
+    complaint: String,
+}
+
+impl ClientStream {
+    /// Returns the messages of the next assignment. It reads the client's messages meanwhile.
+    async fn next(&mut self) -> Result<Vec<ServerMessage>, Status> {
+        loop {
+            let message = async { Some(self.messages.as_mut()?.message().await) };
+            tokio::select! {
+                () = self.service.stop.cancelled() => return Err(stopping()),
+                Some(message) = message => self.read(message?)?,
+                _ = self.subscription.tell() => {
+                    if let Some(messages) = self.news().await? {
+                        return Ok(messages);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the messages of the newest assignment, unless the client has its slices already. Many generations differ
+    /// only in loads and hand-offs, which the protocol does not have.
+    async fn news(&mut self) -> Result<Option<Vec<ServerMessage>>, Status> {
+        let assignment = affinity_assignment(&self.jobs, &self.job)?;
+        let generation = packed_generation(assignment.generation).ok_or_else(|| {
+            Status::out_of_range(format!(
+                "generation {} does not fit the protocol: restore the cluster from a snapshot, which counts from 1",
+                assignment.generation
+            ))
+        })?;
+        if generation <= self.sent.as_ref().map_or(self.had, |(sent, _)| *sent) {
+            return Ok(None);
+        }
+        let encoding = self.service.encoding(assignment);
+        let chunks = encoding.chunks().await?;
+        if let Some((_, before)) = &mut self.sent
+            && before.chunks.get() == Some(chunks)
+        {
+            *before = encoding;
+            return Ok(None);
+        }
+        let chunk = |chunk: &Bytes| ServerMessage { chunk: Some(chunk.clone()), metadata: None };
+        let end = ServerMessage { chunk: None, metadata: Some(AssignmentMetadata { generation }) };
+        let messages = chunks.iter().map(chunk).chain([end]).collect();
+        self.sent = Some((generation, encoding));
+        Ok(Some(messages))
+    }
+
+    fn read(&mut self, message: Option<ClientMessage>) -> Result<(), Status> {
+        match message {
+            None => self.messages = None,
+            Some(ClientMessage { initial_client_config: Some(_), .. }) => {
+                return Err(Status::invalid_argument("send initial_client_config only once"));
+            }
+            Some(ClientMessage { assignment_ack: Some(ack), .. }) => self.acknowledged(&ack)?,
+            // A load report, or something newer.
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    fn acknowledged(&mut self, ack: &AssignmentAck) -> Result<(), Status> {
+        let AssignmentAck { generation, accepted, error_message } = ack;
+        let newest = self.sent.as_ref().map_or(self.had, |(sent, _)| *sent);
+        if *generation <= self.had || *generation > newest {
+            return Err(Status::invalid_argument(format!(
+                "assignment_ack names generation {generation}, which this stream has not sent"
+            )));
+        }
+        let why = match printable(error_message, ERROR_MAX_CHARS) {
+            why if why.is_empty() && !accepted => "it gives no reason".to_owned(),
+            why => why,
+        };
+        if !why.is_empty() && why != self.complaint {
+            warn!(job = %self.job, client = self.name, accepted, why, "A client found a fault in the assignment");
+        }
+        self.subscription.note_rejection((!accepted).then_some(&why));
+        self.complaint = why;
+        Ok(())
+    }
+}
+
+/// Returns the assignment of a job, if the protocol can serve it.
+fn affinity_assignment(jobs: &JobAccess, job: &JobName) -> Result<Arc<Assignment>, Status> {
+    let assignment = jobs.assignment(job).map_err(|why| match why {
+        UnknownJob::NotReady(_) => Status::unavailable(why.to_string()),
+        UnknownJob::NoSuchJob(_) | UnknownJob::NotHeard(_) => Status::not_found(why.to_string()),
+    })?;
+    if assignment.is_exclusive() {
+        return Err(Status::failed_precondition(format!(
+            "job {job} is exclusive, and this protocol has no hand-offs: call it by Mandoline's library or proxy"
+        )));
+    }
+    Ok(assignment)
+}
+
+/// Returns a client's text for logs and terminals.
+fn printable(text: &str, max_chars: usize) -> String {
+    text.chars().take(max_chars).map(|it| if it.is_control() { ' ' } else { it }).collect()
+}
+
+fn stopping() -> Status {
+    Status::unavailable("this node is shutting down: ask another one")
+}

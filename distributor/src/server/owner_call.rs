@@ -1,0 +1,144 @@
+//! `/api/v1/jobs/JOB/owner`: the task of a key by one HTTP call, for programs without a library and for other proxies.
+//! `docs/owner-call.md` describes it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
+use axum::http::request::Parts;
+use axum::response::Response;
+use axum::routing::any;
+use mandoline_core::assignment::Assignment;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts};
+use mandoline_core::task::TaskInfo;
+use serde_json::json;
+
+use crate::server::job_access::{JobAccess, JobRequestError};
+use crate::server::load_relay::LoadRelay;
+
+/// Returns the routes of the call. Envoy sends its client's method, and appends its client's path and query.
+pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {
+    let (key, count) = (Argument::named("key"), Argument::named("count"));
+    let service = OwnerService { jobs, relay, key, count, turn: AtomicUsize::new(0) };
+    Router::new()
+        .route("/api/v1/jobs/{job}/owner", any(owner))
+        .route("/api/v1/jobs/{job}/owner/", any(owner_by_headers))
+        .route("/api/v1/jobs/{job}/owner/{*rest}", any(owner_by_headers))
+        .with_state(Arc::new(service))
+}
+
+struct OwnerService {
+    jobs: JobAccess,
+    relay: LoadRelay,
+    key: Argument,
+    count: Argument,
+    /// Chooses among the replicas of a slice.
+    turn: AtomicUsize,
+}
+
+type Answer = Result<Response, JobRequestError>;
+
+async fn owner(State(service): State<Arc<OwnerService>>, request: Parts) -> Answer {
+    service.answer(&request, request.uri.query())
+}
+
+/// The query is that of the proxy's client, so it must not choose the key.
+async fn owner_by_headers(State(service): State<Arc<OwnerService>>, request: Parts) -> Answer {
+    service.answer(&request, None)
+}
+
+impl OwnerService {
+    fn answer(&self, request: &Parts, query: Option<&str>) -> Answer {
+        let (_, job) = self.jobs.admit(request)?;
+        let headers = RequestHeaders(&request.headers);
+        let parts = RequestParts { path: "", query, host: None, headers: &headers };
+        let key = SliceKey::of(&self.key.find(&parts).map_err(no_key)?);
+        let counts = match self.count.find(&parts).as_deref() {
+            Ok(b"1") => true,
+            Ok(b"0") | Err(KeyError::NoKey) => false,
+            _ => return Err(JobRequestError::invalid("count: give 1 or 0, once")),
+        };
+        let assignment = self.jobs.assignment(&job)?;
+        if counts {
+            self.relay.count(&assignment, key);
+        }
+        let task = self.choose(&assignment, key).ok_or_else(|| {
+            let why = format!("no task has this key: `mandoline job get {job}` shows the tasks");
+            JobRequestError::unavailable(why)
+        })?;
+        Ok(response(&assignment, key, task))
+    }
+
+    fn choose<'a>(&self, assignment: &'a Assignment, key: SliceKey) -> Option<&'a TaskInfo> {
+        let replica = match assignment.get(key).1.replicas.as_slice() {
+            [] => return None,
+            [only] => only,
+            several => &several[self.turn.fetch_add(1, Ordering::Relaxed) % several.len()],
+        };
+        Some(&assignment.tasks.get(&replica.session)?.info)
+    }
+}
+
+fn no_key(error: KeyError) -> JobRequestError {
+    JobRequestError::invalid(match error {
+        KeyError::NoKey | KeyError::Empty => {
+            format!("{error}: give it as ?key=KEY, or in the header mandoline-key")
+        }
+        _ => error.to_string(),
+    })
+}
+
+fn response(assignment: &Assignment, key: SliceKey, task: &TaskInfo) -> Response {
+    let (name, address) = (task.name.as_str(), task.address.as_str());
+    let generation = assignment.generation.to_string();
+    let body = json!({
+        "task": name,
+        "address": address,
+        "slice_key": key.to_string(),
+        "generation": generation,
+    });
+    let mut response = Response::new(format!("{body}\n").into());
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    for (header, text) in [(OWNER, address), (TASK, name), (GENERATION, &generation)] {
+        headers.insert(header, text.parse().expect("names and addresses are visible ASCII"));
+    }
+    response
+}
+
+const OWNER: HeaderName = HeaderName::from_static("mandoline-owner");
+const TASK: HeaderName = HeaderName::from_static("mandoline-task");
+const GENERATION: HeaderName = HeaderName::from_static("mandoline-generation");
+
+/// An argument of the call: the header `mandoline-NAME`, or else the query parameter `NAME`.
+struct Argument {
+    header: KeySource,
+    parameter: KeySource,
+}
+
+impl Argument {
+    fn named(name: &str) -> Self {
+        let header = KeySource::Header(format!("mandoline-{name}").into());
+        Self { header, parameter: KeySource::Query(name.into()) }
+    }
+
+    fn find<'a>(&self, parts: &RequestParts<'a, RequestHeaders<'_>>) -> KeyResult<'a> {
+        match self.header.key(parts) {
+            Err(KeyError::NoKey) => self.parameter.key(parts),
+            found => found,
+        }
+    }
+}
+
+struct RequestHeaders<'a>(&'a HeaderMap);
+
+impl Headers for RequestHeaders<'_> {
+    fn values<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a [u8]> {
+        self.0.get_all(name).into_iter().map(HeaderValue::as_bytes)
+    }
+}
