@@ -1,0 +1,9 @@
+# The job of all examples.
+name: web
+# Any server can answer any key, so several may share a hot key.
+replicas: {min: 1, max: all}
+# Shorter than the defaults, so that the balancer acts while you watch.
+report_every: 1s
+balance_every: 1s
+# Longer than the default, so that a busy machine loses no task.
+heartbeat: 5s
