@@ -1,0 +1,3 @@
+module mandoline
+
+go 1.25.0

@@ -1,0 +1,184 @@
+// The HTTP client that sends each request to its key's owner.
+
+package mandoline
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// DefaultTimeout is the default of [Transport.Timeout]. A crashed task's keys get a new owner well within it.
+	DefaultTimeout = 10 * time.Second
+	// lossCheckAfter spares most requests a goroutine, since their answers come sooner.
+	lossCheckAfter = 100 * time.Millisecond
+)
+
+var errLost = errors.New("it left the job before it answered")
+
+var defaultBase = &http.Transport{
+	// A dead host must not use up the time for finding the next owner. Two seconds allow for one lost packet.
+	DialContext:         (&net.Dialer{Timeout: 2 * time.Second}).DialContext,
+	TLSHandshakeTimeout: 10 * time.Second,
+	MaxIdleConnsPerHost: 256, // the default of 2 makes a busy caller reconnect all the time
+	IdleConnTimeout:     90 * time.Second,
+	ForceAttemptHTTP2:   true,
+}
+
+// Transport is an [http.RoundTripper] that sends each request to a task that has the request's key. The host in the URL
+// only becomes the Host header.
+//
+// If a task refuses the request or is unreachable, the transport sends the request again, to the key's next owner. If a
+// request breaks off, or its task is lost before it answers, the request may have had an effect. It is then sent again
+// only if it is idempotent: by its method, or by an Idempotency-Key header, as in [http.Transport].
+//
+// A request with a body is sent again only if it has GetBody. [http.NewRequest] sets that for bodies in memory.
+//
+// Do not change or copy a Transport after its first use.
+type Transport struct {
+	// Clerk follows the job. It is required.
+	Clerk *Clerk
+	// Key finds the key of a request. It is required.
+	Key KeyFunc
+	// Timeout limits the search for a task that accepts a request. Zero means DefaultTimeout. It does not limit the
+	// wait for that task's answer: use the request's context or [http.Client.Timeout].
+	Timeout time.Duration
+	// Base sends the requests. The default keeps many connections to each task, and uses no proxy. For TLS, use https
+	// URLs; the certificate must fit the task's address, or the ServerName of Base's TLS configuration.
+	Base http.RoundTripper
+
+	budget retryBudget
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
+	body := &requestBody{request: request}
+	defer body.closeIfUnused()
+	if t.Clerk == nil || t.Key == nil {
+		return nil, errors.New("mandoline.Transport needs a Clerk and a Key")
+	}
+	key, err := t.Key(request)
+	if err != nil {
+		return nil, err
+	}
+	t.budget.deposit()
+	timeout := cmp.Or(t.Timeout, DefaultTimeout)
+	search := newSearch(t.Clerk, key, timeout)
+	for {
+		task, failure := search.next()
+		if failure == nil {
+			response, err := t.attempt(request, body, task)
+			if err == nil {
+				return response, nil
+			}
+			failure = fmt.Errorf("task %s at %s: %w", task.Name, task.Address, err)
+			if !t.mayRetry(request, err) {
+				return nil, failure
+			}
+		}
+		if errors.Is(failure, errLost) {
+			search = newSearch(t.Clerk, key, timeout) // A task had accepted the request, so the time starts anew.
+		} else if err := search.wait(request.Context(), failure); err != nil {
+			return nil, t.Clerk.explain(fmt.Errorf("%w: %w", err, failure))
+		}
+	}
+}
+
+// CloseIdleConnections closes the idle connections of Base.
+func (t *Transport) CloseIdleConnections() {
+	closeIdleConnections(t.base())
+}
+
+// attempt sends the request to one task. A refusal is an error, unless the request cannot be sent again.
+func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task) (*http.Response, error) {
+	out := request.Clone(request.Context())
+	out.Host = cmp.Or(request.Host, request.URL.Host)
+	out.URL.Scheme, out.URL.Host = cmp.Or(request.URL.Scheme, "http"), task.Address
+	var err error
+	if out.Body, err = body.open(); err != nil {
+		return nil, err
+	}
+	var response *http.Response
+	if isIdempotent(request) && isReplayable(request) {
+		response, err = t.sendUnlessLost(out, task)
+	} else {
+		response, err = t.base().RoundTrip(out)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if refused := readRefusal(response); refused != nil && isReplayable(request) {
+		discard(response)
+		return nil, refused
+	}
+	return response, nil
+}
+
+// sendUnlessLost gives up with errLost if the task leaves the assignment first. A lost task may never answer.
+func (t *Transport) sendUnlessLost(request *http.Request, task *Task) (*http.Response, error) {
+	ctx, cancel := context.WithCancel(request.Context())
+	waiting, stopWaiting := context.WithCancel(ctx)
+	defer stopWaiting()
+	var decided atomic.Bool // The answer and the loss race. A later loss must not cut the answer's body.
+	check := time.AfterFunc(lossCheckAfter, func() {
+		isLost := t.Clerk.await(waiting, func(a *assignment) bool { return !a.has(task) }) == nil
+		if isLost && !decided.Swap(true) {
+			cancel()
+		}
+	})
+	defer check.Stop()
+
+	response, err := t.base().RoundTrip(request.WithContext(ctx))
+	if decided.Swap(true) {
+		if err == nil {
+			response.Body.Close()
+		}
+		err = errLost
+	}
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	response.Body = cancelOnClose(response.Body, cancel)
+	return response, nil
+}
+
+func (t *Transport) mayRetry(request *http.Request, err error) bool {
+	if request.Context().Err() != nil || !isReplayable(request) {
+		return false
+	}
+	var refused *refusal
+	var network *net.OpError
+	isUnreached := errors.As(err, &network) && network.Op == "dial"
+	if isUnreached || errors.As(err, &refused) || errors.Is(err, errLost) {
+		return true
+	}
+	return isIdempotent(request) && t.budget.withdraw()
+}
+
+func (t *Transport) base() http.RoundTripper {
+	if t.Base != nil {
+		return t.Base
+	}
+	return defaultBase
+}
+
+// isIdempotent follows RFC 9110, 9.2.2, and net/http's convention for other methods.
+func isIdempotent(request *http.Request) bool {
+	switch request.Method {
+	case "", http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace, http.MethodPut, http.MethodDelete:
+		return true
+	}
+	_, marked := request.Header["Idempotency-Key"]
+	return marked
+}
+
+func closeIdleConnections(transport http.RoundTripper) {
+	(&http.Client{Transport: transport}).CloseIdleConnections()
+}
