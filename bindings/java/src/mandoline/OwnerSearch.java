@@ -1,0 +1,94 @@
+// Chooses the task for each attempt of one request, and waits between attempts until a retry can succeed.
+package mandoline;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
+import java.io.IOException;
+import java.net.http.HttpTimeoutException;
+import java.util.List;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Predicate;
+
+final class OwnerSearch {
+    /** Tasks and callers get an assignment at the same moment, so the first pause is nearly always enough. */
+    private static final long PAUSE_FIRST = MILLISECONDS.toNanos(5);
+    private static final long PAUSE_MAX = MILLISECONDS.toNanos(320);
+
+    private final Clerk clerk;
+    private final long key;
+    private final long timeoutNanos;
+    private long began = System.nanoTime();
+    private long pause = PAUSE_FIRST;
+    /** The task of the last attempt, and the generation by which it was chosen. */
+    private Task asked;
+    private Generation askedBy = Generation.ZERO;
+
+    OwnerSearch(Clerk clerk, long key, long timeoutNanos) {
+        this.clerk = clerk;
+        this.key = key;
+        this.timeoutNanos = timeoutNanos;
+    }
+
+    /** Returns the task to ask, once the key has one. Among replicas it avoids the task of the last attempt. */
+    Task next() throws IOException, InterruptedException {
+        Assignment assignment = clerk.latest.get();
+        while (assignment.replicas(key).isEmpty()) {
+            if (!clerk.latest.await(newer -> !newer.replicas(key).isEmpty(), left())) {
+                throw timeout(clerk.generation().isEmpty()
+                        ? clerk.describeNotReady()
+                        : "the key has no task; see `mandoline status`");
+            }
+            assignment = clerk.latest.get();
+        }
+        if (assignment.generation.isAfter(askedBy)) {
+            pause = PAUSE_FIRST;
+        }
+        List<Task> tasks = assignment.replicas(key);
+        if (asked != null && tasks.size() > 1) {
+            tasks = tasks.stream().filter(task -> task.session() != asked.session()).toList();
+        }
+        asked = tasks.isEmpty() ? asked : tasks.get(ThreadLocalRandom.current().nextInt(tasks.size()));
+        askedBy = assignment.generation;
+        return asked;
+    }
+
+    /** Waits until a retry can succeed. Returns false if the time is over. */
+    boolean await(Retry retry) throws IOException, InterruptedException {
+        Generation named = retry.named();
+        if (retry.reason() == Retry.Reason.LOST) {
+            began = System.nanoTime(); // a task had accepted the request, so the search starts anew
+            return true;
+        }
+        if (retry.reason() == Retry.Reason.UNAVAILABLE) {
+            return pause(newer -> newer.generation.isAfter(askedBy));
+        }
+        if (askedBy.isAfter(named)) {
+            return pause(newer -> false); // the task lags, so a newer assignment does not help
+        }
+        clerk.watcher.catchUp(named);
+        if (retry.reason() == Retry.Reason.NOT_OWNER && named.isAfter(askedBy)) {
+            return until(newer -> !named.isAfter(newer.generation));
+        }
+        // By the task's assignment no task accepts the request, so wait for a later one.
+        return until(newer -> newer.generation.isAfter(named) && !newer.isReleasing(key));
+    }
+
+    HttpTimeoutException timeout(String why) {
+        return new HttpTimeoutException("no task of job " + clerk.sources.job + " accepted slice key "
+                + SliceKey.toHex(key) + " within " + timeoutNanos / 1_000_000 + " ms: " + why);
+    }
+
+    private boolean until(Predicate<Assignment> condition) throws IOException, InterruptedException {
+        return left() > 0 && clerk.latest.await(condition, left());
+    }
+
+    private boolean pause(Predicate<Assignment> endsEarly) throws IOException, InterruptedException {
+        clerk.latest.await(endsEarly, Math.min(pause, left()));
+        pause = Math.min(2 * pause, PAUSE_MAX);
+        return left() > 0;
+    }
+
+    private long left() {
+        return timeoutNanos - (System.nanoTime() - began);
+    }
+}

@@ -1,0 +1,81 @@
+// Connects Ownership to the JDK's HTTP server.
+package mandoline;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.sun.net.httpserver.Filter;
+import com.sun.net.httpserver.HttpExchange;
+import java.io.IOException;
+import java.io.OutputStream;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.function.Function;
+
+/**
+ * Passes on the requests for this task's keys, and refuses the others.
+ *
+ * <p>Set the system property {@code sun.net.httpserver.nodelay} to {@code true} before the first server is created.
+ * Otherwise Nagle's algorithm delays each response with a body by about 40 ms.
+ */
+public final class OwnershipFilter extends Filter {
+    private final Ownership ownership;
+    private final Function<HttpExchange, byte[]> key;
+
+    private OwnershipFilter(Ownership ownership, Function<HttpExchange, byte[]> key) {
+        this.ownership = Objects.requireNonNull(ownership);
+        this.key = Objects.requireNonNull(key);
+    }
+
+    /**
+     * Makes a filter for keys of text, which count as their UTF-8.
+     *
+     * @param ownership the ownership of this task
+     * @param key returns the key of a request, or null if it has none
+     * @return the filter
+     */
+    public static OwnershipFilter of(Ownership ownership, Function<HttpExchange, String> key) {
+        return ofBytes(ownership, key.andThen(text -> text == null ? null : text.getBytes(UTF_8)));
+    }
+
+    /**
+     * Makes a filter for keys of bytes.
+     *
+     * @param ownership the ownership of this task
+     * @param key returns the key of a request, or null if it has none
+     * @return the filter
+     */
+    public static OwnershipFilter ofBytes(Ownership ownership, Function<HttpExchange, byte[]> key) {
+        return new OwnershipFilter(ownership, key);
+    }
+
+    @Override
+    public void doFilter(HttpExchange exchange, Chain chain) throws IOException {
+        boolean isSpilled = exchange.getRequestHeaders().containsKey(Ownership.SPILL_HEADER);
+        Optional<Refusal> refusal = ownership.check(key.apply(exchange), isSpilled);
+        if (refusal.isPresent()) {
+            refuse(exchange, refusal.get());
+        } else {
+            chain.doFilter(exchange);
+        }
+    }
+
+    @Override
+    public String description() {
+        return "Refuses requests for the keys of other tasks";
+    }
+
+    private static void refuse(HttpExchange exchange, Refusal refusal) throws IOException {
+        try (exchange) {
+            // The server resets a connection with over 64 KiB unread, and the caller would miss the refusal.
+            exchange.getRequestBody().transferTo(OutputStream.nullOutputStream());
+            refusal.headers().forEach(exchange.getResponseHeaders()::set);
+            if (exchange.getRequestMethod().equals("HEAD")) {
+                exchange.sendResponseHeaders(refusal.status(), -1);
+                return;
+            }
+            byte[] body = refusal.body().getBytes(UTF_8);
+            exchange.sendResponseHeaders(refusal.status(), body.length);
+            exchange.getResponseBody().write(body);
+        }
+    }
+}

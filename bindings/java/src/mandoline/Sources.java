@@ -1,0 +1,85 @@
+// The nodes that a clerk may ask, in its own random order, and the way to call them.
+package mandoline;
+
+import java.net.ConnectException;
+import java.net.ProtocolException;
+import java.net.URI;
+import java.net.URISyntaxException;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.nio.channels.UnresolvedAddressException;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLException;
+
+final class Sources {
+    final String job;
+    final List<String> addresses;
+    final HttpClient http;
+    private final String scheme;
+    private final String token;
+
+    /** {@code token} and {@code tls} may be null. */
+    Sources(String job, List<String> addresses, String token, SSLContext tls) {
+        this.job = job;
+        this.token = token;
+        var shuffled = new ArrayList<>(addresses);
+        Collections.shuffle(shuffled);
+        this.addresses = List.copyOf(shuffled);
+        scheme = tls == null ? "http" : "https";
+        http = (tls == null ? directClient() : directClient().sslContext(tls)).build();
+    }
+
+    /** Starts a client that uses no proxy. It speaks HTTP/1.1, since some servers refuse the upgrade to HTTP/2. */
+    static HttpClient.Builder directClient() {
+        return HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).proxy(HttpClient.Builder.NO_PROXY);
+    }
+
+    static boolean isAddress(String text) {
+        try {
+            var uri = new URI("http://" + text);
+            return uri.getPort() > 0 && uri.getPort() <= 0xFFFF && text.equals(uri.getHost() + ":" + uri.getPort());
+        } catch (URISyntaxException invalid) {
+            return false;
+        }
+    }
+
+    /** Starts a request for a call of the job, such as {@code load}. */
+    HttpRequest.Builder request(String address, String call) {
+        var request = HttpRequest.newBuilder(URI.create(scheme + "://" + address + "/api/v1/jobs/" + job + "/" + call));
+        return token == null ? request : request.header("authorization", "Bearer " + token);
+    }
+
+    /** Explains an error response. */
+    static String describe(int status, String body) {
+        String cause = switch (status) {
+            case 401, 403 -> "access was refused; check the clerk's token";
+            case 404 -> "no such job";
+            default -> "the request failed";
+        };
+        try {
+            return cause + " (status " + status + ": " + Json.parse(body).field("error").text() + ")";
+        } catch (IllegalArgumentException notFromMandoline) {
+            return cause + " (status " + status + ")";
+        }
+    }
+
+    /** Explains a failure of the JDK's client, whose exceptions often have no message. */
+    static String describe(Throwable failure) {
+        String text = failure.getMessage() == null ? failure.toString() : failure.getMessage();
+        for (Throwable cause = failure; cause != null; cause = cause.getCause()) {
+            if (cause instanceof UnresolvedAddressException) {
+                return "unreachable: the host name does not resolve";
+            } else if (cause instanceof SSLException) {
+                return "TLS failed: " + cause.getMessage();
+            } else if (cause instanceof ProtocolException) {
+                return "the response is not valid HTTP; check the port, and whether it needs TLS";
+            } else if (cause instanceof ConnectException) {
+                text = "unreachable: the connection failed";
+            }
+        }
+        return text;
+    }
+}
