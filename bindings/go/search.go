@@ -55,6 +55,10 @@ func (s *search) wait(ctx context.Context, failure error) error {
 }
 
 func (s *search) waitForChange(ctx context.Context, failure error) error {
+	if s.askedBy.IsZero() {
+		// Any assignment ends this wait, so that a job without tasks fails with ErrNoTask.
+		return s.clerk.await(ctx, func(a *assignment) bool { return !a.generation.IsZero() })
+	}
 	if s.asked == nil {
 		return s.clerk.await(ctx, func(a *assignment) bool { return len(a.ownersOf(s.key)) > 0 })
 	}

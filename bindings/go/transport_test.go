@@ -236,6 +236,18 @@ func TestAWaitingRequestEndsWithItsContextOrItsClerk(t *testing.T) {
 	}
 }
 
+func TestAFirstRequestToAJobWithoutTasksBlamesTheTasks(t *testing.T) {
+	withClerk(t, oneSource, func(t *testing.T, f fixture) {
+		r := routing{transport: &Transport{Clerk: f.Clerk, Key: KeyFromPath(0), Base: make(fakeNetwork)}}
+		result := r.send(newRequest("POST", nil))
+		synctest.Wait()
+		(<-f.network).stream().send(full("1.5", nil))
+		_, err := result()
+		errorHas(t, err, ErrNoTask.Error())
+		equal(t, errors.Is(err, ErrTimeout), true)
+	})
+}
+
 func TestARefusalThatStallsDoesNotHoldUpARealRequest(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if body := string(must(io.ReadAll(r.Body))); body == "again" {
