@@ -73,6 +73,15 @@ final class OwnerSearch {
         return until(newer -> newer.generation.isAfter(named) && !newer.isReleasing(key));
     }
 
+    /** Returns advice if the task refused the key by the assignment that gives it the key, or else no text. */
+    String advice(Retry retry) {
+        if (retry.reason() != Retry.Reason.NOT_OWNER || !retry.named().equals(askedBy)) {
+            return "";
+        }
+        return ", although it has the same assignment. Check that the server finds the same key in the request, and"
+                + " that it spells its address or name as its agent does";
+    }
+
     HttpTimeoutException timeout(String why) {
         return new HttpTimeoutException("no task of job " + clerk.sources.job + " accepted slice key "
                 + SliceKey.toHex(key) + " within " + timeoutNanos / 1_000_000 + " ms: " + why);

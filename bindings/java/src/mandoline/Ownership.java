@@ -18,12 +18,14 @@ import java.util.function.Function;
  * <p>While a key moves, two servers may both own it for a moment. So exclusive jobs are refused: there this server owns
  * nothing.
  *
- * <p>A refusal promises that the server did nothing. So a handler must never copy {@code mandoline-generation} or
- * {@code mandoline-transit} from another job's response to its own: the caller would send the request again.
+ * <p>A refusal promises that the server did nothing. So a handler must never copy {@link #REFUSAL_HEADERS} from another
+ * job's response to its own: the caller would send the request again.
  */
 public final class Ownership implements AutoCloseable {
     /** The request header by which a proxy marks a request that it spilled to a task other than the owner. */
     public static final String SPILL_HEADER = "mandoline-spill";
+    /** The response headers that mark a refusal. A handler must remove them from a response that it passes on. */
+    public static final List<String> REFUSAL_HEADERS = List.of(Refusal.GENERATION, Refusal.OWNER, Refusal.TRANSIT);
 
     /** The limit of the proxy and of the Rust library. */
     private static final int KEY_MAX_BYTES = 8192;
@@ -150,6 +152,11 @@ public final class Ownership implements AutoCloseable {
         Assignment assignment = clerk.latest.get();
         if (assignment.isExclusive) {
             return Optional.of(Refusal.of(500, describeExclusive()));
+        }
+        if (assignment == Assignment.NONE) {
+            return Optional.of(Refusal.of(503, "this task has no assignment yet: retry in a moment")
+                    .with(Refusal.GENERATION, assignment.generation.toString())
+                    .with("retry-after", "1"));
         }
         List<Task> owners = assignment.replicas(sliceKey);
         if (isAmong(owners) || (isSpilled && assignment.spills && isAmong(assignment.tasks()))) {

@@ -14,6 +14,9 @@ import java.util.function.Function;
 /**
  * Passes on the requests for this task's keys, and refuses the others.
  *
+ * <p>The filter does not remove {@link Ownership#REFUSAL_HEADERS} from a handler's response. It would have to wrap the
+ * exchange, and the JDK's {@code Authenticator} fails on a wrapped exchange.
+ *
  * <p>Set the system property {@code sun.net.httpserver.nodelay} to {@code true} before the first server is created.
  * Otherwise Nagle's algorithm delays each response with a body by about 40 ms.
  */

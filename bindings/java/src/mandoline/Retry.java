@@ -13,7 +13,7 @@ record Retry(Reason reason, Generation named) {
         NOT_OWNER,
         /** The task is releasing the key's slice. */
         IN_TRANSIT,
-        /** The task is unreachable, broke off, or has no lease. */
+        /** The task is unreachable, broke off, or has no lease or assignment. */
         UNAVAILABLE,
         /** The task left the job before it answered. */
         LOST,

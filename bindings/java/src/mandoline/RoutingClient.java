@@ -130,7 +130,7 @@ public final class RoutingClient {
                 return result.response();
             }
             if (!search.await(result.retry())) {
-                IOException timeout = search.timeout(result.failure().getMessage());
+                IOException timeout = search.timeout(result.failure().getMessage() + search.advice(result.retry()));
                 timeout.initCause(result.failure());
                 throw timeout;
             }

@@ -4,6 +4,7 @@ package mandoline;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.util.HexFormat;
+import java.util.Objects;
 
 /**
  * Computes where a key lands. A slice key is an unsigned {@code long}: compare two with
@@ -33,7 +34,7 @@ public final class SliceKey {
      */
     public static long of(String key) {
         // The words of a short key come straight from the text, without a copy.
-        int n = key.length();
+        int n = Objects.requireNonNull(key, "the key is null").length();
         if (n >= 4 && n <= 8) {
             long first = ascii32(key, 0);
             long last = ascii32(key, n - 4);

@@ -19,6 +19,7 @@ import java.net.http.HttpResponse;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 
 final class OwnershipTest {
     /** Task a has the key "mine", and b has all others. */
@@ -30,7 +31,6 @@ final class OwnershipTest {
     static void knowsItsTaskByAddressOrName() throws Exception {
         try (var source = new ScriptedServer(); var clerk = source.clerk().build();
                 var a = Ownership.byAddress(clerk, "a:1"); var b = Ownership.byName(clerk, "kv-2")) {
-            equal("0.0", a.check("mine", false).orElseThrow().headers().get(Refusal.GENERATION));
             source.next().beginStream().event("full", SPLIT);
             a.awaitReady(NEVER);
             equal(List.of(true, false), List.of(a.owns("mine"), a.owns("other")));
@@ -89,6 +89,53 @@ final class OwnershipTest {
             equal(List.of("1.5"), refusal.headers().allValues("mandoline-generation"));
             equal(List.of("b:1"), refusal.headers().allValues("mandoline-owner"));
             contains("b:1 does", refusal.body());
+        } finally {
+            server.stop(0);
+        }
+    }
+
+    static void asksForARetryBeforeTheFirstAssignment() throws Exception {
+        HttpServer server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        try (var source = new ScriptedServer(); var clerk = source.clerk().build();
+                var ownership = Ownership.byAddress(clerk, "a:1")) {
+            server.createContext("/", exchange -> exchange.sendResponseHeaders(204, -1))
+                    .getFilters()
+                    .add(OwnershipFilter.of(ownership, exchange -> "mine"));
+            server.start();
+            HttpResponse<String> early = send(server, "POST", "", 0);
+            equal(503, early.statusCode());
+            equal(List.of("0.0"), early.headers().allValues("mandoline-generation"));
+            equal(List.of("1"), early.headers().allValues("retry-after"));
+            equal(Optional.of(Retry.UNAVAILABLE), Retry.read(early.statusCode(), early.headers()));
+
+            source.next().beginStream().event("full", SPLIT);
+            ownership.awaitReady(NEVER);
+            equal(204, send(server, "POST", "", 0).statusCode());
+        } finally {
+            server.stop(0);
+        }
+    }
+
+    static void aHandlerPreventsARetryByRemovingTheRefusalHeaders() throws Exception {
+        HttpServer server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        try (var source = new ScriptedServer(); var clerk = source.clerk().build();
+                var ownership = Ownership.byAddress(clerk, "a:1")) {
+            source.next().beginStream().event("full", SPLIT);
+            ownership.awaitReady(NEVER);
+            server.createContext("/", exchange -> {
+                exchange.getResponseHeaders().set("Mandoline-Generation", "7.1");
+                exchange.getResponseHeaders().set("Mandoline-Owner", "c:1");
+                exchange.getResponseHeaders().set("Mandoline-Transit", "7.1/0000000000000000");
+                if (exchange.getRequestURI().getQuery().equals("remove")) {
+                    Ownership.REFUSAL_HEADERS.forEach(exchange.getResponseHeaders()::remove);
+                }
+                exchange.sendResponseHeaders(503, -1);
+            }).getFilters().add(OwnershipFilter.of(ownership, exchange -> "mine"));
+            server.start();
+            check(Retry.read(503, send(server, "POST", "?keep", 0).headers()).isPresent(), "the filter keeps them");
+            var headers = send(server, "POST", "?remove", 0).headers();
+            equal(Optional.empty(), Retry.read(503, headers));
+            equal(List.of(), headers.allValues("mandoline-owner"));
         } finally {
             server.stop(0);
         }

@@ -20,6 +20,7 @@ import java.net.http.HttpResponse.BodyHandlers;
 import java.net.http.HttpTimeoutException;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicInteger;
 import mandoline.ScriptedServer.Call;
@@ -191,6 +192,31 @@ final class RoutingClientTest {
             fails(HttpTimeoutException.class, dead.getLocalPort() + ": unreachable", job.send("POST", BODY)::get);
             job.publish(Events.full("1.7", "", Events.slice(0, -1)));
             fails(HttpTimeoutException.class, "the key has no task", job.send("POST", BODY)::get);
+        }
+    }
+
+    static void aTimeoutGivesAdviceOnlyIfTheOwnerRefusesByTheSameAssignment() throws Exception {
+        try (var job = new Job()) {
+            job.client = job.client.withTimeout(Duration.ZERO);
+            var same = job.send("POST", BODY);
+            job.old.next().respond(421, "", "mandoline-generation: 1.5");
+            fails(HttpTimeoutException.class, "finds the same key", same::get);
+
+            var lagging = job.send("POST", BODY);
+            job.old.next().respond(421, "", "mandoline-generation: 1.4");
+            fails(HttpTimeoutException.class, "status 421", lagging::get);
+            try {
+                lagging.get();
+            } catch (ExecutionException failed) {
+                check(failed.getMessage().endsWith("status 421"), "a task that lags needs no advice");
+            }
+        }
+    }
+
+    static void namesANullKey() throws Exception {
+        try (var job = new Job()) {
+            fails(NullPointerException.class, "the key is null",
+                    () -> job.client.send(null, request("POST", BODY), BodyHandlers.ofString()));
         }
     }
 
