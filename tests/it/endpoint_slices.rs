@@ -5,13 +5,17 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
+use mandoline_core::assignment::Assignment;
+use mandoline_proto::pb;
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use crate::agent::{ANY, Plain};
-use crate::callers::{PATIENCE, bytes_of, kv, program};
+use crate::callers::{PATIENCE, at_rest, bytes_of, kv, program};
 use crate::harness::{Process, mandoline, text};
 use crate::processes::Cluster;
 
@@ -91,7 +95,9 @@ impl Kubernetes {
 async fn the_pods_of_a_service_are_tasks() {
     let Some(kubernetes) = Kubernetes::start() else { return };
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    // The next agent has one heartbeat to take over, and this machine may be busy.
+    let job = pb::JobSpec { heartbeat_ms: 4_000, ..kv() };
+    cluster.apply(&job, PATIENCE).await.unwrap();
     let server = Plain::start("any", ANY).await;
     let health = format!("http://{}/livez", server.listed().trim_start_matches("any="));
 
@@ -122,7 +128,8 @@ async fn the_pods_of_a_service_are_tasks() {
 
     // Another agent takes over, and each pod keeps its keys.
     let clerk = mandoline::Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
-    clerk.ready().await;
+    at_rest(&clerk, 2).await;
+    let old_sessions = clerk.assignment().unwrap().tasks.clone();
     let owners = || -> BTreeMap<usize, String> {
         (0..200).map(|key| (key, clerk.route(&bytes_of(key)).unwrap().name().to_string())).collect()
     };
@@ -136,6 +143,13 @@ async fn the_pods_of_a_service_are_tasks() {
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
     next.line("task kv-1 is registered");
     next.line("task kv-2 is registered");
+    // A new session gets its slices one generation after it registers.
+    let is_taken_over = |known: &Option<Arc<Assignment>>| {
+        let Some(known) = known else { return false };
+        old_sessions.keys().all(|old| !known.tasks.contains_key(old))
+            && known.slices.iter().all(|(_, slice)| !slice.replicas.as_slice().is_empty())
+    };
+    timeout(PATIENCE, clerk.changes().wait_for(is_taken_over)).await.unwrap().unwrap();
     assert_eq!(owners(), before);
 }
 
