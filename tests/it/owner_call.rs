@@ -97,6 +97,7 @@ fn a_wrong_call_hears_what_to_do() {
         ("GET kv/owner?key=a&count=yes", &[token], 400, "count: give 1 or 0"),
         ("POST kv/load", &[token, "content-type: text/plain"], 415, "application/json"),
         ("POST kv/load", &[token], 400, "the report is no JSON"),
+        ("GET kv/load", &[token], 405, "by POST"),
     ] {
         let request = request.replacen(' ', " /api/v1/jobs/", 1);
         let answer = send(local(nodes.ports[0]), &request, headers, "");

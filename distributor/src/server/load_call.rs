@@ -29,7 +29,11 @@ const EXAMPLE: &str = r#"{"caller":"web-1","seconds":1,"keys":{"user-17":3}}"#;
 
 /// Returns the route of the call.
 pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {
-    Router::new().route("/api/v1/jobs/{job}/load", post(load)).with_state((jobs, relay))
+    let call = post(load).fallback(async || {
+        let why = format!("send a load report by POST, such as {EXAMPLE}");
+        JobRequestError(StatusCode::METHOD_NOT_ALLOWED, why)
+    });
+    Router::new().route("/api/v1/jobs/{job}/load", call).with_state((jobs, relay))
 }
 
 async fn load(
