@@ -278,7 +278,9 @@ impl Registrar {
         match slicelet.shutdown().await {
             Shutdown::Drained => eprintln!("task {task} is drained"),
             Shutdown::GraceOver { slices } => {
-                eprintln!("task {task} left {slices} slices that no other task took over in time");
+                eprintln!(
+                    "task {task} left {slices} slices: there is no other task, or none took them over within --grace"
+                );
             }
         }
         self.last_session = None;
