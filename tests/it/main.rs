@@ -49,7 +49,7 @@ mod large_cluster;
 mod access_cost;
 mod alarms;
 mod autosharding;
-mod other_clients;
+mod clients;
 mod dashboards;
 mod mass_loss_and_quarantine;
 mod pauses;

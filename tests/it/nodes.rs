@@ -38,15 +38,15 @@ impl Nodes {
     }
 
     pub(crate) fn make_job(&self) {
-        self.apply("500ms");
+        self.make_job_with_heartbeat("500ms");
     }
 
     /// Creates a job whose tasks do not count as lost on a busy machine.
     pub(crate) fn make_patient_job(&self) {
-        self.apply("10s");
+        self.make_job_with_heartbeat("10s");
     }
 
-    fn apply(&self, heartbeat: &str) {
+    pub(crate) fn make_job_with_heartbeat(&self, heartbeat: &str) {
         let spec =
             format!("name: kv\nheartbeat: {heartbeat}\nreport_every: 500ms\nbalance_every: 1s\n");
         let applied = run_with(&["job", "apply", "-", "--assigners", &self.list], &spec);
@@ -62,14 +62,23 @@ impl Nodes {
     pub(crate) fn settled_tasks(&self, names: &[&str]) -> Vec<Process> {
         let tasks = names.iter().map(|name| self.task(name)).collect();
         let slices = || self.shown()["slices"].as_array().unwrap().clone();
-        let serves = |name: &&str| slices().iter().any(|it| it["replicas"][0]["task"] == *name);
-        until("all tasks to serve", || names.iter().all(serves).then_some(()));
+        until("all tasks to serve", || {
+            names.iter().all(|name| self.has_slices(name)).then_some(())
+        });
         let frozen = run(&["assignment", "freeze", "kv", "--assigners", &self.list]);
         assert!(frozen.status.success(), "{}", text(&frozen.stderr));
         until("the moves to end", || {
             slices().iter().all(|it| it["transit"].is_null()).then_some(())
         });
         tasks
+    }
+
+    pub(crate) fn has_slices(&self, task: &str) -> bool {
+        self.shown()["slices"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|it| it["replicas"][0]["task"] == task)
     }
 
     pub(crate) fn shown(&self) -> Value {

@@ -1,0 +1,73 @@
+//! Callers and servers of one language, while tasks and the leader come and go.
+
+use rustix::process::Signal;
+
+use crate::clients::driver::{Driver, command, other_drivers};
+use crate::harness::{Process, free_ports, json, local, until};
+use crate::nodes::Nodes;
+
+/// A driver as a server, with its agent. Dropping it kills both.
+struct Task {
+    agent: Process,
+    server: Process,
+}
+
+impl Task {
+    /// Starts a task, and waits until it has slices.
+    fn start(nodes: &Nodes, driver: &str, number: usize) -> Self {
+        let (name, address) = (format!("kv-{number}"), local(free_ports(1)[0]).to_string());
+        let mut server = command(driver, &nodes.list);
+        server.args(["serve", &address]);
+        let server = Process::spawn(server);
+        let task = ["agent", "--job", "kv", "--name", &name, "--for", &address];
+        let checks = ["--health", "/livez", "--every", "200ms", "--assigners", &nodes.list];
+        let stop = ["--then-stop", &server.id().to_string()];
+        let mut agent = Process::start(&[&task[..], &checks, &stop].concat());
+        agent.line(&format!("task {name} is registered"));
+        until("the task to have slices", || nodes.has_slices(&name).then_some(()));
+        Self { agent, server }
+    }
+
+    fn drain(mut self) {
+        self.agent.signal(Signal::TERM);
+        assert_eq!(self.agent.ended(), Some(0), "{}", self.agent.stderr());
+        self.server.ended();
+    }
+}
+
+#[test]
+#[ignore = "needs the machine for itself: CI runs it alone"]
+fn no_request_fails_while_tasks_restart_and_die() {
+    for driver in other_drivers() {
+        let mut nodes = Nodes::start(3, &[]);
+        nodes.make_job_with_heartbeat("1s");
+        let mut tasks: Vec<Task> = (0..6).map(|nth| Task::start(&nodes, &driver, nth)).collect();
+        let mut caller = Driver::start(&driver, &nodes.list);
+        caller.ready();
+        assert_eq!(caller.ask("load 500"), "ok");
+
+        for nth in 0..6 {
+            tasks.remove(0).drain();
+            tasks.push(Task::start(&nodes, &driver, nth));
+        }
+
+        drop(tasks.remove(0));
+        until("the killed task to be lost", || (!nodes.has_slices("kv-0")).then_some(()));
+
+        let status = || json(&["status", "--json", "--assigners", &nodes.list]);
+        let leader = until("a leader", || {
+            let status = status();
+            let leader = status["nodes"].as_array()?.iter().find(|node| node["leader"] == true)?;
+            nodes.list.split(',').position(|node| leader["client_address"] == node)
+        });
+        drop(nodes.nodes.remove(leader));
+        // The next leader moves keys.
+        tasks.push(Task::start(&nodes, &driver, 0));
+        tasks.remove(0).drain();
+
+        let result = caller.ask("stop");
+        println!("{driver}: {result}");
+        let sent = result.strip_prefix("sent ").and_then(|it| it.strip_suffix(" failed 0"));
+        assert!(sent.is_some_and(|sent| sent.parse::<u64>().unwrap() >= 500), "{driver}: {result}");
+    }
+}
