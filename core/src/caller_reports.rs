@@ -70,6 +70,8 @@ pub struct CallerReport {
     pub hot: Vec<HotKey>,
     /// Tasks that the caller has ejected because their requests fail, sorted.
     pub avoided: Vec<SessionId>,
+    /// The caller does not know which of its requests failed.
+    pub lacks_outcomes: bool,
 }
 
 /// The load offered by one caller to a slice.
@@ -243,7 +245,7 @@ impl CallerReports {
         of: &BTreeSet<SessionId>,
     ) -> BTreeMap<SessionId, CallerVerdict> {
         let mut sent: BTreeMap<SessionId, (u64, u64)> = BTreeMap::new();
-        let offers = self.callers.values().filter(|(until, _)| now < *until);
+        let offers = self.callers.values().filter(|(until, it)| now < *until && !it.lacks_outcomes);
         for (offer, part) in offers.flat_map(|(_, o)| o.slices.iter().map(move |part| (o, part))) {
             let (whole, assigned) = assignment.slices.get(part.slice.first());
             let replicas = assigned.replicas.as_slice();

@@ -163,6 +163,7 @@ pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
         slices: offer.slices.to_wire(),
         hot: offer.hot.to_wire(),
         avoided: offer.avoided.to_wire(),
+        lacks_outcomes: offer.lacks_outcomes,
     }
 }
 
@@ -175,6 +176,7 @@ pub fn caller_report(offer: pb::Offer) -> Result<(JobName, CheckedCallerReport),
         slices: read(offer.slices, "slices")?,
         hot: read(offer.hot, "hot")?,
         avoided: offer.avoided.into_iter().map(SessionId).collect(),
+        lacks_outcomes: offer.lacks_outcomes,
     };
     Ok((job, offer.try_into().map_err(|error| WireError::new("offer", error))?))
 }

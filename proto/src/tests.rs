@@ -593,6 +593,7 @@ fn offers_come_back() {
         slices: vec![part(0, 9, 0), part(10, u64::MAX, 1_500)],
         hot: vec![HotKey { key: SliceKey(7), load: Load::from_milli(9) }],
         avoided: vec![SessionId(3), SessionId(8)],
+        lacks_outcomes: true,
     };
     let job: mandoline_core::name::JobName = "kv".parse().unwrap();
     let message = task::caller_report_message(&job, &offer);

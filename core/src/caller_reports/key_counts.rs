@@ -54,7 +54,7 @@ impl KeyCounts {
             failed: Load::ZERO,
         };
         let slices = heaviest(amounts.into_iter().map(part).collect());
-        CallerReport { caller, window, slices, hot, avoided: Vec::new() }
+        CallerReport { caller, window, slices, hot, avoided: Vec::new(), lacks_outcomes: true }
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
         let loads: Vec<Load> = report.slices.iter().map(|part| part.load).collect();
         assert_eq!(loads, [units(2), units(50)]);
         assert_eq!(report.hot, [HotKey { key: HALF, load: units(50) }]);
-        assert_eq!(report.check(), Ok(()));
+        assert_eq!((report.check(), report.lacks_outcomes), (Ok(()), true));
     }
 
     #[test]

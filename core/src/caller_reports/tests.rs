@@ -53,7 +53,14 @@ fn offer(caller: u64, slices: &[(Slice, u64)]) -> CallerReport {
     let part =
         |&(slice, load): &(Slice, u64)| CallerLoad { slice, load: units(load), failed: Load::ZERO };
     let slices = slices.iter().map(part).collect();
-    CallerReport { caller: CallerId(caller), window: FIVE, slices, hot: vec![], avoided: vec![] }
+    CallerReport {
+        caller: CallerId(caller),
+        window: FIVE,
+        slices,
+        hot: vec![],
+        avoided: vec![],
+        lacks_outcomes: false,
+    }
 }
 
 /// Returns the load of each slice after the callers' reports were considered.
@@ -266,11 +273,21 @@ fn callers_say_of_whom_they_are_served() {
         };
         let slices = parts.iter().map(part).collect();
         let (hot, avoided) = (vec![], vec![]);
-        CallerReport { caller: CallerId(caller), window: FIVE, slices, hot, avoided }
+        CallerReport {
+            caller: CallerId(caller),
+            window: FIVE,
+            slices,
+            hot,
+            avoided,
+            lacks_outcomes: false,
+        }
     };
     let mut offers = CallerReports::default();
     receive(&mut offers, offer(1, &[(0, 10, 10), (1, 10, 8), (3, 10, 10)])).unwrap();
     receive(&mut offers, offer(2, &[(0, 10, 9), (1, 10, 10), (2, 3, 3)])).unwrap();
+    // A report without outcomes neither outweighs failures nor makes a verdict of its own.
+    let blind = CallerReport { lacks_outcomes: true, ..offer(3, &[(0, 99, 0), (2, 99, 0)]) };
+    receive(&mut offers, blind).unwrap();
     let of: BTreeSet<SessionId> = [1, 2, 3].map(SessionId).into();
     let expected = BTreeMap::from([
         (SessionId(1), CallerVerdict::Failing),

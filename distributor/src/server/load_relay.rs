@@ -124,8 +124,14 @@ mod tests {
         let relay = LoadRelay::default();
         let submit = |caller: usize, seconds| {
             let (caller, window) = (CallerId(caller as u64), Duration::from_secs(seconds));
-            let report =
-                CallerReport { caller, window, slices: vec![], hot: vec![], avoided: vec![] };
+            let report = CallerReport {
+                caller,
+                window,
+                slices: vec![],
+                hot: vec![],
+                avoided: vec![],
+                lacks_outcomes: true,
+            };
             relay.submit("kv".parse().unwrap(), report)
         };
         (0..WAITING_MAX).try_for_each(|caller| submit(caller, 1)).unwrap();

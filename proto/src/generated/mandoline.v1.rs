@@ -820,6 +820,9 @@ pub struct Offer {
     /// The sessions that the caller avoids: their requests fail, though they send heartbeats. Sorted, at most 256.
     #[prost(uint64, repeated, tag = "6")]
     pub avoided: ::prost::alloc::vec::Vec<u64>,
+    /// The caller does not know which of its requests failed. So its report does not show that a task serves.
+    #[prost(bool, tag = "7")]
+    pub lacks_outcomes: bool,
 }
 /// The leader has the load report. The next one is due after this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

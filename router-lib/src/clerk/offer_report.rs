@@ -100,7 +100,7 @@ impl OfferCounters {
         let slices = heaviest(parts.collect());
         let hot = self.hot.take().hot_keys(window, |_| true);
         let avoided = view.snapshot.avoided().map(|task| task.session).take(AVOIDED_MAX).collect();
-        CallerReport { caller, window, slices, hot, avoided }
+        CallerReport { caller, window, slices, hot, avoided, lacks_outcomes: false }
     }
 }
 

@@ -470,7 +470,14 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
             slices.sort_by_key(|part| part.slice);
             let window = Duration::from_secs(5);
             let caller = CallerId(1);
-            let offer = CallerReport { caller, window, slices, hot: vec![], avoided: vec![] };
+            let offer = CallerReport {
+                caller,
+                window,
+                slices,
+                hot: vec![],
+                avoided: vec![],
+                lacks_outcomes: false,
+            };
             let offer = offer.try_into().unwrap();
             scene.leader.receive_caller_report(scene.now, &kv(), offer).unwrap().unwrap();
             scene.pass(3, &tasks[..3], even);
