@@ -146,7 +146,15 @@ async fn a_rejected_assignment_is_an_alarm_and_mistakes_end_the_stream() {
     let list = nodes.list.clone();
     let alarm = tokio::task::spawn_blocking(move || raised(&list, "callers_lag")).await.unwrap();
     assert_eq!(alarm["what"], "gRPC client c0ffee rejects the assignment: too large");
-    client.acknowledge(generation + 1_000, "");
-    let status = client.end().await;
-    assert!(status.code() == Code::InvalidArgument && status.message().contains("has not sent"));
+    for never_sent in [1, generation + 1_000] {
+        let mut client = Client::open(port, "kv", 0).await.unwrap();
+        client.next().await.unwrap();
+        client.acknowledge(never_sent, "");
+        let status = client.end().await;
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().contains("has not sent")
+        );
+    }
+    let _ahead = Client::open(port, "kv", generation + (1 << 32)).await.unwrap();
+    until("a warning", || nodes.nodes[0].stderr().contains("of a newer cluster").then_some(()));
 }

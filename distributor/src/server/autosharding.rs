@@ -111,8 +111,12 @@ impl AutoshardingService for Autosharding {
             Status::not_found(format!("the target must be the name of a job: {error}"))
         })?;
         caller.require(Need::Call(job.as_str()))?;
-        affinity_assignment(&jobs, &job)?;
+        let newest = packed_generation(affinity_assignment(&jobs, &job)?.generation);
         let name = format!("gRPC client {}", printable(&config.client_uuid, UUID_CHARS));
+        // The low 32 bits are the number, and this node may lag by a few of those.
+        if newest.is_some_and(|newest| config.latest_generation >> 32 > newest >> 32) {
+            warn!(%job, client = name, "A client gets no assignment, since it has one of a newer cluster: check its address for assigners, and restart it");
+        }
         let client = ClientStream {
             subscription: jobs.hub.subscribe_as(&name, &job, None)?,
             service: self.clone(),
@@ -121,6 +125,7 @@ impl AutoshardingService for Autosharding {
             name,
             messages: Some(messages),
             had: config.latest_generation,
+            first_sent: None,
             sent: None,
             complaint: String::new(),
         };
@@ -146,6 +151,8 @@ struct ClientStream {
     messages: Option<Streaming<ClientMessage>>,
     /// The generation that the client had when it came.
     had: i64,
+    /// The generation of the first assignment that was sent.
+    first_sent: Option<i64>,
     /// The last assignment that was sent, with its generation.
     sent: Option<(i64, Arc<Encoding>)>,
     /// The client's last error text. The log has each only once in a row.
@@ -193,6 +200,7 @@ impl ClientStream {
         let chunk = |chunk: &Bytes| ServerMessage { chunk: Some(chunk.clone()), metadata: None };
         let end = ServerMessage { chunk: None, metadata: Some(AssignmentMetadata { generation }) };
         let messages = chunks.iter().map(chunk).chain([end]).collect();
+        self.first_sent.get_or_insert(generation);
         self.sent = Some((generation, encoding));
         Ok(Some(messages))
     }
@@ -212,8 +220,8 @@ impl ClientStream {
 
     fn acknowledged(&mut self, ack: &AssignmentAck) -> Result<(), Status> {
         let AssignmentAck { generation, accepted, error_message } = ack;
-        let newest = self.sent.as_ref().map_or(self.had, |(sent, _)| *sent);
-        if *generation <= self.had || *generation > newest {
+        let sent = self.first_sent.zip(self.sent.as_ref());
+        if !sent.is_some_and(|(first, (newest, _))| (first..=*newest).contains(generation)) {
             return Err(Status::invalid_argument(format!(
                 "assignment_ack names generation {generation}, which this stream has not sent"
             )));
