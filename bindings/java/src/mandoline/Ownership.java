@@ -3,6 +3,7 @@ package mandoline;
 
 import static java.lang.System.Logger.Level.ERROR;
 import static java.lang.System.Logger.Level.WARNING;
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
@@ -121,6 +122,16 @@ public final class Ownership implements AutoCloseable {
      */
     public Optional<Refusal> check(String key, boolean isSpilled) {
         return check(key == null ? null : key.getBytes(UTF_8), isSpilled);
+    }
+
+    /**
+     * Returns the bytes of a header. Servers read a header as Latin-1, so its text would hash to another slice.
+     *
+     * @param value the header's value, as the server gives it; null if the request has none
+     * @return the key for {@link #check(byte[], boolean)}, or null
+     */
+    public static byte[] keyOfHeader(String value) {
+        return value == null ? null : value.getBytes(ISO_8859_1);
     }
 
     /**

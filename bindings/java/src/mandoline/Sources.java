@@ -6,6 +6,7 @@ import java.net.ProtocolException;
 import java.net.URI;
 import java.net.URISyntaxException;
 import java.net.http.HttpClient;
+import java.net.http.HttpConnectTimeoutException;
 import java.net.http.HttpRequest;
 import java.nio.channels.UnresolvedAddressException;
 import java.util.ArrayList;
@@ -76,6 +77,8 @@ final class Sources {
                 return "TLS failed: " + cause.getMessage();
             } else if (cause instanceof ProtocolException) {
                 return "the response is not valid HTTP; check the port, and whether it needs TLS";
+            } else if (cause instanceof HttpConnectTimeoutException) {
+                return "unreachable: the connection timed out";
             } else if (cause instanceof ConnectException) {
                 text = "unreachable: the connection failed";
             }

@@ -1,6 +1,7 @@
 // The requests that a server accepts, and its refusals through the JDK's server.
 package mandoline;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static mandoline.Checks.NEVER;
 import static mandoline.Checks.check;
 import static mandoline.Checks.contains;
@@ -12,6 +13,7 @@ import static mandoline.Events.task;
 
 import com.sun.net.httpserver.HttpServer;
 import java.net.InetSocketAddress;
+import java.net.Socket;
 import java.net.URI;
 import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
@@ -92,6 +94,23 @@ final class OwnershipTest {
         } finally {
             server.stop(0);
         }
+    }
+
+    static void aKeyInAHeaderHashesAsTheBytesThatWereSent() throws Exception {
+        HttpServer server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        server.createContext("/", exchange -> {
+            byte[] key = Ownership.keyOfHeader(exchange.getRequestHeaders().getFirst("x-user"));
+            exchange.getResponseHeaders().set("hash", SliceKey.toHex(SliceKey.of(key)));
+            exchange.sendResponseHeaders(204, -1);
+        });
+        server.start();
+        try (var socket = new Socket("127.0.0.1", server.getAddress().getPort())) {
+            socket.getOutputStream().write("GET / HTTP/1.0\r\nx-user: zo\u00eb\r\n\r\n".getBytes(UTF_8));
+            contains("602c4a2a8d3f1ea2", new String(socket.getInputStream().readAllBytes(), UTF_8));
+        } finally {
+            server.stop(0);
+        }
+        equal(null, Ownership.keyOfHeader(null));
     }
 
     static void asksForARetryBeforeTheFirstAssignment() throws Exception {
