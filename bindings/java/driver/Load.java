@@ -12,8 +12,8 @@ import java.util.concurrent.atomic.AtomicLong;
 
 final class Load {
     private static final int KEYS = 10_000;
-    /** Each request in flight has a thread. At this limit the pacer waits, and catches up later. */
-    private static final int IN_FLIGHT_MAX = 1000;
+    /** Each request in flight has a thread. More would starve the servers. At this limit the pacer waits, and catches up. */
+    private static final int IN_FLIGHT_MAX = 200;
 
     private final ScheduledExecutorService pacer = Executors.newSingleThreadScheduledExecutor();
     private final ExecutorService senders = Executors.newCachedThreadPool();

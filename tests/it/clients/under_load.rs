@@ -1,5 +1,7 @@
 //! Callers and servers of one language, while tasks and the leader come and go.
 
+use std::time::Instant;
+
 use rustix::process::Signal;
 
 use crate::clients::driver::{Driver, command, other_drivers};
@@ -45,6 +47,12 @@ fn no_request_fails_while_tasks_restart_and_die() {
         let mut caller = Driver::start(&driver, &nodes.list);
         caller.ready();
         assert_eq!(caller.ask("load 500"), "ok");
+        let began = Instant::now();
+        // Only the servers report load. When the leader sees the rate, their JVMs are warm too.
+        until("the servers to report the load", || {
+            let job = json(&["job", "get", "kv", "--json", "--assigners", &nodes.list]);
+            (job["offered"].as_f64()? >= 400.0).then_some(())
+        });
 
         for nth in 0..6 {
             tasks.remove(0).drain();
@@ -65,9 +73,12 @@ fn no_request_fails_while_tasks_restart_and_die() {
         tasks.push(Task::start(&nodes, &driver, 0));
         tasks.remove(0).drain();
 
+        let seconds = began.elapsed().as_secs_f64();
         let result = caller.ask("stop");
-        println!("{driver}: {result}");
+        println!("{driver}: {result} in {seconds:.1} s");
         let sent = result.strip_prefix("sent ").and_then(|it| it.strip_suffix(" failed 0"));
-        assert!(sent.is_some_and(|sent| sent.parse::<u64>().unwrap() >= 500), "{driver}: {result}");
+        let rate = sent.expect("no request fails").parse::<f64>().unwrap() / seconds;
+        // A driver that falls behind catches up, but not after the end.
+        assert!(rate >= 250.0, "{driver} sent only {rate:.0} requests a second");
     }
 }
