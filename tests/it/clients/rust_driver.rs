@@ -23,12 +23,12 @@ pub(super) fn run(sources: &str, input: PipeReader, mut output: PipeWriter) {
             ["group", group, member] => {
                 SliceKey::grouped(&bytes(group), &bytes(member)).to_string()
             }
-            ["generation"] => {
-                clerk.assignment().map_or("none".to_owned(), |known| known.generation.to_string())
-            }
-            ["route", key] => {
-                clerk.route(&bytes(key)).map_or("none".to_owned(), |to| to.address().to_string())
-            }
+            ["generation"] => clerk
+                .assignment()
+                .map_or_else(|| "none".to_owned(), |known| known.generation.to_string()),
+            ["route", key] => clerk
+                .route(&bytes(key))
+                .map_or_else(|_| "none".to_owned(), |to| to.address().to_string()),
             ["send", method, key] => runtime.block_on(send(&clerk, method, key)),
             _ => panic!("unknown command {line:?}"),
         };

@@ -98,7 +98,7 @@ impl Player {
     fn expect_watch(&mut self, expected: &str) {
         let watch = self.watches.recv_timeout(PATIENCE).expect("the client opens a watch");
         let known = expected.trim_end_matches(" elsewhere");
-        assert_eq!(watch.known.map_or("none".to_owned(), |it| it.to_string()), known);
+        assert_eq!(watch.known.map_or_else(|| "none".to_owned(), |it| it.to_string()), known);
         let is_same_source = self.last_source == Some(watch.source);
         assert!(known == expected || !is_same_source, "the client asks the same source");
         self.events.clear();

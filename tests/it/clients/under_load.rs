@@ -1,8 +1,7 @@
 //! Callers and servers of one language, while tasks and the leader come and go.
 
-use std::time::Instant;
-
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use crate::clients::driver::{Driver, command, other_drivers};
 use crate::harness::{Process, free_ports, json, local, until};
