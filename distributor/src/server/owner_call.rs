@@ -15,7 +15,6 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts};
 use mandoline_core::task::TaskInfo;
-use serde_json::json;
 
 use crate::server::job_access::{JobAccess, JobRequestError};
 use crate::server::load_relay::LoadRelay;
@@ -95,13 +94,11 @@ fn no_key(error: KeyError) -> JobRequestError {
 fn response(assignment: &Assignment, key: SliceKey, task: &TaskInfo) -> Response {
     let (name, address) = (task.name.as_str(), task.address.as_str());
     let generation = assignment.generation.to_string();
-    let body = json!({
-        "task": name,
-        "address": address,
-        "slice_key": key.to_string(),
-        "generation": generation,
-    });
-    let mut response = Response::new(format!("{body}\n").into());
+    // No name or address has a character that JSON escapes.
+    let body = format!(
+        "{{\"address\":\"{address}\",\"generation\":\"{generation}\",\"slice_key\":\"{key}\",\"task\":\"{name}\"}}\n"
+    );
+    let mut response = Response::new(body.into());
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
