@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import chain
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
@@ -105,16 +106,20 @@ def validate(chunks: list[Any], generation: int, latest: int) -> Assignment:
 
 
 def valid_slices(chunks: list[Any], problems: list[str]) -> Iterator[Slice]:
-    names = [state.endpoint for chunk in chunks for state in chunk.endpoints]
-    for one in (one for chunk in chunks for one in chunk.slice_assignments):
-        keys, indices = one.slice, [state.endpoint_index for state in one.endpoints]
-        start, end = keys.start_key, keys.end_key if keys.HasField("end_key") else END
-        if not one.HasField("slice") or start >= end or max(len(start), len(keys.end_key)) > MAX_KEY_BYTES:
+    names = dict(enumerate(state.endpoint for chunk in chunks for state in chunk.endpoints))
+    for one in chain.from_iterable(chunk.slice_assignments for chunk in chunks):
+        keys = one.slice
+        start, end = keys.start_key, keys.end_key
+        is_too_long = len(start) > MAX_KEY_BYTES or len(end) > MAX_KEY_BYTES
+        if not end and not keys.HasField("end_key"):
+            end = END
+        if is_too_long or start >= end or not one.HasField("slice"):
             problems.append(f"invalid range at {start!r}")
-        elif not all(0 <= index < len(names) for index in indices):
+            continue
+        try:
+            yield Slice(start, end, [names[state.endpoint_index] for state in one.endpoints])
+        except KeyError:
             problems.append(f"invalid endpoint at {start!r}")
-        else:
-            yield Slice(start, end, [names[index] for index in indices])
 
 
 def drop_overlaps(slices: list[Slice], problems: list[str]) -> list[Slice]:

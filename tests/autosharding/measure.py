@@ -1,5 +1,6 @@
 """Prints the figures of `run --measure`. No figure can fail a run. It needs Linux and `wrk`."""
 
+import gc
 import json
 import os
 import re
@@ -31,6 +32,8 @@ end
 
 
 def measure(cluster: Cluster) -> None:
+    # Otherwise each large assignment makes Python's collector walk all objects of the checks before.
+    gc.freeze()
     print(f"\n{f'{ROUNDS} rounds each':<69} {'median':>7} {'worst':>7}")
     for server in cluster.servers:
         for job in JOBS:
@@ -103,17 +106,17 @@ def arrival(lines: IO[bytes], keys: str, session: int) -> float:
 
 
 def large_assignment(cluster: Cluster, server: Server) -> None:
-    decoding, validation = [], []
+    decoded, ready = [], []
     with connect(server.address) as channel:
         for _ in range(1 + ROUNDS):
             started = time.monotonic()
             with cluster.watch(channel, "large") as client:
                 count = len(client.receive().slices)
-            decoding.append(client.decoded_at - started)
-            validation.append(client.ready_at - client.decoded_at)
+            decoded.append(client.decoded_at - started)
+            ready.append(client.ready_at - started)
     # The first round opens the connection.
-    report(server, f"receive and decode {count} slices on an open channel", decoding[1:])
-    report(server, "  then validate them and build the table, in Python", validation[1:])
+    report(server, f"receive and decode {count} slices on an open channel", decoded[1:])
+    report(server, "  ready for lookups", ready[1:])
 
 
 def owner_call(cluster: Cluster, server: Server) -> None:
