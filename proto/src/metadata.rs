@@ -1,5 +1,9 @@
 //! The names of metadata in calls between processes.
 
+/// The address of a key's owner, in a task's refusal and in the answer to the owner call.
+pub const OWNER: &str = "mandoline-owner";
+/// The generation of the assignment behind such an answer.
+pub const GENERATION: &str = "mandoline-generation";
 /// The node that forwarded a call.
 pub const FORWARDED: &str = "mandoline-forwarded-by";
 /// The proof that the caller is a node: a digest of the operators' token.

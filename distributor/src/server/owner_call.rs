@@ -15,6 +15,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts};
 use mandoline_core::task::TaskInfo;
+use mandoline_proto::metadata;
 
 use crate::server::job_access::{JobAccess, JobRequestError};
 use crate::server::load_relay::LoadRelay;
@@ -108,9 +109,9 @@ fn response(assignment: &Assignment, key: SliceKey, task: &TaskInfo) -> Response
     response
 }
 
-const OWNER: HeaderName = HeaderName::from_static("mandoline-owner");
+const OWNER: HeaderName = HeaderName::from_static(metadata::OWNER);
 const TASK: HeaderName = HeaderName::from_static("mandoline-task");
-const GENERATION: HeaderName = HeaderName::from_static("mandoline-generation");
+const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION);
 
 /// An argument of the call: the header `mandoline-NAME`, or else the query parameter `NAME`.
 struct Argument {

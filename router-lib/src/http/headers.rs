@@ -2,12 +2,13 @@
 
 use http::header;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
+use mandoline_proto::metadata;
 
 /// In a 421 answer: the address of the key's owner, as far as the sender knows. It is for people; no program connects
 /// to an address from a response.
-pub const OWNER: HeaderName = HeaderName::from_static("mandoline-owner");
+pub const OWNER: HeaderName = HeaderName::from_static(metadata::OWNER);
 /// In a 421 answer: the generation of the sender's assignment, as `incarnation.number`.
-pub const GENERATION: HeaderName = HeaderName::from_static("mandoline-generation");
+pub const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION);
 /// In a 503 answer: the id of the hand-off (`HandOffId`) by which the task is releasing the key's slice. The task has
 /// done nothing. `mandoline-generation` is the generation of its assignment; a newer one names the next owner.
 pub const TRANSIT: HeaderName = HeaderName::from_static("mandoline-transit");
