@@ -71,6 +71,9 @@ async def measure(name: str, plan: Plan, processes: Processes, ports: PortBlock,
         history = await disturb(mandoline, servers, spare, clock, plan.minutes * 60 / 5, stop)
     outcomes = await replaying
     processes.check_alive()
+    # Health checks go on, and asyncio warns about a connection that it accepts while the loop closes.
+    for server in [*servers, spare] if history else servers:
+        server.stop()
 
     result = summarize(name, outcomes, processes.cpu_seconds("router") - router_cpu, time.process_time() - driver_cpu)
     if history:
