@@ -9,10 +9,10 @@ mod text;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use crate::key_hash::KEY_MAX_BYTES;
+use crate::key_hash::{KEY_MAX_BYTES, SliceKey};
 use crate::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts, lower_case, only};
 
-pub use text::{RecipeError, group_and_member};
+pub use text::{LLM_SESSION, RecipeError, group_and_member};
 
 /// How to build a key from a request.
 ///
@@ -36,14 +36,24 @@ pub enum KeyRecipe {
     Claim(JsonPointer, TokenSource),
     /// `json(/user/id)`: a field of a small JSON body.
     Field(JsonPointer),
+    /// `json(/id, header:x-meta)`: a field of the JSON text in a header, a cookie or a query parameter.
+    FieldIn(JsonPointer, KeySource),
+    /// `conversation`: a hash of the beginning of the prompt in a request to a language model.
+    Conversation,
+    /// `llm-session`: the name of the recipe [`LLM_SESSION`].
+    LlmSession(Box<Self>),
     /// `'text'`: a constant.
     Text(Box<str>),
     /// `lower(...)`: ASCII letters in lower case.
     Lower(Box<Self>),
     /// `prefix(..., 2KiB)`: at most this many of the first bytes. A multi-byte character may be cut.
     Prefix(Box<Self>, usize),
+    /// `hash(...)`: the hash in sixteen hex digits, for a text that is long or secret.
+    Hash(Box<Self>),
     /// `first(..., ...)`: the first one that is there.
     First(Box<[Self]>),
+    /// `any(..., ...)`: the first one that is there and not empty.
+    Any(Box<[Self]>),
     /// `join(..., ...)`: all of them, each after its length, so that `a` and `bc` differ from `ab` and `c`.
     Join(Box<[Self]>),
 }
@@ -96,6 +106,11 @@ pub trait JsonReader {
     /// Returns the text of the string, number or boolean at `path`. Fails with `NoKey` if there is none, with `Twice`
     /// if a field name is repeated, and with `Unreadable` for invalid JSON or another type.
     fn field(&self, json: &[u8], path: &[Box<str>]) -> Result<Vec<u8>, KeyError>;
+
+    /// Returns a hash of the part of a prompt that all turns of a conversation share. Fails as `field` does.
+    fn conversation(&self, _json: &[u8]) -> Result<SliceKey, KeyError> {
+        Err(KeyError::Unreadable)
+    }
 }
 
 /// Reads no JSON, for callers without bodies and tokens.
@@ -145,13 +160,27 @@ impl KeyRecipe {
             Self::Field(pointer) => {
                 json.field(whole.body.ok_or(KeyError::NoKey)?, &pointer.0).map(Cow::Owned)
             }
+            Self::FieldIn(pointer, part) => {
+                json.field(&part.find(&whole.parts)?, &pointer.0).map(Cow::Owned)
+            }
+            Self::Conversation => json.conversation(whole.body.ok_or(KeyError::NoKey)?).map(hex),
+            Self::LlmSession(recipe) => recipe.build(whole, json),
             Self::Text(text) => Ok(text.as_bytes().into()),
+            Self::Hash(recipe) => Ok(hex(SliceKey::of(&recipe.build(whole, json)?))),
             Self::Lower(recipe) => Ok(lower_case(recipe.build(whole, json)?)),
             Self::Prefix(recipe, most) => Ok(first_bytes(recipe.build(whole, json)?, *most)),
             Self::First(recipes) => {
                 let mut tried = recipes.iter().map(|recipe| recipe.build(whole, json));
                 // `first()` has at least two arguments.
                 tried.find(|tried| *tried != Err(KeyError::NoKey)).unwrap_or(Err(KeyError::NoKey))
+            }
+            Self::Any(recipes) => {
+                let mut tried = recipes.iter().map(|recipe| recipe.build(whole, json));
+                let found = tried.find(|tried| match tried {
+                    Ok(key) => !key.is_empty(),
+                    Err(error) => !matches!(error, KeyError::NoKey | KeyError::Empty),
+                });
+                found.unwrap_or(Err(KeyError::NoKey))
             }
             Self::Join(recipes) => {
                 let mut joined = Vec::new();
@@ -165,18 +194,29 @@ impl KeyRecipe {
 
     /// Returns true if the request's body is needed.
     pub fn reads_body(&self) -> bool {
-        self.has_part(|part| matches!(part, Self::Field(_)))
+        self.has_part(|part| matches!(part, Self::Field(_) | Self::Conversation))
     }
 
     /// Returns true if a JSON parser is needed.
     pub fn reads_json(&self) -> bool {
-        self.has_part(|part| matches!(part, Self::Field(_) | Self::Claim(..)))
+        self.reads_body()
+            || self.has_part(|part| matches!(part, Self::FieldIn(..) | Self::Claim(..)))
+    }
+
+    /// Returns true if the key comes from the prompt of a language model, at least as a fallback.
+    pub fn reads_conversation(&self) -> bool {
+        self.has_part(|part| *part == Self::Conversation)
     }
 
     fn has_part(&self, is_wanted: fn(&Self) -> bool) -> bool {
         match self {
-            Self::Lower(recipe) | Self::Prefix(recipe, _) => recipe.has_part(is_wanted),
-            Self::First(all) | Self::Join(all) => all.iter().any(|one| one.has_part(is_wanted)),
+            Self::Lower(recipe)
+            | Self::Prefix(recipe, _)
+            | Self::Hash(recipe)
+            | Self::LlmSession(recipe) => recipe.has_part(is_wanted),
+            Self::First(all) | Self::Any(all) | Self::Join(all) => {
+                all.iter().any(|one| one.has_part(is_wanted))
+            }
             part => is_wanted(part),
         }
     }
@@ -200,12 +240,18 @@ impl KeyRecipe {
             Self::Metadata(part) => part.describe(),
             Self::Claim(claim, _) => format!("the claim {claim} of the token"),
             Self::Field(pointer) => format!("the field {pointer} of the JSON body"),
+            Self::FieldIn(pointer, part) => format!("the field {pointer} in {}", part.describe()),
+            Self::Conversation => "the beginning of the conversation".to_owned(),
+            Self::LlmSession(_) => {
+                "the session: a header such as x-session-id, or else a field of the JSON body such as prompt_cache_key, or else the beginning of the conversation".to_owned()
+            }
+            Self::Hash(recipe) => format!("a hash of {}", recipe.describe()),
             Self::Text(text) => format!("always {text:?}"),
             Self::Lower(recipe) => format!("{}, in lower case", recipe.describe()),
             Self::Prefix(recipe, most) => {
                 format!("the first {most} bytes of {}", recipe.describe())
             }
-            Self::First(recipes) => list(recipes, ", or else "),
+            Self::First(recipes) | Self::Any(recipes) => list(recipes, ", or else "),
             Self::Join(recipes) => list(recipes, " together with "),
         }
     }
@@ -296,6 +342,10 @@ fn metadata<'a, H: Headers + ?Sized>(
         KeySource::Header(name) if name.ends_with("-bin") => base64(&value).map(Cow::Owned),
         _ => Ok(value),
     }
+}
+
+fn hex<'a>(hash: SliceKey) -> Cow<'a, [u8]> {
+    hash.to_string().into_bytes().into()
 }
 
 fn first_bytes(key: Cow<'_, [u8]>, most: usize) -> Cow<'_, [u8]> {

@@ -242,7 +242,9 @@ impl fmt::Display for KeySource {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeySourceError {
     /// It begins with no known word.
-    #[error("{0:?} is no key source: give path:1, header:NAME, cookie:NAME, query:NAME or host")]
+    #[error(
+        "{0:?} is no key source: give path:1, header:NAME, cookie:NAME, query:NAME, host or llm-session"
+    )]
     Source(String),
     /// The segment is no number, or too large.
     #[error(
@@ -444,7 +446,7 @@ mod tests {
         let cases = [
             (
                 "",
-                "\"\" is no key source: give path:1, header:NAME, cookie:NAME, query:NAME or host",
+                "\"\" is no key source: give path:1, header:NAME, cookie:NAME, query:NAME, host or llm-session",
             ),
             ("path", "\"path\" is no key source"),
             ("Host", "\"Host\" is no key source"),

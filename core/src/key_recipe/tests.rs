@@ -60,6 +60,11 @@ fn each_source_finds_its_part() {
         ("first(header:none, cookie:none, path:0)", "/a", Ok("a")),
         ("first(header:none, 'else')", "/a", Ok("else")),
         ("first(path:0, 'else')", "/%zz", Err(KeyError::Encoding(0))),
+        ("first(query:q, 'else')", "/?q=", Err(KeyError::Empty)),
+        ("any(query:q, header:none, '', 'else')", "/?q=", Ok("else")),
+        ("any(path:0, 'else')", "/%zz", Err(KeyError::Encoding(0))),
+        ("hash(path:0)", "/a", Ok("e6c632b61e964e1f")),
+        ("json(/o/n, query:q)", "/?q={}", Ok("7")),
         ("join(path:0, method)", "/a", Ok("\0\u{1}a\0\u{3}GET")),
         ("join(path:0, header:none)", "/a", Err(KeyError::NoKey)),
     ] {

@@ -51,6 +51,11 @@ impl fmt::Display for KeyRecipe {
             Self::Claim(claim, TokenSource::Bearer) => write!(f, "jwt({claim})"),
             Self::Claim(claim, TokenSource::In(part)) => write!(f, "jwt({claim}, {part})"),
             Self::Field(pointer) => write!(f, "json({pointer})"),
+            Self::FieldIn(pointer, part) => write!(f, "json({pointer}, {part})"),
+            Self::Conversation => f.write_str("conversation"),
+            Self::LlmSession(_) => f.write_str("llm-session"),
+            Self::Hash(recipe) => write!(f, "hash({recipe})"),
+            Self::Any(recipes) => list(f, "any", recipes),
             Self::Text(text) => write!(f, "'{text}'"),
             Self::Lower(recipe) => write!(f, "lower({recipe})"),
             Self::Prefix(recipe, most) => match most % 1024 {
@@ -71,7 +76,7 @@ pub enum RecipeError {
     Source(#[from] KeySourceError),
     /// The function is unknown.
     #[error(
-        "{0}(...) is no key source: give path(/shops/{{key}}/*), jwt(sub), json(/user/id), lower(..), prefix(.., 2KiB), first(.., ..) or join(.., ..)"
+        "{0}(...) is no key source: give path(/shops/{{key}}/*), jwt(sub), json(/user/id), lower(..), hash(..), prefix(.., 2KiB), first(.., ..), any(.., ..) or join(.., ..)"
     )]
     Word(String),
     /// A parenthesis or a quote is unbalanced, or text follows the last one.
@@ -109,6 +114,19 @@ pub enum RecipeError {
 /// The deepest nesting. Deeper recipes are unreadable.
 const DEPTH_MAX: usize = 8;
 
+/// The recipe behind `llm-session`. A change moves sessions, and lets routers of two versions disagree.
+///
+/// `x-session-token` is no id of the client's: it returns a key that a picker has made, so it is not hashed again.
+pub const LLM_SESSION: &str = "any(
+  hash(any(
+    header:x-parent-session-id, json(/session_id, header:x-codex-turn-metadata),
+    header:x-session-id, header:x-claude-code-session-id, header:session-id, header:session_id,
+    header:x-session-affinity, header:x-dynamo-session-id, header:x-smg-routing-key)),
+  header:x-session-token,
+  hash(any(
+    json(/prompt_cache_key), json(/conversation/id), json(/conversation), json(/metadata/user_id), json(/session_id),
+    conversation, method)))";
+
 impl FromStr for KeyRecipe {
     type Err = RecipeError;
 
@@ -143,7 +161,12 @@ fn read(text: &str, depth: usize) -> Result<KeyRecipe, RecipeError> {
             "a claim, and the place of the token unless it is the bearer token",
         ),
         ("json", [one]) => pointer(one).map(KeyRecipe::Field),
-        ("json", _) => arguments("json(..)", "one field"),
+        ("json", [field, part]) => Ok(KeyRecipe::FieldIn(pointer(field)?, part.parse()?)),
+        ("json", _) => arguments("json(..)", "one field, and its place unless that is the body"),
+        ("hash", [one]) => Ok(KeyRecipe::Hash(Box::new(read(one, depth - 1)?))),
+        ("hash", _) => arguments("hash(..)", "one source"),
+        ("any", [_, _, ..]) => all().map(KeyRecipe::Any),
+        ("any", _) => arguments("any(..)", "two sources or more"),
         ("lower", [one]) => Ok(KeyRecipe::Lower(Box::new(read(one, depth - 1)?))),
         ("lower", _) => arguments("lower(..)", "one source"),
         ("prefix", [one, most]) => {
@@ -166,6 +189,8 @@ fn source(text: &str) -> Result<KeyRecipe, RecipeError> {
     match text.split_once(':') {
         None if text == "client" => Ok(KeyRecipe::Client(AddressPrefix::WHOLE)),
         None if text == "method" => Ok(KeyRecipe::Method),
+        None if text == "conversation" => Ok(KeyRecipe::Conversation),
+        None if text == "llm-session" => Ok(KeyRecipe::LlmSession(Box::new(LLM_SESSION.parse()?))),
         Some(("client", bits)) => network(bits).map(KeyRecipe::Client),
         Some(("metadata", name)) => {
             Ok(KeyRecipe::Metadata(format!("header:{name}").parse::<KeySource>()?))

@@ -3,11 +3,14 @@
 
 use std::fmt;
 
+use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe;
 use mandoline_core::key_source::KeyError;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
+
+use crate::http::conversation;
 
 /// A JSON parser.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +25,10 @@ impl key_recipe::JsonReader for SerdeJson {
         })?;
         reader.end().map_err(|_| KeyError::Unreadable)?;
         found.ok_or(KeyError::NoKey)
+    }
+
+    fn conversation(&self, json: &[u8]) -> Result<SliceKey, KeyError> {
+        conversation::beginning(json)
     }
 }
 

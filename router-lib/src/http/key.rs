@@ -141,6 +141,23 @@ impl KeyFrom {
         }
     }
 
+    /// Returns true if the head of this request does not decide its key, so that its body must be read.
+    pub fn needs_body(&self, asked: &KeyInput<'_>) -> bool {
+        // An empty body is invalid JSON, so a recipe fails if it gets as far as the body.
+        self.reads_body() && self.find_in(&KeyInput { body: Some(b""), ..*asked }).is_err()
+    }
+
+    /// Returns true if the key names a session with a language model: it has `llm-session` or `conversation` in it.
+    pub fn reads_conversation(&self) -> bool {
+        match &self.0 {
+            KeyRule::Typed => false,
+            KeyRule::Part(part) => part.reads_conversation(),
+            KeyRule::Group { group, member } => {
+                group.reads_conversation() || member.reads_conversation()
+            }
+        }
+    }
+
     /// Describes the place of the key, to complete the sentence "the key is".
     pub fn describe(&self) -> String {
         match &self.0 {

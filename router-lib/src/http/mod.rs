@@ -17,6 +17,8 @@ pub mod names {
     pub use crate::http::headers::*;
 }
 #[cfg(feature = "json")]
+mod conversation;
+#[cfg(feature = "json")]
 mod json_field;
 pub mod key;
 pub mod rejection;
