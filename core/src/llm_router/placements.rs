@@ -1,0 +1,41 @@
+//! Remembers where the last turns of sessions went.
+
+use std::collections::BTreeMap;
+
+use crate::key_hash::SliceKey;
+use crate::task::SessionId;
+
+/// The last turn of a session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placement {
+    pub(super) server: SessionId,
+    /// The owner of the session's slice at that time.
+    pub(super) owner: Option<SessionId>,
+    /// The length of the prompt.
+    pub(super) tokens: u64,
+    /// The server's count of tokens in its cache, with this prompt.
+    pub(super) filled: u64,
+}
+
+/// The placements of the most recent sessions. If `newer` is full, it replaces `older`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Placements {
+    newer: BTreeMap<SliceKey, Placement>,
+    older: BTreeMap<SliceKey, Placement>,
+}
+
+impl Placements {
+    pub(super) fn find(&self, key: SliceKey) -> Option<Placement> {
+        self.newer.get(&key).or_else(|| self.older.get(&key)).copied()
+    }
+
+    pub(super) fn note(&mut self, key: SliceKey, placement: Placement) {
+        if self.newer.len() >= SESSIONS_MIN {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(key, placement);
+    }
+}
+
+/// As many sessions of 10,000 tokens as the caches of a thousand servers hold. Both maps together need 8 MB.
+const SESSIONS_MIN: usize = 50_000;
