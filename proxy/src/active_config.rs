@@ -15,6 +15,7 @@ use crate::config::CheckedConfig;
 use crate::config::auth::AcceptedAuth;
 use crate::identity::auth_method::{AuthMethod, RouteAuth};
 use crate::limits::tables::LimitTables;
+use crate::llm::job::LlmJobs;
 use crate::lookup::Lookup;
 use crate::metrics::stats::PoolServers;
 use crate::request_record::RequestObserver;
@@ -61,6 +62,8 @@ pub struct RunningServices {
     pub traces: Option<TraceConfig>,
     /// What clients have used of the limits.
     pub limits: Arc<LimitTables>,
+    /// What is known of model servers.
+    pub llm: Arc<LlmJobs>,
     /// The responses in memory, for routes with a cache.
     pub cache: Option<ResponseCache>,
 }
@@ -79,6 +82,7 @@ impl RunningServices {
             log: None,
             traces: None,
             limits: Arc::default(),
+            llm: Arc::default(),
             cache: None,
         }
     }

@@ -29,6 +29,7 @@ pub mod messages;
 pub mod config;
 mod hold;
 pub mod upstreams;
+pub mod llm;
 pub mod identity;
 pub mod tables;
 pub mod active_config;

@@ -1,7 +1,7 @@
 //! The state of a worker, which serves the requests of one core, and the configuration as prepared for it. A request keeps the one with
 //! which it began, even after a reload.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
@@ -31,13 +31,14 @@ use crate::hold::worker_queues::{BoundedQueue, WorkerQueues};
 use crate::identity::auth_method::RouteAuth;
 use crate::identity::callers::KnownCallers;
 use crate::limits::tables::LimitTables;
+use crate::llm::job::LlmJob;
 use crate::log_throttle::LogThrottle;
 use crate::lookup::Lookup;
 use crate::messages::buffer_pool::BufferPool;
 use crate::messages::byte_budget::ByteBudget;
 use crate::messages::date::DateHeader;
 use crate::messages::deadline::DeadlinePool;
-use crate::metrics::counters::{Counters, RouteCounters};
+use crate::metrics::counters::{CounterId, Counters, RouteCounters};
 use crate::response_cache::ResponseCache;
 use crate::script::RouteScript;
 use crate::script::counts::SharedCounts;
@@ -62,6 +63,8 @@ pub(crate) struct RouteSetup {
     /// The cache that may answer its requests.
     pub(crate) cache: Option<ResponseCache>,
     pub(crate) counters: Arc<RouteCounters>,
+    /// True if it leads to model servers.
+    pub(crate) is_llm: bool,
     config: Arc<ActiveConfig>,
     /// Its place among the routes of the configuration.
     place: usize,
@@ -133,6 +136,7 @@ impl WorkerSetup {
                 auth: route.auth.as_ref().map(|accepted| services.auth(accepted)),
                 cache: services.cache.clone().filter(|_| route.options.is_cached()),
                 counters: queues.counters.route(&route.name),
+                is_llm: route.is_llm(),
                 config: Arc::clone(&config),
                 place,
             })
@@ -175,6 +179,8 @@ pub(crate) struct WorkerJob {
     pub(crate) owners: OwnerLookup,
     /// The requests waiting for an owner of their key.
     pub(crate) owner_queue: Rc<OwnerQueue>,
+    /// Its tasks as model servers, from the first request to a model on.
+    llm: OnceCell<Arc<LlmJob>>,
 }
 
 impl WorkerJob {
@@ -187,7 +193,19 @@ impl WorkerJob {
         let owners = OwnerLookup::new(clerk, config.services.gateways.clone(), transport.clone());
         let queue = OwnerQueue::new(clerk.clone(), config.timeouts.hold, queues);
         let name = Rc::new(clerk.job().clone());
-        Self { name, owners, owner_queue: Rc::new(queue) }
+        Self { name, owners, owner_queue: Rc::new(queue), llm: OnceCell::new() }
+    }
+
+    /// Returns what all workers know of its tasks as model servers.
+    pub(crate) fn llm(&self, config: &ActiveConfig, counters: &Arc<Counters>) -> Arc<LlmJob> {
+        let OwnerLookup { clerk, transport, .. } = &self.owners;
+        let job = self.llm.get_or_init(|| {
+            let counters = Arc::clone(counters);
+            // The pages are read on this thread, which alone may write these counters.
+            let on_bad_page = move || counters.count(CounterId::BadLoadReports);
+            config.services.llm.job(clerk, transport.tls.clone(), on_bad_page)
+        });
+        Arc::clone(job)
     }
 
     /// Returns true if the job has these settings, so that it can survive a reload.

@@ -45,6 +45,9 @@ pub struct ProxyLimits {
     /// The longest request body that is read to find a key in it, at most `key_bytes`.
     #[serde(deserialize_with = "bytes")]
     pub key_body_bytes: usize,
+    /// The same on routes to model servers. Also the longest body there that is kept for a retry.
+    #[serde(deserialize_with = "bytes")]
+    pub llm_body_bytes: usize,
     /// The longest request body. Bodies are streamed, so a long one takes time but no memory; this limit protects the
     /// tasks.
     #[serde(deserialize_with = "bytes")]
@@ -79,8 +82,10 @@ impl Default for ProxyLimits {
             paused_bytes: 48 << 20,
             replay_bytes: 64 << 20,
             key_bytes: 64 << 20,
-            // Fits a long conversation with a language model. Parsing its JSON takes a millisecond or two.
+            // Parsing its JSON takes a millisecond or two.
             key_body_bytes: 1 << 20,
+            // The limit of Anthropic's API.
+            llm_body_bytes: 32 << 20,
             // The default upload limit of large content delivery networks.
             body_bytes: 100 << 20,
             // Half of the minimum of Apache's mod_reqtimeout. No network in use is slower, and a trickling body ends
@@ -111,8 +116,9 @@ impl ProxyLimits {
             ("held_requests", self.held_requests, 0, 1_000_000),
             ("paused_requests", self.paused_requests, 0, 1_000_000),
             ("key_bytes", self.key_bytes, KEY_BYTES_MIN, usize::MAX),
-            // Its worker is blocked while it parses the JSON.
+            // A script that parses the JSON blocks its worker.
             ("key_body_bytes", self.key_body_bytes, 1 << 10, 64 << 20),
+            ("llm_body_bytes", self.llm_body_bytes, 1 << 10, 1 << 30),
             ("tunnels", self.tunnels, 0, 1_000_000),
             // The worker serves nobody else meanwhile: ten million take 50 ms.
             ("script_instructions", self.script_instructions as usize, 1_000, 10_000_000),

@@ -58,6 +58,8 @@ pub struct RouteOptions {
     pub cache: Option<bool>,
     /// Whether the proxy obeys the control headers of responses.
     pub control_headers: Option<bool>,
+    /// Whether the tasks are model servers. By default they are if the key has `llm-session` or `conversation` in it.
+    pub llm: Option<bool>,
     /// The HTTP version, instead of the one set for the job or pool.
     pub protocol: Option<UpstreamProtocol>,
     /// The time until a task begins its response, instead of `timeouts.response`.
@@ -109,6 +111,13 @@ impl RouteConfig {
         }
     }
 
+    /// Returns true if the route leads to model servers.
+    pub fn is_llm(&self) -> bool {
+        self.to
+            .key()
+            .is_some_and(|key| self.options.llm.unwrap_or_else(|| key.reads_conversation()))
+    }
+
     /// Describes the destination for people, such as `job carts`, and the place of the key.
     pub fn describe(&self) -> (String, String) {
         let (to, mut key) = self.to.describe();
@@ -138,6 +147,11 @@ impl RouteConfig {
         if options.session_cookie.is_some() && self.to.key().is_none() {
             return reject(format!(
                 "route {name} has a session_cookie and a pool, but pools have no keys: remove the session_cookie"
+            ));
+        }
+        if options.llm == Some(true) && self.to.key().is_none() {
+            return reject(format!(
+                "route {name} has llm and a pool, but sessions need a job: register the servers with `mandoline agent`"
             ));
         }
         if self.lookup.is_none() {

@@ -389,6 +389,19 @@ impl StreamBody {
         Poll::Ready(Some(Ok(frame)))
     }
 
+    /// Waits until a frame or the end has come.
+    pub(crate) fn poll_readable(&self, context: &Context<'_>) -> Poll<Result<(), StreamFailure>> {
+        let mut inbox = self.stream.inbox();
+        if !inbox.frames.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(error) = inbox.error.take() {
+            return Poll::Ready(Err(error));
+        }
+        inbox.reader = Some(context.waker().clone());
+        if inbox.is_over { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
     /// Returns true if nothing is left to read.
     pub(crate) fn is_over(&self) -> bool {
         let inbox = self.stream.inbox();

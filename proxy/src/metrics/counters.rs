@@ -139,6 +139,16 @@ counters! {
     UnkeyedHeaders unkeyed_headers = "mandoline_proxy_cache_unkeyed_headers";
     /// Control headers of responses that were invalid, or that their route does not obey
     IgnoredControls control_headers_ignored = "mandoline_proxy_control_headers_ignored";
+    /// Tokens of prompts, as model servers counted them
+    LlmPromptTokens llm_prompt_tokens = "mandoline_proxy_llm_prompt_tokens";
+    /// Tokens of prompts that model servers had in their caches
+    LlmCachedTokens llm_cached_tokens = "mandoline_proxy_llm_cached_tokens";
+    /// Tokens of the answers of model servers
+    LlmOutputTokens llm_output_tokens = "mandoline_proxy_llm_output_tokens";
+    /// Requests to model servers whose tokens were estimated, because no answer named them
+    LlmWithoutUsage llm_requests_without_usage = "mandoline_proxy_llm_requests_without_usage";
+    /// Metrics pages and load headers of model servers that were missing or absurd
+    BadLoadReports llm_bad_load_reports = "mandoline_proxy_llm_bad_load_reports";
 }
 
 /// The counters of each task.

@@ -33,7 +33,7 @@ pub(crate) enum ProxyError {
     Key(String),
     /// The key is in the body, and the memory for such bodies is exhausted.
     #[error(
-        "the key is in the request body, and this proxy has no memory left for such bodies: retry in a second"
+        "the key is in the request body, and this proxy has no memory left for such bodies: retry in a second, or raise limits.key_bytes"
     )]
     KeyBodiesFull,
     /// The lookup of the key failed.
@@ -47,6 +47,11 @@ pub(crate) enum ProxyError {
         "the request body is larger than the limit of {0} bytes: send less, or raise body_bytes"
     )]
     BodyTooLong(u64),
+    /// The session is in the body, which exceeds this limit in bytes.
+    #[error(
+        "the request has no session header, and its body is larger than the limit of {0} bytes: send x-session-id, or raise limits.llm_body_bytes and limits.key_bytes"
+    )]
+    LlmBodyTooLong(usize),
     /// No route matches.
     #[error("this proxy has no route for this host and path")]
     NoRoute,
@@ -204,7 +209,9 @@ impl ProxyError {
         match self {
             Self::Malformed(_) | Self::Key(_) => (400, "http_request_error", InvalidArgument),
             Self::SlowBody => (408, "http_request_error", Cancelled),
-            Self::BodyTooLong(_) => (413, "http_request_error", ResourceExhausted),
+            Self::BodyTooLong(_) | Self::LlmBodyTooLong(_) => {
+                (413, "http_request_error", ResourceExhausted)
+            }
             Self::HeadTooLong => (431, "http_request_error", ResourceExhausted),
             Self::Method(_) | Self::MethodNotRouted(_) => {
                 (405, "http_request_error", Unimplemented)

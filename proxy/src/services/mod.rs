@@ -35,6 +35,7 @@ use crate::active_config::RunningServices;
 use crate::config::id::ProxyId;
 use crate::identity::auth_method::{AuthService, TokenKeys};
 use crate::limits::tables::LimitTables;
+use crate::llm::job::LlmJobs;
 use crate::lookup::{Lookup, LookupLimits};
 use crate::pause_reporter::PauseReporter;
 use crate::response_cache::{CacheLimits, ResponseCache};
@@ -64,6 +65,8 @@ pub struct ProxyServices {
     purged: Option<PurgedCache>,
     /// What clients have used of limits. It lasts as long as the process.
     limits: Arc<LimitTables>,
+    /// What is known of model servers. It lasts as long as the process, too.
+    llm: Arc<LlmJobs>,
     /// The address at which other proxies reach this one, if they can.
     peers_at: Option<SocketAddr>,
     /// Ends by itself, once other proxies have what this one owned.
@@ -138,7 +141,7 @@ fn only<C, S: Clone>(started: &Started<(), C, S>) -> Option<S> {
 impl ProxyServices {
     /// Starts with nothing running. Peers that watch through this proxy are served from `hub`.
     pub fn new(access: AccessConfig, hub: Option<Hub>, id: ProxyId) -> Self {
-        let (started, documents, limits, stop) = Default::default();
+        let (started, documents, limits, llm, stop) = Default::default();
         Self {
             connector: connector(&access),
             hub,
@@ -148,6 +151,7 @@ impl ProxyServices {
             documents,
             purged: None,
             limits,
+            llm,
             peers_at: None,
             sharing: None,
             stop,
@@ -241,6 +245,7 @@ impl ProxyServices {
         services.traces =
             only(&started.spans).zip(shared).map(|(sink, share)| TraceConfig { share, sink });
         services.limits = Arc::clone(&self.limits);
+        services.llm = Arc::clone(&self.llm);
         services.cache = only(&started.cache);
         services
     }

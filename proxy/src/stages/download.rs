@@ -255,6 +255,11 @@ impl Stream {
                 checkout.hears(trailers);
             }
         }
+        if let (Some(llm), Some(Ok(frame))) = (&mut self.exchange.llm, &frame)
+            && let Some(piece) = frame.data_ref()
+        {
+            llm.record_piece(piece);
+        }
         if let (Some(recording), Some(Ok(frame))) = (&mut self.recording, &frame) {
             // A response with trailers would be stored without them.
             let is_whole = frame.data_ref().is_some_and(|piece| recording.add(piece));

@@ -175,6 +175,9 @@ impl ExplanationDraft {
             self.says(format!("its response may be compressed by {}", codings.join(", ")));
             self.fact("compress", codings);
         }
+        if route.is_llm {
+            self.says("it goes to a model server: its load counts in tokens, and a long queue may send it to another one");
+        }
         if route.options().obeys_control_headers() {
             self.says("the proxy obeys the control headers of its response");
         }

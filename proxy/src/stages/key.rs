@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use mandoline::http::key::KeyInput;
+use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
 use mandoline_core::name::JobName;
@@ -10,13 +10,13 @@ use mandoline_core::name::JobName;
 use crate::config::script::ScriptStage;
 use crate::hold::in_flight::RequestFacts;
 use crate::identity::client::Host;
+use crate::llm::request::{LlmRequest, is_upload};
 use crate::lookup::{Lookup, LookupError};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::script::RouteScript;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest, Keyed, Translated};
 use crate::stages::key_body::read_body;
 use crate::stages::scripted::{self, ScriptKey};
-use crate::workers::WorkerJob;
 
 /// Finds the key at the place that the route names. Requests to a pool have none.
 pub(crate) async fn key<E: Effects>(
@@ -31,33 +31,48 @@ pub(crate) async fn key<E: Effects>(
     request.exchange.explain(|draft| {
         draft.key_place(job, key.to_string(), format!("the key is {}", key.describe()));
     });
-    let body = match key.reads_body() {
-        true => Some(Box::pin(read_body(request, &request.head.headers)).await?),
-        false => None,
-    };
     let asked = KeyInput {
         head: &request.head,
         host: host.as_str(),
         client: Some(request.client.address()),
-        body: body.as_ref().map(|body| &*body.content),
+        body: None,
+    };
+    let has_no_session = || route.is_llm && has_no_prompt(request);
+    let body = match key.needs_body(&asked) && !has_no_session() {
+        true => Some(Box::pin(read_body(request, &request.head.headers, route.is_llm)).await?),
+        false => None,
     };
     // The key may have been elsewhere.
-    let refusal = |miss: KeyError| match body.as_ref().and_then(|body| body.fault.as_ref()) {
-        Some(fault) => ProxyError::Key(fault.to_string()),
-        None => ProxyError::Key(format!("{miss}; the key is {}", key.describe())),
+    let fault = body.as_ref().and_then(|body| body.fault.as_ref()).map(ToString::to_string);
+    let refusal = |miss: KeyError| {
+        ProxyError::Key(fault.unwrap_or_else(|| format!("{miss}; the key is {}", key.describe())))
     };
     let (key, translated) = match &route.lookup {
-        None => (key.find_in(&asked).map_err(refusal)?, None),
+        None => {
+            let found = match body {
+                None => key.find_in(&asked),
+                Some(body) => Box::pin(body.search(key, asked, KeyFrom::find_in)).await,
+            };
+            (found.map_err(refusal)?, None)
+        }
         Some(lookup) => {
-            let looked_up = key.bytes_in(&asked).map_err(refusal)?;
-            // The lookup can take a while.
-            drop(body);
-            let translated = translate(request, host, &job.name, lookup, looked_up);
+            let looked_up = match body {
+                None => key.bytes_in(&asked),
+                Some(body) => Box::pin(body.search(key, asked, KeyFrom::bytes_in)).await,
+            };
+            let translated =
+                translate(request, host, &job.name, lookup, looked_up.map_err(refusal)?);
             let translated = Box::pin(translated).await?;
             (translated.key(), Some(translated))
         }
     };
-    Ok(found(request, job, key, translated))
+    Ok(found(request, admitted, key, translated))
+}
+
+/// Returns true if a request to a model server has no JSON body, such as that for the list of models.
+fn has_no_prompt<E: Effects>(request: &IncomingRequest<E>) -> bool {
+    let is_empty = request.body.is_empty() && request.exchange.explanation().is_none();
+    is_empty || is_upload(&request.head.headers)
 }
 
 /// Lets the route's script find the key.
@@ -80,19 +95,24 @@ async fn by_script<E: Effects>(
             (translated.key(), Some(translated))
         }
     };
-    Ok(found(request, job, key, translated))
+    Ok(found(request, admitted, key, translated))
 }
 
 /// Records the key of a request.
 fn found<E: Effects>(
     request: &mut IncomingRequest<E>,
-    job: &Rc<WorkerJob>,
+    Admitted { route, job, .. }: &Admitted,
     key: SliceKey,
     translated: Option<Translated>,
 ) -> Keyed {
     request.exchange.explain(|draft| draft.key(key));
-    if let Some(request) = E::real(request) {
-        request.exchange.set_key(key, job);
+    if let Some(IncomingRequest { worker, setup, body, exchange, .. }) = E::real(request) {
+        if route.is_llm {
+            body.keep_up_to(setup.config.limits.llm_body_bytes);
+            let servers = job.llm(&setup.config, &worker.counters);
+            exchange.llm = Some(Box::new(LlmRequest::new(servers, key, body.length())));
+        }
+        exchange.set_key(key, job);
     }
     Keyed { key: Some(key), translated }
 }

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use http::header::{CONTENT_ENCODING, HeaderMap};
+use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::config::ProxyConfig;
 use crate::messages::byte_budget::ByteBudget;
 use crate::messages::client_body::state::Gathered;
 use crate::metrics::counters::CounterId;
@@ -22,6 +22,30 @@ pub(crate) struct KeyBody {
     /// The reason why it is still compressed.
     pub(crate) fault: Option<DecodeError>,
     _memory: DecodedMemory,
+}
+
+impl KeyBody {
+    /// Finds a key in a request with this body. A long body is parsed on another thread, so the worker goes on.
+    pub(crate) async fn search<T: Send + 'static>(
+        self,
+        key: &KeyFrom,
+        asked: KeyInput<'_>,
+        find: fn(&KeyFrom, &KeyInput<'_>) -> Result<T, KeyError>,
+    ) -> Result<T, KeyError> {
+        let content = self.content;
+        if content.len() <= PARSE_INLINE_BYTES {
+            return find(key, &KeyInput { body: Some(&content), ..asked });
+        }
+        let KeyInput { head, host, client, .. } = asked;
+        let (key, head, host) = (key.clone(), head.clone(), host.map(str::to_owned));
+        let found = spawn_blocking(move || {
+            find(
+                &key,
+                &KeyInput { head: &head, host: host.as_deref(), client, body: Some(&content) },
+            )
+        });
+        found.await.unwrap_or(Err(KeyError::Unreadable))
+    }
 }
 
 /// The memory of a decompressed body.
@@ -40,17 +64,26 @@ impl Drop for DecodedMemory {
 pub(crate) async fn read_body<E: Effects>(
     request: &IncomingRequest<E>,
     headers: &HeaderMap,
+    is_llm: bool,
 ) -> Result<KeyBody, ProxyError> {
+    let limits = &request.setup.config.limits;
+    let most = if is_llm { limits.llm_body_bytes } else { limits.key_body_bytes };
+    let most = most.min(limits.key_bytes);
+    let too_long = || match is_llm {
+        true => {
+            request.worker.counters.count(CounterId::LongBodies);
+            ProxyError::LlmBodyTooLong(most)
+        }
+        false => ProxyError::Key(KeyError::LongBody(most).to_string()),
+    };
     let body = match request.exchange.explanation() {
-        None => gather(request).await?,
+        None => gather(request, most).await?.ok_or_else(too_long)?,
         Some(draft) => draft.body.clone().ok_or_else(|| {
             draft.lacks_body.set(true);
             ProxyError::Key(KeyError::NoKey.to_string())
         })?,
     };
     let worker = &request.worker;
-    let limits = &request.setup.config.limits;
-    let most = limits.key_body_bytes.min(limits.key_bytes);
     let budget = Rc::clone(&worker.key_body_budget);
     let is_long = most > DECODE_INLINE_BYTES && request.exchange.explanation().is_none();
     let decoded = if headers.contains_key(CONTENT_ENCODING) && is_long {
@@ -81,13 +114,14 @@ pub(crate) async fn read_body<E: Effects>(
 }
 
 /// Reads a body and keeps it for forwarding. It has a separate memory limit, so long bodies do not use up the memory
-/// for retries.
-async fn gather<E>(request: &IncomingRequest<E>) -> Result<Vec<u8>, ProxyError> {
-    let ProxyConfig { limits, timeouts, .. } = &***request.setup.config;
-    let most = limits.key_body_bytes.min(limits.key_bytes);
-    let long = || ProxyError::Key(KeyError::LongBody(most).to_string());
+/// for retries. Returns `None` for a body of more than `most` bytes.
+async fn gather<E>(
+    request: &IncomingRequest<E>,
+    most: usize,
+) -> Result<Option<Vec<u8>>, ProxyError> {
+    let timeouts = &request.setup.config.timeouts;
     if request.body.length().is_some_and(|length| length > most as u64) {
-        return Err(long());
+        return Ok(None);
     }
     request.body.count_in(&request.worker.key_body_budget);
     let mut next = 0;
@@ -106,14 +140,17 @@ async fn gather<E>(request: &IncomingRequest<E>) -> Result<Vec<u8>, ProxyError> 
             Ok(Gathered::Enough) => {}
         }
         if let Some(body) = request.body.gathered() {
-            return if body.len() > most { Err(long()) } else { Ok(body) };
+            return Ok((body.len() <= most).then_some(body));
         }
     }
-    Err(long())
+    Ok(None)
 }
 
 /// The longest result of a decompression on the worker's own thread. It takes some milliseconds.
 const DECODE_INLINE_BYTES: usize = 1 << 20;
+
+/// The longest body that the worker parses itself. `llm-session` reads it six times, which takes some milliseconds.
+const PARSE_INLINE_BYTES: usize = 1 << 20;
 
 /// The part of a body that a client must send within `timeouts.header`. A longer body thus gets more time.
 const STEP_BYTES: usize = 64 << 10;

@@ -21,7 +21,8 @@ use crate::config::shield::ShieldDecision;
 use crate::hold::in_flight::{InFlightId, RequestFacts};
 use crate::identity::client::{ClientInfo, Host};
 use crate::identity::header_rewrite::RequestValues;
-use crate::metrics::counters::CounterId;
+use crate::llm::request::LlmRequest;
+use crate::metrics::counters::{CounterId, Counters};
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;
 use crate::trace::{RequestTrace, TraceContext};
@@ -69,6 +70,8 @@ pub(crate) struct Exchange {
     pub(crate) origin: Option<HeaderValue>,
     /// The request's ID and host, if the route has rules for the headers of responses.
     pub(crate) id_and_host: Option<Box<(HeaderValue, Host)>>,
+    /// Set if the request goes to a model server. It counts its own load, in tokens.
+    pub(crate) llm: Option<Box<LlmRequest>>,
 }
 
 impl Exchange {
@@ -113,6 +116,7 @@ impl Exchange {
             limits: TakenLimits::default(),
             origin: None,
             id_and_host: None,
+            llm: None,
         }
     }
 
@@ -143,7 +147,9 @@ impl Exchange {
     /// Records the request's key, and counts the request once in the job's offered load.
     pub(crate) fn set_key(&mut self, key: SliceKey, job: &Rc<WorkerJob>) {
         self.record.key = Some(key);
-        job.owners.count_offered(key);
+        if self.llm.is_none() {
+            job.owners.count_offered(key);
+        }
         self.job = Some(Rc::clone(job));
     }
 
@@ -159,6 +165,9 @@ impl Exchange {
             self.record.generation = target.generation;
         }
         self.record.tries += 1;
+        if let (Some(llm), target::NextHop::Task(_)) = (&mut self.llm, &target.to) {
+            llm.send(target.session());
+        }
         self.attempt_began = Some(Instant::now());
         if let Some(trail) = &mut self.trail {
             trail.begin_attempt(&mut self.worker.prng.borrow_mut());
@@ -307,6 +316,14 @@ impl Exchange {
     }
 }
 
+#[cold]
+fn count_tokens(counters: &Counters, request: &LlmRequest) {
+    let Some(usage) = request.usage() else { return counters.count(CounterId::LlmWithoutUsage) };
+    counters.add(CounterId::LlmPromptTokens, usage.prompt);
+    counters.add(CounterId::LlmCachedTokens, usage.cached.unwrap_or(0));
+    counters.add(CounterId::LlmOutputTokens, usage.output);
+}
+
 fn text(value: impl ToString) -> Value {
     Value::StringValue(value.to_string())
 }
@@ -331,7 +348,10 @@ impl Drop for Exchange {
         self.record.route = self.route.as_ref().map(|route| Arc::clone(&route.counters.name));
         self.record.duration = self.began.elapsed();
         let record = &self.record;
-        if let (Some(key), Some(job), RequestOutcome::Failed) =
+        if let Some(llm) = &mut self.llm {
+            llm.has_failed = record.outcome == RequestOutcome::Failed;
+            count_tokens(&self.worker.counters, llm);
+        } else if let (Some(key), Some(job), RequestOutcome::Failed) =
             (record.key, &self.job, record.outcome)
         {
             job.owners.count_failed(key);

@@ -4,13 +4,14 @@ use std::future::pending;
 use std::rc::Rc;
 
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::region::REGION;
 
 use crate::hold::OwnerWait;
 use crate::no_assignment::NoAssignment;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest, Keyed};
 use crate::upstreams::pool::ConnectionPool;
-use crate::upstreams::target::RequestTarget;
+use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::{ANY_KEY, WorkerJob, WorkerSetup};
 
 /// Finds the task that owns the key, or a server of the pool.
@@ -19,7 +20,7 @@ pub(crate) async fn route<E: Effects>(
     admitted: &Admitted,
     keyed: &Keyed,
 ) -> Result<RequestTarget, ProxyError> {
-    let IncomingRequest { worker, setup, exchange, .. } = &*request;
+    let IncomingRequest { worker, exchange, .. } = &*request;
     let job = &admitted.job;
     if admitted.route.key().is_none() {
         let found = job.owners.route(ANY_KEY, &worker.pool);
@@ -27,6 +28,13 @@ pub(crate) async fn route<E: Effects>(
         return found.ok_or(ProxyError::NoServer);
     }
     let key = keyed.key.expect("a request to a job has a key");
+    if admitted.route.is_llm
+        && let Some(request) = E::real(request)
+        && let Some(target) = model_server(request, job, key)
+    {
+        return Ok(target);
+    }
+    let IncomingRequest { worker, setup, exchange, .. } = &*request;
     let found = find(job, key, &worker.pool, setup);
     exchange.explain(|draft| draft.owners(job, key, found.as_ref().ok()));
     // The owner was lost a moment ago, and the leader will soon name the next one.
@@ -37,6 +45,28 @@ pub(crate) async fn route<E: Effects>(
         return Box::pin(wait_for_owner(request, job, key)).await;
     }
     found
+}
+
+/// Finds the model server for a session: its owner, or another server of the same region if the owner's queue is too long.
+#[cold]
+fn model_server(
+    request: &IncomingRequest,
+    job: &WorkerJob,
+    key: SliceKey,
+) -> Option<RequestTarget> {
+    let IncomingRequest { worker, setup, exchange, .. } = request;
+    let (owners, llm) = (&job.owners, exchange.llm.as_ref()?);
+    if setup.config.max_staleness.is_some_and(|most| owners.clerk.check_age(most).is_err()) {
+        return None;
+    }
+    let owner = owners.route_except(key, &worker.pool, None)?;
+    if owner.is_releasing || matches!(owner.to, NextHop::Region(_)) {
+        return Some(owner);
+    }
+    let assignment = owners.clerk.assignment()?;
+    let region = assignment.tasks.get(&owner.session())?.info.labels.get(REGION);
+    let choice = llm.choose(|task| task.info.labels.get(REGION) == region)?;
+    Some(owners.redirect(owner, &choice, &worker.pool))
 }
 
 /// Holds a request until a task serves its key.

@@ -199,7 +199,7 @@ impl<'a, E: Effects> Call<'a, E> {
             }
             Action::Body => {
                 let mut lent = take_request(&self.run);
-                let body = read_body(self.request, &lent.head.headers).await;
+                let body = read_body(self.request, &lent.head.headers, false).await;
                 lent.body = body.as_ref().ok().map(|body| body.content.clone());
                 self.run.lent().request.replace(Some(lent));
                 let body = body?;

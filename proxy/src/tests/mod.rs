@@ -46,4 +46,5 @@ mod upstream_http2;
 mod grpc;
 mod upstream_tls;
 mod tunnels;
+mod llm_sessions;
 mod forwarded_chain;

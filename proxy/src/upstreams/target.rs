@@ -9,6 +9,7 @@ use mandoline::clerk::State;
 use mandoline::gateways::{Gateways, Region, RegionRoute};
 use mandoline::snapshot::Snapshot;
 use mandoline::{Call, Clerk, Generation, SendReceipt, SessionId, SliceKey, Utilisation};
+use mandoline_core::llm_router::ServerChoice;
 use mandoline_core::task::Task;
 use tokio::time::{Instant, timeout_at};
 
@@ -103,6 +104,21 @@ impl OwnerLookup {
     ) -> Option<RequestTarget> {
         let mut router = self.router.borrow_mut();
         router.route_to_holder(key).ok().map(|found| self.target(&found, pool, failed))
+    }
+
+    /// Returns the chosen model server in place of the key's owner.
+    pub(crate) fn redirect(
+        &self,
+        owner: RequestTarget,
+        ServerChoice { task, is_spilled, .. }: &ServerChoice,
+        pool: &ConnectionPool,
+    ) -> RequestTarget {
+        if task.session == owner.session {
+            return owner;
+        }
+        let to = NextHop::Task(pool.upstream(task, &self.transport));
+        let (session, call) = (task.session, RefCell::default());
+        RequestTarget { session, to, call, is_spilled: *is_spilled, ..owner }
     }
 
     /// Records the load that a task reported in its response.

@@ -131,6 +131,13 @@ impl ClientBody {
         self.state.as_ref().is_none_or(|state| state.borrow().whole)
     }
 
+    /// Keeps the body for another try even if it is long, up to `most` bytes.
+    pub(crate) fn keep_up_to(&self, most: usize) {
+        if let Some(state) = &self.state {
+            state.borrow_mut().keeps_bytes = most;
+        }
+    }
+
     /// Keeps nothing from now on: there will be no other try.
     pub(crate) fn settle(&self) {
         if let Some(state) = &self.state {
@@ -220,7 +227,8 @@ impl ClientBody {
     pub(crate) fn gathered(&self) -> Option<Vec<u8>> {
         let Some(state) = &self.state else { return Some(Vec::new()) };
         let state = state.borrow();
-        (state.is_over() && state.whole).then(|| state.kept.iter().flatten().copied().collect())
+        let pieces = || state.kept.iter().map(|piece| &**piece).collect::<Vec<_>>();
+        (state.is_over() && state.whole).then(|| pieces().concat())
     }
 
     /// Says what is wrong with the client's body, if anything is so far.

@@ -27,6 +27,9 @@ pub(crate) const REPLAY_MAX_BYTES: usize = 64 << 10;
 /// The most pieces that are kept, so that a body of single bytes does not cost more to list than to keep.
 const PIECES_MAX: usize = 1024;
 
+/// A long body may have a piece for each packet of a slow network.
+const PIECE_USUAL_BYTES: usize = 1 << 10;
+
 /// Pieces shorter than this are joined where there are too many. Longer ones are not copied again, so that each byte is copied a few
 /// times at most, however a body is cut.
 const JOINED_BYTES: usize = 4 << 10;
@@ -76,6 +79,8 @@ pub(super) struct BodyState {
     pub(super) kept: VecDeque<Bytes>,
     pub(super) at: usize,
     pub(super) kept_bytes: usize,
+    // A longer body is not kept.
+    pub(super) keeps_bytes: usize,
     // With more pieces than this, short ones are joined.
     pub(super) join_at: usize,
     pub(super) trailers: Option<HeaderMap>,
@@ -164,6 +169,7 @@ impl BodyState {
             kept: VecDeque::new(),
             at: 0,
             kept_bytes: 0,
+            keeps_bytes: REPLAY_MAX_BYTES,
             join_at: PIECES_MAX,
             trailers: None,
             whole: true,
@@ -196,8 +202,9 @@ impl BodyState {
         if !self.whole {
             return;
         }
+        let pieces_max = PIECES_MAX.max(self.keeps_bytes / PIECE_USUAL_BYTES);
         let is_full =
-            self.kept_bytes + data.len() > REPLAY_MAX_BYTES || self.kept.len() >= PIECES_MAX;
+            self.kept_bytes + data.len() > self.keeps_bytes || self.kept.len() >= pieces_max;
         if is_full || !self.room.fits(data.len()) {
             return self.forget();
         }

@@ -38,6 +38,9 @@ use crate::upstreams::target::{NextHop, RequestTarget};
 /// REFUSED_STREAM is no better than one that accepts none.
 const UNTOUCHED_MAX: usize = 4;
 
+/// The time that a model has to begin its answer. The clients of OpenAI and Anthropic wait as long.
+const LLM_RESPONSE: Duration = Duration::from_secs(600);
+
 /// What the exchange says of one try: the beginning of the time for its answer, and its place in a trace.
 pub(crate) type Attempt = (Instant, Option<TraceContext>);
 
@@ -48,9 +51,10 @@ pub(crate) async fn exchange(
     upstream: &Rc<Upstream>,
     (since, trace): Attempt,
 ) -> Result<Answer, AttemptError> {
-    let ForwardedRequest { worker, admitted, head, body, .. } = forwarded;
+    let ForwardedRequest { worker, admitted, body, .. } = forwarded;
     let version = http_version(forwarded, upstream);
     let usual = forwarded.setup.config.timeouts.response;
+    let usual = if admitted.route.is_llm { usual.max(LLM_RESPONSE) } else { usual };
     let own = admitted.route.options().response_timeout;
     let limit = own.map_or(usual, |HumanDuration(length)| length);
     let mut kept_may_do = true;
@@ -110,7 +114,7 @@ pub(crate) async fn exchange(
                 )));
             }
             // The task closed a connection that it had kept, at the moment when it was used.
-            (Fate::Unknown, true) if kept_may_do && head.method.is_idempotent() => {
+            (Fate::Unknown, true) if kept_may_do && forwarded.is_idempotent() => {
                 kept_may_do = false;
             }
             (Fate::Unknown, _) => return Err(AttemptError::Broken),
@@ -136,10 +140,29 @@ async fn send(
     let relay = InterimRelay::new(&mut request.headers, body, checkout.is_shared(), limit);
     let mut sent = checkout.send(request);
     let mut interim = |interim| relay.forward(interim, worker.via(Version::HTTP_11));
-    let answer = pin!(poll_fn(|context| {
-        checkout.poll_response(context, &mut sent, &head.method, &mut interim)
-    }));
-    Ok(relay.wait_for(answer).await)
+    let answer = {
+        let answer = pin!(poll_fn(|context| {
+            checkout.poll_response(context, &mut sent, &head.method, &mut interim)
+        }));
+        relay.wait_for(answer).await
+    };
+    Ok(match answer {
+        Ok(response) if forwarded.is_inference => Box::pin(first_token(response, checkout)).await,
+        answer => answer,
+    })
+}
+
+/// Waits until the body of a model's answer begins. Servers send the head while the request is still in their queue. As
+/// long as the client has not got the head, another server can answer.
+async fn first_token(
+    response: Response<ResponseBody>,
+    checkout: &mut Checkout,
+) -> Result<Response<ResponseBody>, (Fate, ExchangeError)> {
+    if response.status() == StatusCode::OK && !response.body().is_over() {
+        let begun = poll_fn(|context| checkout.poll_body(context, response.body())).await;
+        begun.map_err(|error| (Fate::Unknown, error))?;
+    }
+    Ok(response)
 }
 
 /// Says how a request is sent to a task.

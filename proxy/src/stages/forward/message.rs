@@ -47,6 +47,8 @@ pub(crate) struct ForwardedRequest<'a> {
     pub(crate) is_grpc: bool,
     /// True for gRPC that came by HTTP/2, and so knows nothing else.
     pub(crate) needs_http2: bool,
+    /// True for a request that asks a model for an answer.
+    pub(crate) is_inference: bool,
     /// When nobody waits for the answer any longer, by the client's own word or the route's.
     pub(crate) deadline: Option<Instant>,
     /// The turn at the task that is asked first, if tasks are protected from overload.
@@ -57,6 +59,11 @@ impl ForwardedRequest<'_> {
     /// Returns true if each key has an owner, as in a job. Servers of a pool know of no keys.
     pub(crate) fn has_owner(&self) -> bool {
         self.admitted.route.key().is_some()
+    }
+
+    /// Returns true if sending the request twice does no harm.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        self.is_inference || self.head.method.is_idempotent()
     }
 
     /// Returns the protocol that the connection is to be switched to, if any.

@@ -18,6 +18,8 @@ use tracing::debug;
 
 use crate::hold::{HeldRequest, OwnerWait};
 use crate::limits::task_queue::TaskTurn;
+use crate::llm::request::is_inference;
+use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::attempt::{attempt, deadline, http_version};
 use crate::stages::forward::message::{Answer, ForwardedRequest};
@@ -49,19 +51,20 @@ impl OwnerSearch<'_> {
         retries: &mut Retries,
     ) -> Result<RequestTarget, ProxyError> {
         let request = self.request;
-        let ForwardedRequest { worker, admitted, key, head, body, .. } = request;
+        let ForwardedRequest { worker, admitted, key, body, .. } = request;
+        let is_idempotent = request.is_idempotent();
         let owners = &admitted.job.owners;
-        let Some(failure) = error.failure() else { return Err(error.refusal(&head.method)) };
+        let Some(failure) = error.failure() else { return Err(error.refusal(is_idempotent)) };
         let next = match retries.next(&Tried {
             failure,
             chosen_by: target.generation,
             is_spilled: target.is_spilled,
             has_body: body.is_whole(),
-            is_idempotent: head.method.is_idempotent(),
+            is_idempotent,
             has_owner: request.has_owner(),
             is_cut_off: owners.is_cut_off(),
         }) {
-            Next::GiveUp => return Err(error.refusal(&head.method)),
+            Next::GiveUp => return Err(error.refusal(is_idempotent)),
             Next::Ask { after } => {
                 if !after.is_zero() {
                     sleep(after).await;
@@ -76,20 +79,20 @@ impl OwnerSearch<'_> {
                     told.is_none() && next.session() == target.session() && !next.is_releasing
                 };
                 if next.as_ref().is_some_and(is_same) {
-                    return Err(error.refusal(&head.method));
+                    return Err(error.refusal(is_idempotent));
                 }
                 next
             }
             Next::AwaitOwner { after } => {
                 let returns = answers_again(request, target);
                 let next = self.other_owner(target.session(), after, returns).await?;
-                next.ok_or_else(|| error.refusal(&head.method))?
+                next.ok_or_else(|| error.refusal(is_idempotent))?
             }
             Next::AwaitConsent { after } => {
                 let next = self.other_owner(target.session(), after, sleep(ASK_AGAIN)).await?;
                 next.ok_or_else(|| match owners.is_cut_off() {
                     true => ProxyError::NoAssigner,
-                    false => error.refusal(&head.method),
+                    false => error.refusal(is_idempotent),
                 })?
             }
         };
@@ -200,6 +203,7 @@ pub(crate) async fn forward(
         values: values(client, admitted, keyed),
         is_grpc,
         needs_http2: is_grpc && is_http2,
+        is_inference: admitted.route.is_llm && is_inference(head),
         deadline: deadline(exchange, options, is_grpc.then_some(&head.headers)),
         turn: Cell::new(turn),
     };
@@ -254,7 +258,7 @@ impl OwnerSearch<'_> {
             answered = &mut attempted => return self.ended(answered),
             () = queue.task_gone(target.session(), target.generation) => {}
         }
-        if !request.body.is_whole() || !request.head.method.is_idempotent() {
+        if !request.body.is_whole() || !request.is_idempotent() {
             // In an exclusive job its connection ends soon: see `ConnectionPool::cuts`.
             let answered = attempted.await;
             return self.ended(answered);
@@ -272,6 +276,17 @@ impl OwnerSearch<'_> {
     /// Records the end of a try.
     fn ended(&mut self, answered: Result<Answer, AttemptError>) -> Result<Answer, AttemptError> {
         self.exchange.end_attempt();
+        match (&mut self.exchange.llm, &answered) {
+            (Some(llm), Ok((response, _))) => {
+                if !llm.record_head(response.status(), response.headers()) {
+                    self.request.worker.counters.count(CounterId::BadLoadReports);
+                }
+            }
+            (Some(llm), Err(AttemptError::Unreached(_) | AttemptError::Broken)) => {
+                llm.record_no_answer()
+            }
+            _ => {}
+        }
         if let Ok((response, _)) = &answered
             && response.status() != StatusCode::SERVICE_UNAVAILABLE
         {

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use http::Method;
 use mandoline_core::generation::Generation;
 
 use crate::own_responses::proxy_error::ProxyError;
@@ -44,11 +43,11 @@ impl AttemptError {
     }
 
     /// Returns what the client is told, if there is no other try.
-    pub(crate) fn refusal(self, method: &Method) -> ProxyError {
+    pub(crate) fn refusal(self, is_idempotent: bool) -> ProxyError {
         match self {
             Self::Unreached(_) | Self::Refused => ProxyError::TaskUnreachable,
             Self::Misdirected(_) | Self::InTransit(_) => ProxyError::Moving,
-            Self::Broken if method.is_idempotent() => ProxyError::TaskDisconnectedRetryable,
+            Self::Broken if is_idempotent => ProxyError::TaskDisconnectedRetryable,
             Self::Broken => ProxyError::TaskDisconnected,
             Self::Final(refusal) => refusal,
         }

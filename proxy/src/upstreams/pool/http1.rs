@@ -175,6 +175,18 @@ impl Http1Connection {
         }
     }
 
+    /// Waits until something has come behind the head of a response.
+    pub(crate) fn poll_readable(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), Http1Error>> {
+        self.poll_upload(context)?;
+        if self.received.is_empty() && ready!(self.poll_read(context, HEAD_READ_BYTES))? == 0 {
+            return Poll::Ready(Err(Http1Error::Closed));
+        }
+        Poll::Ready(Ok(()))
+    }
+
     /// Reads more of a response's body.
     pub(crate) fn poll_frame(
         &mut self,

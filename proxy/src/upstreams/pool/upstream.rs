@@ -307,6 +307,23 @@ impl Checkout {
         })
     }
 
+    /// Waits until a response's body has something to read, and leaves it there.
+    pub(crate) fn poll_body(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &ResponseBody,
+    ) -> Poll<Result<(), ExchangeError>> {
+        match (&mut self.sender, body) {
+            (_, ResponseBody::Http2(body)) => {
+                body.poll_readable(context).map_err(|error| Http2Error::from(error).into())
+            }
+            (Sender::Http1(connection), _) => connection.poll_readable(context).map_err(Into::into),
+            (Sender::Http2(_), _) => {
+                unreachable!("a response belongs to the connection that it came on")
+            }
+        }
+    }
+
     /// Reads more of a response's body.
     pub(crate) fn poll_frame(
         &mut self,

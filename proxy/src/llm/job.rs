@@ -1,0 +1,112 @@
+//! The model servers of one job, as all requests of a process see them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mandoline::Clerk;
+use mandoline_core::llm_router::LlmRouter;
+use mandoline_core::name::JobName;
+use mandoline_core::task::{SessionId, Task};
+use mandoline_core::time::Time;
+use mandoline_distributor::clock::TokioClock;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+use crate::config::tls::UpstreamTls;
+use crate::llm::server_load;
+use crate::lock::lock;
+
+/// The model servers of one job. Requests to them are few and long, so all threads share one lock.
+#[derive(Debug)]
+pub struct LlmJob {
+    pub(super) clerk: Clerk,
+    tls: Option<Arc<UpstreamTls>>,
+    router: Mutex<LlmRouter>,
+    clock: TokioClock,
+}
+
+impl LlmJob {
+    /// Reads the servers' metrics pages for as long as the job is in use. Calls `on_bad_page` for each that is missing or
+    /// absurd. Needs a tokio runtime.
+    pub fn start(
+        clerk: Clerk,
+        tls: Option<Arc<UpstreamTls>>,
+        on_bad_page: impl Fn() + Send + 'static,
+    ) -> Arc<Self> {
+        let job =
+            Arc::new(Self { clerk, tls, router: Mutex::default(), clock: TokioClock::start() });
+        tokio::spawn(read_pages(Arc::downgrade(&job), on_bad_page));
+        job
+    }
+
+    pub(super) fn router(&self) -> MutexGuard<'_, LlmRouter> {
+        lock(&self.router)
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.clock.now()
+    }
+
+    async fn read_page(&self, task: &Task) -> Result<(), String> {
+        let asked = timeout(READ_WITHIN, server_load::ask(&task.info.address, self.tls.as_deref()));
+        let load = asked.await.map_err(|_| format!("it takes longer than {READ_WITHIN:?}"))??;
+        self.router().report(self.now(), task.session, load);
+        Ok(())
+    }
+}
+
+async fn read_pages(job: Weak<LlmJob>, on_bad_page: impl Fn()) {
+    // The servers whose last page was bad, and when to ask each again.
+    let mut backoff: BTreeMap<SessionId, Instant> = BTreeMap::new();
+    while let Some(job) = job.upgrade() {
+        let tasks = job.clerk.assignment().map(|known| known.tasks.clone()).unwrap_or_default();
+        backoff.retain(|session, _| tasks.contains_key(session));
+        let is_due =
+            |task: &&Arc<Task>| backoff.get(&task.session).is_none_or(|at| *at <= Instant::now());
+        let due: Vec<&Arc<Task>> = tasks.values().filter(is_due).collect();
+        let results = join_all(due.iter().map(|task| job.read_page(task))).await;
+        for (task, result) in due.into_iter().zip(results) {
+            let was_bad = backoff.remove(&task.session).is_some();
+            let Err(error) = result else { continue };
+            on_bad_page();
+            backoff
+                .insert(task.session, Instant::now() + if was_bad { BACKOFF } else { READ_EVERY });
+            if !was_bad {
+                warn!(task = %task.info.name, %error, "The metrics page of a model server cannot be used, so only this router's requests count as its load: start llama.cpp with --metrics, SGLang with --enable-metrics");
+            }
+        }
+        drop(job);
+        sleep(READ_EVERY).await;
+    }
+}
+
+/// The jobs of a proxy that have had a request to a model.
+#[derive(Debug, Default)]
+pub struct LlmJobs(Mutex<BTreeMap<JobName, Weak<LlmJob>>>);
+
+impl LlmJobs {
+    /// Returns the job that other workers use, or starts it. See [`LlmJob::start`].
+    pub(crate) fn job(
+        &self,
+        clerk: &Clerk,
+        tls: Option<Arc<UpstreamTls>>,
+        on_bad_page: impl Fn() + Send + 'static,
+    ) -> Arc<LlmJob> {
+        let mut jobs = lock(&self.0);
+        let running = jobs.get(clerk.job()).and_then(Weak::upgrade);
+        running.filter(|job| job.clerk.is(clerk) && job.tls == tls).unwrap_or_else(|| {
+            let job = LlmJob::start(clerk.clone(), tls, on_bad_page);
+            jobs.insert(clerk.job().clone(), Arc::downgrade(&job));
+            job
+        })
+    }
+}
+
+/// A page costs vLLM some milliseconds, and each router asks.
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// With a server that hangs, the reports of the others are still renewed before they end.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+/// A server without a page logs each request for it.
+const BACKOFF: Duration = Duration::from_secs(30);

@@ -1,0 +1,7 @@
+//! Requests to model servers, for the proxy and the picker: what servers report, and the load in tokens.
+//! `mandoline_core::llm_router` decides where a request goes.
+
+pub mod server_load;
+mod usage;
+pub mod job;
+pub mod request;

@@ -1,0 +1,119 @@
+//! One request to a model, from its key to the end of its answer.
+
+use std::sync::Arc;
+
+use http::header::{self, HeaderMap};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::llm_router::{LlmCall, Prompt, ServerChoice, TokenUsage};
+use mandoline_core::task::{SessionId, Task};
+
+use crate::llm::job::LlmJob;
+use crate::llm::server_load;
+use crate::llm::usage::UsageReader;
+
+/// A request to a model. When it is dropped, its tokens become load of its slice.
+#[derive(Debug)]
+pub struct LlmRequest {
+    job: Arc<LlmJob>,
+    prompt: Prompt,
+    /// The current attempt.
+    call: Option<(SessionId, LlmCall)>,
+    answer: UsageReader,
+    /// Whether the request counts as failed in the load report.
+    pub has_failed: bool,
+}
+
+impl LlmRequest {
+    /// Begins a request. The length of its body stands in for its tokens until the server has counted them.
+    pub fn new(job: Arc<LlmJob>, key: SliceKey, body_bytes: Option<u64>) -> Self {
+        let tokens = body_bytes.map_or(USUAL_TOKENS, |bytes| (bytes / 4).min(ESTIMATE_MAX));
+        let (prompt, answer) = (Prompt { key, tokens }, UsageReader::default());
+        Self { job, prompt, call: None, answer, has_failed: false }
+    }
+
+    /// Chooses a server among those that `may_use` accepts.
+    pub fn choose(&self, may_use: impl Fn(&Task) -> bool) -> Option<ServerChoice> {
+        let assignment = self.job.clerk.assignment()?;
+        self.job.router().choose(self.job.now(), &assignment, self.prompt, may_use)
+    }
+
+    /// Records that the request goes to this server, in place of the one before.
+    pub fn send(&mut self, server: SessionId) {
+        let Some(assignment) = self.job.clerk.assignment() else { return };
+        let mut router = self.job.router();
+        if let Some((_, before)) = self.call.take() {
+            router.end(before, None);
+        }
+        self.call = Some((server, router.begin(&assignment, self.prompt, server)));
+    }
+
+    /// Records that the server was not reached, or broke off before it answered.
+    pub fn record_no_answer(&mut self) {
+        if let Some((_, call)) = &mut self.call {
+            self.job.router().failed(self.job.now(), call);
+        }
+    }
+
+    /// Records the head of the answer. Returns false if it has a load report that cannot be used.
+    pub fn record_head(&mut self, status: StatusCode, headers: &HeaderMap) -> bool {
+        // Servers answer 500 to some bad requests, so that says nothing about the server.
+        if matches!(status.as_u16(), 502..=504) {
+            self.record_no_answer();
+        }
+        let (Some(report), Some((server, _))) = (headers.get("endpoint-load-metrics"), &self.call)
+        else {
+            return true;
+        };
+        let load = server_load::from_header(report.to_str().unwrap_or_default());
+        load.map(|load| self.job.router().report(self.job.now(), *server, load)).is_ok()
+    }
+
+    /// Records a piece of the answer's body. With the first one, the request has left the server's queue.
+    pub fn record_piece(&mut self, piece: &[u8]) {
+        if let Some((_, call)) = self.call.as_mut().filter(|(_, call)| call.is_queued()) {
+            self.job.router().answered(call);
+        }
+        self.answer.read(piece);
+    }
+
+    /// Returns the tokens of the request, if the answer has named them so far.
+    pub fn usage(&self) -> Option<TokenUsage> {
+        self.answer.usage()
+    }
+}
+
+impl Drop for LlmRequest {
+    fn drop(&mut self) {
+        let (usage, Prompt { key, tokens }) = (self.usage(), self.prompt);
+        if let Some((_, call)) = self.call.take() {
+            self.job.router().end(call, usage);
+        }
+        let cost = usage.unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();
+        self.job.clerk.offer_at(key, cost).expect("the tokens have a bound");
+        if self.has_failed {
+            self.job.clerk.failed_at(key, cost).expect("the tokens have a bound");
+        }
+    }
+}
+
+/// Returns true if a request only asks a model for an answer, so that sending it twice does no harm.
+pub(crate) fn is_inference(head: &Parts) -> bool {
+    let last = head.uri.path().rsplit('/').next().unwrap_or_default();
+    head.method == Method::POST && INFERENCE_PATHS.contains(&last)
+}
+
+/// Returns true if the body is an upload of files, which has no session in it.
+pub fn is_upload(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.as_bytes().get(..10));
+    kind.is_some_and(|kind| kind.eq_ignore_ascii_case(b"multipart/"))
+}
+
+/// The last segments of the paths in the APIs of OpenAI, Anthropic, SGLang and llama.cpp.
+const INFERENCE_PATHS: [&str; 6] =
+    ["completions", "responses", "messages", "embeddings", "generate", "completion"];
+/// The estimate for a body of unknown length.
+const USUAL_TOKENS: u64 = 4_000;
+/// A longer body has images in it, which have few tokens for their bytes.
+const ESTIMATE_MAX: u64 = 128_000;

@@ -1,0 +1,240 @@
+//! Requests to model servers: their sessions, long bodies, queues, and servers that die.
+
+use std::time::Duration;
+
+use http::Request;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use mandoline_core::key_hash::SliceKey;
+use tokio::sync::mpsc;
+
+use super::harness::{
+    Backend, Owners, Setup, Stage, Wire, debug, key_at, status, text, until, within,
+};
+
+const CHAT: &str = r#""messages": [{"role": "user", "content": "hi"}]"#;
+
+fn stage(owners: Owners, change: impl FnOnce(&mut Setup)) -> Stage {
+    Stage::with(owners, |config| {
+        key_at(config, "llm-session");
+        change(config);
+    })
+}
+
+fn head(path: &str, lines: &str, length: usize) -> String {
+    format!(
+        "POST {path} HTTP/1.1\r\nhost: h\r\nconnection: close\r\n{lines}content-length: {length}\r\n\r\n"
+    )
+}
+
+fn post(lines: &str, body: &str) -> String {
+    head("/v1/chat/completions", lines, body.len()) + body
+}
+
+/// A server that answers with its name and the length of the body. It has no metrics page.
+async fn model(name: &'static str) -> Backend {
+    Backend::serve(move |request: Request<Incoming>| async move {
+        if request.uri().path() == "/metrics" {
+            return status(404, &[]);
+        }
+        let length = request.into_body().collect().await.unwrap().to_bytes().len();
+        text(format!("{name} got {length}"))
+    })
+    .await
+}
+
+/// A server that does as vLLM: it sends the head at once. Then the test gets the connection.
+async fn queueing() -> (Backend, mpsc::UnboundedReceiver<Wire>) {
+    let (sender, waiting) = mpsc::unbounded_channel();
+    let server = Backend::raw(move |stream| {
+        let sender = sender.clone();
+        async move {
+            let mut wire = Wire::of(stream);
+            if wire.head().await.starts_with("POST") {
+                wire.read_to("END").await;
+                wire.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
+                sender.send(wire).unwrap();
+            }
+        }
+    });
+    (server.await, waiting)
+}
+
+#[tokio::test]
+async fn the_session_is_found_where_clients_put_it() {
+    let server = model("a").await;
+    let stage =
+        stage(Owners::all(server.address).await, |config| config.debug = debug("127.0.0.0/8"));
+    let name = debug("127.0.0.0/8").unwrap().header;
+    let key = async |lines: &str, fields: &str| {
+        let answer = stage
+            .talk(&post(&format!("{name}: 1\r\n{lines}"), &format!("{{{CHAT}{fields}}}")))
+            .await;
+        assert!(answer.starts_with("HTTP/1.1 200 "), "{lines} {fields}: {answer}");
+        answer.split_once("key=").unwrap().1[..16].to_owned()
+    };
+    let token = SliceKey::of(b"s1").to_string();
+    let wanted = SliceKey::of(token.as_bytes()).to_string();
+    for (lines, fields) in [
+        ("x-session-id: s1\r\n", r#", "prompt_cache_key": "other""#),
+        ("x-session-id: \r\nx-claude-code-session-id: s1\r\n", ""),
+        ("session_id: s1\r\n", ""),
+        ("x-session-id: child\r\nx-parent-session-id: s1\r\n", ""),
+        ("session-id: child\r\nx-codex-turn-metadata: {\"session_id\": \"s1\"}\r\n", ""),
+        (&format!("x-session-token: {token}\r\n"), ""),
+        ("", r#", "user": "ann", "prompt_cache_key": "s1""#),
+        ("", r#", "prompt_cache_key": "", "conversation": {"id": "s1"}"#),
+        ("", r#", "prompt_cache_key": null, "conversation": "s1""#),
+        ("", r#", "metadata": {"user_id": "s1"}"#),
+        ("", r#", "metadata": {}, "session_id": "s1""#),
+    ] {
+        assert_eq!(key(lines, fields).await, wanted, "{lines} {fields}");
+    }
+    assert_eq!(key("", "").await, key("", r#", "stream": true"#).await);
+    assert_ne!(key("", "").await, key("", r#", "system": "Be brief.""#).await);
+}
+
+#[tokio::test]
+async fn a_bad_body_gets_an_error_and_a_request_without_a_prompt_passes() {
+    let server = model("a").await;
+    let stage = stage(Owners::all(server.address).await, |_| {});
+    for (request, status, says) in [
+        (post("", r#"{"messages": [{"role": "#), 400, "cannot be read"),
+        (post("", r#"{"session_id": "a", "session_id": "b"}"#), 400, "more than one key"),
+        (post("", r#"{"prompt_cache_key": ["a"]}"#), 400, "cannot be read"),
+        (post("x-session-id: a\r\nx-session-id: b\r\n", "{}"), 400, "more than one key"),
+        (post("x-session-id: a\r\n", "no JSON"), 200, "a got 7"),
+        (post("content-type: multipart/form-data; boundary=x\r\n", "--x--"), 200, "a got 5"),
+        (post("", r#"{"query": "q"}"#), 200, "a got 14"),
+        (
+            "GET /v1/models HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n".to_owned(),
+            200,
+            "a got 0",
+        ),
+    ] {
+        let answer = stage.talk(&request).await;
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status} ")) && answer.contains(says),
+            "{request}: {answer}"
+        );
+    }
+    until("the refusals are counted", || stage.stats().refused == 4).await;
+}
+
+#[tokio::test]
+async fn a_body_is_held_only_without_a_header_and_only_up_to_the_limits() {
+    let (server, mut waiting) = queueing().await;
+    let stage = stage(Owners::all(server.address).await, |config| {
+        (config.limits.llm_body_bytes, config.limits.key_bytes) = (3 << 20, 4 << 20);
+        config.workers = std::num::NonZeroUsize::MIN;
+    });
+    let mut client = stage.connect().await;
+    client.send(head("/v1/messages", "x-session-id: a\r\n", 50 << 20) + "END").await;
+    within("the first bytes pass before the rest has come", waiting.recv()).await;
+
+    let answer = stage.talk(&head("/v1/messages", "", (3 << 20) + 1)).await;
+    assert!(
+        answer.starts_with("HTTP/1.1 413 ") && answer.contains("limits.llm_body_bytes"),
+        "{answer}"
+    );
+
+    // Of two bodies that are nearly there, one has no room.
+    let image = format!(r#"{{"input": "{}"#, "A".repeat(5 << 19));
+    let (mut one, mut two) = (stage.connect().await, stage.connect().await);
+    for client in [&mut one, &mut two] {
+        client.send(head("/v1/responses", "", image.len() + 5) + &image[..2 << 20]).await;
+    }
+    let (answer, mut other) = tokio::select! {
+        answer = one.read_to("limits.key_bytes") => (answer, two),
+        answer = two.read_to("limits.key_bytes") => (answer, one),
+    };
+    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    if stage.stats().key_bodies_refused == 1 {
+        other.send(format!(r#"{}END"}}"#, &image[2 << 20..])).await;
+        within("the other one is sent", waiting.recv()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_stays() {
+    let ((dying, mut waiting), next) = (queueing().await, model("next").await);
+    let owners = Owners::none();
+    owners.give(1, &[(0, 1, dying.address)]).await;
+    let stage = stage(owners, |config| config.timeouts.response = Duration::from_millis(50));
+    let body = "x".repeat(400_000) + "END";
+    let mut ask = async |path: &str| {
+        let mut client = stage.connect().await;
+        client.send(head(path, "x-session-id: a\r\n", body.len()) + &body).await;
+        (client, within("the request is queued", waiting.recv()).await.unwrap())
+    };
+    let (mut streaming, mut stream) = ask("/v1/chat/completions").await;
+    let (queued, queue) = ask("/v1/chat/completions").await;
+    let (upload, stored) = ask("/v1/files").await;
+    // Longer than `timeouts.response`.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    stream.send("5\r\nfirst\r\n").await;
+    streaming.read_to("first").await;
+    drop((queue, stored));
+    stage.owners.give(2, &[(0, 2, next.address)]).await;
+
+    assert!(queued.rest().await.ends_with("next got 400003"));
+    assert!(!upload.rest().await.contains("next"), "only a question to a model is repeated");
+    stream.send("4\r\nlast\r\n0\r\n\r\n").await;
+    assert!(streaming.rest().await.ends_with("last\r\n0\r\n\r\n"));
+}
+
+#[tokio::test]
+async fn a_long_queue_in_tokens_sends_a_session_to_another_server() {
+    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let owners = Owners::none();
+    owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
+    let stage = stage(owners, |_| {});
+    let short = post("x-session-id: short\r\n", "END");
+    let mut client = stage.connect().await;
+    client.send(post("x-session-id: long\r\n", &("x".repeat(400_000) + "END"))).await;
+    let mut stream = within("the long prompt is queued", waiting.recv()).await.unwrap();
+    assert!(stage.talk(&short).await.ends_with("other got 3"));
+    assert_eq!(stage.stats().spilled, 1);
+
+    let usage = r#"{"usage": {"prompt_tokens": 90000, "prompt_tokens_details": {"cached_tokens": 16}, "completion_tokens": 7}}"#;
+    stream.send(format!("{:x}\r\n{usage}\r\n", usage.len())).await;
+    client.read_to(usage).await;
+    let mut second = stage.connect().await;
+    second.send(&short).await;
+    let _queued = within("after the first token the owner has time again", waiting.recv()).await;
+    stream.send("0\r\n\r\n").await;
+    until("the tokens are counted", || stage.stats().llm_prompt_tokens == 90_000).await;
+    assert_eq!((stage.stats().llm_cached_tokens, stage.stats().llm_output_tokens), (16, 7));
+}
+
+#[tokio::test]
+async fn the_reports_of_a_server_count_unless_they_are_absurd() {
+    for (page, header, is_avoided) in [
+        ("vllm:num_requests_waiting 300\nvllm:num_requests_running 9", "", true),
+        ("", "TEXT named_metrics.kv_cache_usage_perc=0.99", true),
+        ("vllm:num_requests_waiting 1e300\nvllm:num_requests_running 9", "", false),
+        ("vllm:num_requests_waiting 0", "TEXT named_metrics.kv_cache_usage_perc=99", false),
+    ] {
+        let owner = Backend::serve(move |request: Request<Incoming>| async move {
+            match request.uri().path() {
+                "/metrics" => text(page),
+                _ if header.is_empty() => status(204, &[]),
+                _ => status(204, &[("endpoint-load-metrics", header)]),
+            }
+        });
+        let other = Backend::serve(|_| async { text("llamacpp:requests_deferred 0") });
+        let (owner, other, owners) = (owner.await, other.await, Owners::none());
+        owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
+        let stage = stage(owners, |_| {});
+        let ask = async || stage.talk(&post("x-session-id: a\r\n", "{}")).await;
+        within("the report is read", async {
+            while stage.stats().spilled == 0
+                && (is_avoided || stage.stats().llm_bad_load_reports == 0)
+            {
+                ask().await;
+            }
+        })
+        .await;
+        assert_eq!(ask().await.starts_with("HTTP/1.1 200 "), is_avoided, "{page} {header}");
+    }
+}
