@@ -11,8 +11,10 @@ mod server_list;
 mod registrar;
 mod managed_servers;
 mod child;
+mod last_answers;
 
 use std::ffi::OsString;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
@@ -33,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agent::child::{AgentSignal, Child, find_process, signals};
 use crate::agent::kubernetes::KubernetesArgs;
+use crate::agent::last_answers::wait_for_answers;
 use crate::agent::managed_servers::register_all;
 use crate::agent::registrar::{AgentContext, HealthArgs, MIN_INTERVAL, TaskInfoArgs};
 use crate::agent::server_list::{ServerArgs, ServerSource};
@@ -94,6 +97,9 @@ pub(crate) struct AgentArgs {
     /// Send SIGTERM to this process after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     then_stop: Option<u32>,
+    /// After the drain, wait this long at most until a model server has ended its answers, by its /metrics
+    #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
+    finish_answers: Option<HumanDuration>,
     /// How long COMMAND may take to stop before the agent kills it
     #[arg(long, env = "MANDOLINE_STOP_WITHIN", default_value = "10s", value_name = "DURATION")]
     stop_within: HumanDuration,
@@ -116,6 +122,7 @@ impl AgentArgs {
             ("--name", self.name.is_some()),
             ("--advertise", self.advertise.is_some()),
             ("--then-stop", self.then_stop.is_some()),
+            ("--finish-answers", self.finish_answers.is_some()),
             ("a command", !self.command.is_empty()),
         ];
         match of_one.iter().find(|(_, given)| *given && self.servers.server.is_none()) {
@@ -131,6 +138,16 @@ impl AgentArgs {
 pub(crate) async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     args.check_combination()?;
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
+    let server = args.servers.server.as_ref().map(|server| server.address.clone());
+    let model_server = server.zip(args.finish_answers);
+    let is_waiting = model_server.is_some();
+    // Callers may send requests until they hear of the drain.
+    let last_requests = async {
+        tokio::time::sleep(LINGER).await;
+        if let Some((server, HumanDuration(within))) = model_server {
+            wait_for_answers(&server, within).await;
+        }
+    };
     let setup = AgentContext {
         job: args.job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
@@ -151,8 +168,10 @@ pub(crate) async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     };
     if args.command.is_empty() {
         register_all(setup, servers, every, shutdown_signal::on_signal()?).await?;
+        if then_stop.is_some() || is_waiting {
+            last_requests.await;
+        }
         if let Some(other) = then_stop {
-            tokio::time::sleep(LINGER).await;
             // An error means that it has already ended.
             kill_process(other, Signal::TERM).ok();
         }
@@ -163,7 +182,7 @@ pub(crate) async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     let child = Child::spawn(&args.command)?;
     let stop = CancellationToken::new();
     let registered = register_all(setup, servers, every, stop.clone());
-    run_with_child(registered, stop, child, told, args.stop_within.0).await
+    run_with_child(registered, last_requests, stop, child, told, args.stop_within.0).await
 }
 
 /// Runs the agent with a child process. It drains before it stops the child, and also if the child ends by itself. The
@@ -171,22 +190,24 @@ pub(crate) async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
 /// control group and ended the child too.
 async fn run_with_child(
     registered: impl Future<Output = Result<(), UserError>>,
+    last_requests: impl Future<Output = ()>,
     stop: CancellationToken,
     mut child: Child,
     mut told: mpsc::Receiver<AgentSignal>,
     within: Duration,
 ) -> Result<ExitCode, UserError> {
-    let mut registered = std::pin::pin!(registered);
-    let (mut ended, mut is_asked) = (None, false);
+    let (mut registered, mut last_requests) = (pin!(registered), pin!(last_requests));
+    let (mut ended, mut is_asked, mut is_drained) = (None, false, false);
     loop {
         tokio::select! {
-            ran = &mut registered => {
-                if ran.is_ok() && ended.is_none() {
-                    tokio::time::sleep(LINGER).await;
+            ran = &mut registered, if !is_drained => {
+                if ran.is_err() || ended.is_some() {
+                    let stopped = child.stop(ended, within).await;
+                    return ran.and(stopped);
                 }
-                let stopped = child.stop(ended, within).await;
-                return ran.and(stopped);
+                is_drained = true;
             }
+            () = &mut last_requests, if is_drained => return child.stop(ended, within).await,
             status = child.ended(), if ended.is_none() => {
                 let status = status?;
                 eprintln!("agent: the server has ended ({status})");
@@ -268,6 +289,7 @@ mod tests {
             ("--job kv --dns b:1 --name x", "--name"),
             ("--job kv --tasks a=b:1 --advertise b:2", "--advertise"),
             ("--job kv --file f --then-stop 1", "--then-stop"),
+            ("--job kv --file f --finish-answers 1m", "--finish-answers"),
             ("--job kv --dns b:1 -- ./server", "a command"),
         ] {
             let error = parse(line).unwrap().check_combination().unwrap_err().to_string();

@@ -45,7 +45,7 @@ pub(crate) struct ServerArgs {
 /// The address of one server, and its protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerUrl {
-    address: Address,
+    pub(crate) address: Address,
     pub(crate) grpc: bool,
 }
 

@@ -1,0 +1,48 @@
+//! Waits until a model server has ended its answers. Most of them cut their streams when they get SIGTERM.
+
+use std::time::Duration;
+
+use mandoline_core::task::Address;
+use mandoline_input::units::HumanDuration;
+use mandoline_proxy::llm::server_load;
+use tokio::time::{sleep, timeout};
+
+/// Returns when the server's metrics page shows no request, or cannot be used, or after `within`.
+pub(crate) async fn wait_for_answers(server: &Address, within: Duration) {
+    match timeout(within, until_idle(server)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => eprintln!(
+            "agent: cannot wait for the last answers, since http://{server}/metrics cannot be used: {error}"
+        ),
+        Err(_) => eprintln!(
+            "agent: the server still answers after {}: raise --finish-answers to wait longer",
+            HumanDuration(within)
+        ),
+    }
+}
+
+async fn until_idle(server: &Address) -> Result<(), String> {
+    let (mut printed, mut failures) = (0, 0);
+    loop {
+        let load = server_load::ask(server, None).await;
+        match load
+            .and_then(|load| load.requests().ok_or_else(|| "it counts no requests".to_owned()))
+        {
+            Ok(0) => return Ok(()),
+            Ok(requests) => {
+                failures = 0;
+                if std::mem::replace(&mut printed, requests) != requests {
+                    eprintln!("agent: waiting for the last answers: {requests}");
+                }
+            }
+            Err(error) if failures == RETRIES => return Err(error),
+            Err(_) => failures += 1,
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+/// Short beside the start of a model server, which follows in a rollout.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// One lost connection must not cut the answers.
+const RETRIES: u32 = 3;
