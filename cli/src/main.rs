@@ -24,6 +24,7 @@ mod hot_keys;
 mod assigner_node;
 mod agent;
 mod distributor;
+mod picker;
 
 use std::env::consts::{ARCH, OS};
 use std::ffi::{OsStr, OsString};
@@ -96,6 +97,7 @@ enum CliCommand {
     Proxy(Box<proxy::ProxyCommand>),
     Agent(Box<agent::AgentArgs>),
     Distributor(Box<distributor::DistributorArgs>),
+    Picker(Box<picker::PickerArgs>),
     #[command(subcommand)]
     Demo(DemoCommand),
     Bench(mandoline_lab::bench::BenchArgs),
@@ -129,6 +131,7 @@ impl CliCommand {
             | Self::Proxy(_)
             | Self::Agent(_)
             | Self::Distributor(_)
+            | Self::Picker(_)
             | Self::Demo(_) => "info",
             _ => "warn",
         }
@@ -235,6 +238,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
             CliCommand::Agent(args) => Box::pin(agent::run(*args)).await,
             CliCommand::Distributor(args) => Box::pin(distributor::run(*args)).await,
+            CliCommand::Picker(args) => Box::pin(picker::run(*args)).await,
             CliCommand::Demo(DemoCommand::Task(args)) => mandoline_lab::demo_task::run(*args).await,
             CliCommand::Bench(command) => mandoline_lab::bench::run(command).await,
             CliCommand::Sim(command) => mandoline_lab::sim::run(command).await,
@@ -337,6 +341,7 @@ mod tests {
             "proxy schema",
             "agent",
             "distributor",
+            "picker",
             "demo task",
             "bench origin",
             "bench echo",
@@ -362,6 +367,7 @@ mod tests {
             "proxy",
             "agent",
             "distributor",
+            "picker",
             "demo task",
             "sim advise",
         ];

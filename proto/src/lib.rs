@@ -19,6 +19,9 @@ pub mod external {
     pub mod envoy_auth {
         include!("generated/envoy.service.auth.v3.rs");
     }
+    pub mod envoy_ext_proc {
+        include!("generated/envoy.service.ext_proc.v3.rs");
+    }
     pub mod grpc_health {
         include!("generated/grpc.health.v1.rs");
     }

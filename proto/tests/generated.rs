@@ -11,7 +11,14 @@ fn the_generated_code_is_that_of_the_schemas() {
     let own =
         ["assignment", "task", "flags", "documents", "limits", "transfer", "admin", "log", "raft"]
             .map(|name| format!("mandoline/v1/{name}.proto"));
-    let external = ["autosharding", "envoy_auth", "grpc_health", "otlp_traces", "rpc_status"];
+    let external = [
+        "autosharding",
+        "envoy_auth",
+        "envoy_ext_proc",
+        "grpc_health",
+        "otlp_traces",
+        "rpc_status",
+    ];
     let external = external.map(|name| format!("external/{name}.proto"));
     let files = own.into_iter().chain(external);
     let schema = protox::compile(files, [root]).unwrap();

@@ -1,0 +1,147 @@
+//! Chooses the endpoints of a request, and tells the router how the request went.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use mandoline::clerk::{Clerk, State};
+use mandoline_core::assignment::Assignment;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::llm_router::key_order;
+use mandoline_core::task::{SessionId, Task};
+use mandoline_proto::external::envoy_ext_proc::ProcessingRequest;
+use mandoline_proto::external::envoy_ext_proc::processing_request::Request;
+use mandoline_proxy::llm::job::LlmJob;
+use mandoline_proxy::llm::request::LlmRequest;
+use tracing::warn;
+
+use crate::picker::held_request::HeldRequest;
+use crate::picker::messages;
+use crate::picker::metrics::Counters;
+use crate::picker::refusal::Refusal;
+
+/// The model servers of the picker's job.
+pub(super) struct Endpoints {
+    pub(super) clerk: Clerk,
+    pub(super) job: Arc<LlmJob>,
+    pub(super) counters: Arc<Counters>,
+    pub(super) max_staleness: Option<Duration>,
+    pub(super) was_stale: AtomicBool,
+    pub(super) max_queue_tokens: Option<u64>,
+    pub(super) fallbacks: usize,
+}
+
+/// A request that has its endpoints.
+pub(super) struct RoutedRequest {
+    /// The best one first.
+    pub(super) endpoints: Vec<SocketAddr>,
+    request: LlmRequest,
+}
+
+impl Endpoints {
+    /// Returns the assignment, if it is fresh enough to route by.
+    pub(super) fn assignment(&self) -> Result<Arc<Assignment>, Refusal> {
+        let assignment = self.clerk.assignment().ok_or(Refusal::NoAssignment)?;
+        if self.is_stale() { Err(Refusal::StaleAssignment) } else { Ok(assignment) }
+    }
+
+    /// A clerk is live once it has connected, and the updates that it has missed arrive after that. So a stale assignment
+    /// stays stale a moment longer.
+    fn is_stale(&self) -> bool {
+        let is_too_old = self.max_staleness.is_some_and(|most| self.clerk.check_age(most).is_err());
+        let has_caught_up =
+            || matches!(self.clerk.state(), State::Live { lasting } if lasting >= CATCH_UP);
+        let is_stale = is_too_old || self.was_stale.load(Relaxed) && !has_caught_up();
+        self.was_stale.store(is_stale, Relaxed);
+        is_stale
+    }
+
+    pub(super) fn pick(&self, key: SliceKey, held: &HeldRequest) -> Result<RoutedRequest, Refusal> {
+        let assignment = self.assignment()?;
+        let is_allowed =
+            |at: &SocketAddr| held.candidates.as_ref().is_none_or(|all| all.contains(at));
+        let usable = |task: &Task| endpoint(task).filter(is_allowed);
+        let mut request = LlmRequest::new(Arc::clone(&self.job), key, held.body_bytes());
+        // Until a good response arrives.
+        request.has_failed = true;
+        let choice = request.choose(|task| usable(task).is_some());
+        let choice = choice.ok_or_else(|| why_no_endpoint(&assignment))?;
+        if self.max_queue_tokens.is_some_and(|most| choice.load > most) {
+            return Err(Refusal::QueueFull);
+        }
+        request.send(choice.task.session);
+        self.counters.routed.fetch_add(1, Relaxed);
+        self.counters.spilled.fetch_add(choice.is_spilled.into(), Relaxed);
+        let mut endpoints = Vec::from_iter(endpoint(&choice.task));
+        if self.fallbacks > 0 {
+            for other in key_order(&assignment, key).into_iter().filter_map(|task| usable(task)) {
+                if endpoints.len() <= self.fallbacks && !endpoints.contains(&other) {
+                    endpoints.push(other);
+                }
+            }
+        }
+        Ok(RoutedRequest { endpoints, request })
+    }
+
+    /// Records a part of the response. Ignores other messages.
+    pub(super) fn record(&self, routed: &mut RoutedRequest, message: &ProcessingRequest) {
+        let RoutedRequest { endpoints, request } = routed;
+        match &message.request {
+            Some(Request::ResponseHeaders(head)) => {
+                let other = messages::served_by(message).filter(|at| endpoints.first() != Some(at));
+                if let Some(server) = other.and_then(|at| self.server_at(at)) {
+                    request.record_no_answer();
+                    request.send(server);
+                }
+                let status = messages::status(head);
+                request.has_failed = status.is_server_error();
+                if !request.record_head(status, &messages::headers(head)) {
+                    self.counters.bad_load_reports.fetch_add(1, Relaxed);
+                }
+            }
+            Some(Request::ResponseBody(piece)) => request.record_piece(&piece.body),
+            _ => {}
+        }
+    }
+
+    fn server_at(&self, at: SocketAddr) -> Option<SessionId> {
+        let assignment = self.clerk.assignment()?;
+        assignment.tasks.values().find(|task| endpoint(task) == Some(at)).map(|task| task.session)
+    }
+}
+
+/// Warns once of each task that has a host name, for as long as the clerk runs.
+pub(super) async fn warn_of_host_names(clerk: Clerk) {
+    let (mut changes, mut warned) = (clerk.changes(), BTreeSet::new());
+    loop {
+        let assignment = changes.borrow_and_update().clone();
+        let tasks = assignment.iter().flat_map(|known| known.tasks.values());
+        let named: Vec<_> = tasks.filter(|task| endpoint(task).is_none()).collect();
+        for task in named.iter().filter(|task| !warned.contains(&task.session)) {
+            warn!(task = %task.info.name, address = %task.info.address, "A model server gets no requests, since a gateway needs IP:port: register it by its IP address");
+        }
+        warned = named.iter().map(|task| task.session).collect();
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn why_no_endpoint(assignment: &Assignment) -> Refusal {
+    let mut tasks = assignment.tasks.values();
+    match !assignment.tasks.is_empty() && tasks.all(|task| endpoint(task).is_none()) {
+        true => Refusal::HostNames,
+        false => Refusal::NoEndpoint,
+    }
+}
+
+/// Returns the address of a task, unless it is a host name. The protocol allows none.
+fn endpoint(task: &Task) -> Option<SocketAddr> {
+    task.info.address.as_str().parse().ok()
+}
+
+/// A source sends the missed updates at once, so they need one round trip. The rest is for a busy machine.
+const CATCH_UP: Duration = Duration::from_secs(1);

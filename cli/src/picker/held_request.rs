@@ -1,0 +1,115 @@
+//! A request that has no endpoint yet: whether its body is needed, and which session it belongs to.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, HOST, UPGRADE};
+use http::request::Parts;
+use mandoline::http::key::{KeyFrom, KeyInput};
+use mandoline_core::key_hash::SliceKey;
+use mandoline_proto::external::envoy_ext_proc::HeaderMutation;
+use mandoline_proxy::llm::request::is_upload;
+
+use crate::picker::held_body::{BodyBudget, HeldBody};
+use crate::picker::messages::{DESTINATION, set_header};
+use crate::picker::refusal::Refusal;
+
+/// How the picker reads requests.
+#[derive(Debug)]
+pub(super) struct RequestRules {
+    pub(super) key: KeyFrom,
+    pub(super) budget: Arc<BodyBudget>,
+    /// Whether a header may replace the model.
+    pub(super) model_rewrite: bool,
+}
+
+/// A request, as far as it has arrived.
+#[derive(Debug)]
+pub(super) struct HeldRequest {
+    /// The head without the reserved headers.
+    pub(super) head: Parts,
+    /// The changes to the head that the gateway must make.
+    pub(super) changes: HeaderMutation,
+    /// The endpoints that the gateway allows. `None`: all.
+    pub(super) candidates: Option<Vec<SocketAddr>>,
+    pub(super) body: HeldBody,
+    new_model: Option<String>,
+}
+
+/// The session of a request.
+#[derive(Debug)]
+pub(super) struct LlmSession {
+    pub(super) key: SliceKey,
+    /// The value of `x-session-token` that gives the same key, if the key came from the body.
+    pub(super) token: Option<Bytes>,
+}
+
+impl HeldRequest {
+    /// Begins a request, and removes the headers that a client must not set.
+    pub(super) fn new(mut head: Parts, rules: &RequestRules) -> Self {
+        let new_model = head.headers.get(MODEL_REWRITE).filter(|_| rules.model_rewrite);
+        let new_model = new_model.and_then(|name| name.to_str().ok()).map(str::to_owned);
+        let names = head.headers.keys().map(|name| name.as_str());
+        let remove_headers: Vec<String> =
+            names.filter(|name| is_reserved(name)).map(str::to_owned).collect();
+        for name in &remove_headers {
+            head.headers.remove(name);
+        }
+        let changes = HeaderMutation { set_headers: Vec::new(), remove_headers };
+        let body = HeldBody::new(Arc::clone(&rules.budget));
+        Self { head, changes, candidates: None, body, new_model }
+    }
+
+    /// Returns true if the request must wait for its whole body.
+    pub(super) fn needs_body(&self, rules: &RequestRules) -> bool {
+        // The client of a WebSocket sends nothing until the server has answered.
+        let upgrade = self.head.headers.get(UPGRADE);
+        let is_websocket =
+            upgrade.is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let is_needed = self.new_model.is_some() || rules.key.needs_body(&self.key_input());
+        is_needed && !is_websocket && !is_upload(&self.head.headers)
+    }
+
+    /// Finds the session, and replaces the model if a header asks for that. Both may parse the body.
+    pub(super) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
+        let (input, key) = (self.key_input(), &rules.key);
+        let has_body = input.body.is_some();
+        // Other recipes do not take a token back, and their keys may be no hashes.
+        let session = if has_body && key.needs_body(&input) && key.to_string() == "llm-session" {
+            let token = key.bytes_in(&input).map_err(Refusal::BadKey)?;
+            LlmSession { key: SliceKey::of(&token), token: Some(token.into()) }
+        } else {
+            LlmSession { key: key.find_in(&input).map_err(Refusal::BadKey)?, token: None }
+        };
+        if let Some(name) = self.new_model.as_ref().filter(|_| has_body) {
+            self.body.replace_model(name)?;
+            let length = self.body.as_ref().len().to_string();
+            self.changes.set_headers.push(set_header(CONTENT_LENGTH.as_str(), length));
+        }
+        Ok(session)
+    }
+
+    /// Returns the length of the whole body, if it is known.
+    pub(super) fn body_bytes(&self) -> Option<u64> {
+        match self.body.as_ref().len() {
+            0 => self.head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok(),
+            held => Some(held as u64),
+        }
+    }
+
+    fn key_input(&self) -> KeyInput<'_> {
+        let host = self.head.headers.get(HOST).and_then(|host| host.to_str().ok());
+        let body = Some(self.body.as_ref()).filter(|body| !body.is_empty());
+        KeyInput { head: &self.head, host, client: None, body }
+    }
+}
+
+/// Returns true if only a picker or a gateway may set a header. The sidecars of llm-d connect to the address in headers
+/// such as `x-prefiller-host-port`.
+fn is_reserved(name: &str) -> bool {
+    let names_a_server = name.ends_with("-host-port") || name.ends_with("-hosts-ports");
+    name.starts_with(DESTINATION) || name == MODEL_REWRITE || names_a_server
+}
+
+const MODEL_REWRITE: &str = "x-gateway-model-name-rewrite";

@@ -1,0 +1,198 @@
+//! `mandoline picker`: the endpoint picker of the Gateway API's inference extension.
+//!
+//! A gateway sends each request and its response through a gRPC stream (Envoy's `ext_proc`), and the picker names the
+//! model server. `exchange` has the protocol, `endpoints` the choice, and `service` the loop around both.
+
+mod messages;
+mod refusal;
+mod held_body;
+mod held_request;
+mod exchange;
+mod metrics;
+mod endpoints;
+mod service;
+mod probes;
+
+use std::net::{SocketAddr, TcpListener};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use axum::Router;
+use clap::Args;
+use mandoline::Clerk;
+use mandoline::http::key::KeyFrom;
+use mandoline_core::name::JobName;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::server::access::{AccessConfig, connector};
+use mandoline_distributor::server::admission::PortRoutes;
+use mandoline_distributor::server::connections::PortKind;
+use mandoline_distributor::server::port::{self, PortSecurity, ServeError};
+use mandoline_input::units::{ByteSize, HumanDuration};
+use mandoline_proto::external::envoy_ext_proc::external_processor_server::ExternalProcessorServer;
+use mandoline_proxy::llm::job::LlmJob;
+use mandoline_terminal::access_args::AccessArgs;
+use mandoline_terminal::server_defaults::default_assigners;
+use mandoline_terminal::{ports, shutdown_signal};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tonic::service::Routes;
+use tracing::warn;
+
+use crate::picker::endpoints::{Endpoints, warn_of_host_names};
+use crate::picker::held_body::BodyBudget;
+use crate::picker::held_request::RequestRules;
+use crate::picker::metrics::Counters;
+use crate::picker::service::{Picker, PickerService};
+
+/// Tells a gateway which model server gets each request of an LLM session
+///
+/// It is an endpoint picker of the Gateway API's inference extension, and speaks Envoy's ext_proc.
+/// All pickers of a job follow one assignment, so you can run any number of them.
+/// If you have no gateway, use `mandoline proxy --key llm-session` instead.
+///
+/// Example:
+///   mandoline agent --job chat --for 10.0.0.7:8000 --health /health   # for each server, by IP address
+///   mandoline picker --job chat
+///   envoy -c examples/llm-picker/envoy.yaml
+///
+/// The same port serves grpc.health.v1 (liveness, readiness), /livez, /readyz and /metrics.
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct PickerArgs {
+    /// The job of the model servers
+    #[arg(long, env = "MANDOLINE_JOB")]
+    job: JobName,
+    /// Where a request names its session, such as header:x-user; the default knows the usual clients
+    #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE", default_value = "llm-session")]
+    key: KeyFrom,
+    /// Address for gateways
+    #[arg(
+        long,
+        env = "MANDOLINE_LISTEN",
+        value_name = "IP:PORT",
+        default_value = "127.0.0.1:9002"
+    )]
+    listen: SocketAddr,
+    /// Addresses of the assigners [default: 127.0.0.1:7400]
+    #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
+    assigners: Option<Vec<Address>>,
+    /// Answer 503 and fail the readiness check if no assigner has sent updates for this long [default: no limit]
+    #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
+    max_staleness: Option<HumanDuration>,
+    /// Answer 429 if more tokens than this wait at the chosen server [default: no limit]
+    #[arg(long, env = "MANDOLINE_MAX_QUEUE", value_name = "TOKENS")]
+    max_queue: Option<u64>,
+    /// Further servers to name, for the gateway's retries; Envoy's ORIGINAL_DST takes none
+    #[arg(long, env = "MANDOLINE_FALLBACKS", value_name = "N", default_value_t = 0)]
+    fallbacks: usize,
+    /// The longest body to hold while looking for its session; a longer one gets 413
+    // The largest request that the hosted APIs accept.
+    #[arg(long, env = "MANDOLINE_MAX_BODY", value_name = "SIZE", default_value = "32MiB")]
+    max_body: ByteSize,
+    /// The memory for all held bodies together; beyond it requests get 503
+    // Some six hundred prompts of 100,000 tokens.
+    #[arg(long, env = "MANDOLINE_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB")]
+    body_memory: ByteSize,
+    /// Let the header x-gateway-model-name-rewrite replace the model; the gateway must remove it from clients' requests
+    #[arg(long, env = "MANDOLINE_MODEL_REWRITE")]
+    model_rewrite: bool,
+    /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness check
+    // Two health checks at a usual interval.
+    #[arg(long, env = "MANDOLINE_LINGER", value_name = "DURATION", default_value = "5s")]
+    linger: HumanDuration,
+    /// After that: how long to wait for the answers in progress
+    // The timeout of OpenAI's and Anthropic's clients.
+    #[arg(long, env = "MANDOLINE_GRACE", value_name = "DURATION", default_value = "10m")]
+    grace: HumanDuration,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+/// Runs until a signal stops the process.
+pub(crate) async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
+    let access = args.access.load()?;
+    access.check(args.listen).map_err(|error| {
+        UserError::new("the picker's address is open to strangers").because(error)
+    })?;
+    if args.max_body.0 > args.body_memory.0 {
+        return Err(UserError::new("--max-body is larger than --body-memory")
+            .try_this("lower --max-body, or raise --body-memory"));
+    }
+    let signal = shutdown_signal::on_signal()?;
+    let listener = ports::bind(args.listen, "gateways", "--listen")?;
+    let listen = listener.local_addr().unwrap_or(args.listen);
+    let clerk = Clerk::builder(&args.job)
+        .sources(args.assigners.clone().unwrap_or_else(default_assigners))
+        .connector(connector(&access))
+        .named(format!("picker {listen}"))
+        .report_offered(true)
+        .start()
+        .map_err(|error| {
+            UserError::new(format!("cannot follow job {}", args.job)).caused_by(&error)
+        })?;
+    let _warnings = AbortOnDropHandle::new(tokio::spawn(warn_of_host_names(clerk.clone())));
+    let picker = Arc::new(start_picker(&args, clerk));
+    eprintln!("picker: serving {} at {listen}", args.job);
+
+    let close_port = CancellationToken::new();
+    let shut_down = async {
+        signal.cancelled().await;
+        picker.streams.close();
+        sleep(args.linger.0).await;
+        // Open connections get a GOAWAY and outlive the port, so their streams go on.
+        close_port.cancel();
+        if timeout(args.grace.0, picker.streams.wait()).await.is_err() {
+            warn!(
+                streams = picker.streams.len(),
+                "Ending answers that are in progress: raise --grace to let them finish"
+            );
+        }
+        Ok(())
+    };
+    tokio::try_join!(serve(listener, &picker, &access, close_port.clone()), shut_down)
+        .map_err(|error| UserError::new("the server for gateways failed").caused_by(&error))?;
+    eprintln!("picker: stopped");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn start_picker(args: &PickerArgs, clerk: Clerk) -> Picker {
+    let counters = Arc::new(Counters::default());
+    let for_pages = Arc::clone(&counters);
+    let job = LlmJob::start(clerk.clone(), None, move || {
+        for_pages.bad_load_reports.fetch_add(1, Relaxed);
+    });
+    let rules = RequestRules {
+        key: args.key.clone(),
+        budget: BodyBudget::new(args.max_body, args.body_memory),
+        model_rewrite: args.model_rewrite,
+    };
+    let endpoints = Endpoints {
+        clerk,
+        job,
+        counters,
+        max_staleness: args.max_staleness.map(|most| most.0),
+        was_stale: false.into(),
+        max_queue_tokens: args.max_queue,
+        fallbacks: args.fallbacks,
+    };
+    Picker { rules, endpoints, streams: TaskTracker::new() }
+}
+
+async fn serve(
+    listener: TcpListener,
+    picker: &Arc<Picker>,
+    access: &AccessConfig,
+    stop: CancellationToken,
+) -> Result<(), ServeError> {
+    let service = ExternalProcessorServer::new(PickerService(Arc::clone(picker)));
+    let calls = Routes::new(service.max_decoding_message_size(MESSAGE_MAX_BYTES));
+    let routes =
+        PortRoutes { calls, api: Router::new(), pages: probes::routes(Arc::clone(picker)) };
+    port::serve(listener, PortKind::Clients, routes, PortSecurity::new(access, &[])?, stop).await
+}
+
+/// A gateway may send a whole body in one message. This is twice the default of `--max-body`.
+const MESSAGE_MAX_BYTES: usize = 64 << 20;
