@@ -37,7 +37,7 @@ pub struct LlmRouter {
     /// The assignment whose tasks are in `servers`.
     generation: Generation,
     placements: Placements,
-    /// The requests in the servers' recent reports, and this router's part of them.
+    /// The recent reports of busy servers, and the sum of this router's shares of their requests.
     reported: f64,
     reported_own: f64,
     /// The tokens of a usual prompt.
@@ -135,6 +135,9 @@ impl LlmRouter {
         prompt: Prompt,
         placement: Option<Placement>,
     ) -> Option<&'a Arc<Task>> {
+        if order.is_empty() {
+            return None;
+        }
         let loads: Vec<f64> = order.iter().map(|task| self.load(now, task)).collect();
         let mean = loads.iter().sum::<f64>() / loads.len() as f64;
         let placed = placement.and_then(|placement| {
@@ -148,8 +151,7 @@ impl LlmRouter {
         } else {
             (0, SHARED_SLACK_TOKENS, prompt.tokens * MAYBE_CACHED_WORTH, mean)
         };
-        // A queue of half the cache's size may push the session out of it anyway.
-        let worth = cached.min(self.server(order.get(home)?.session).cache_tokens() / 2);
+        let worth = cached.min(WORTH_MAX_TOKENS);
         if loads[home] <= cap * mean + (slack + worth) as f64 {
             return Some(order[home]);
         }
@@ -199,9 +201,10 @@ impl LlmRouter {
         let state = self.servers.entry(server).or_default();
         state.report(now, load);
         if let Some(requests) = load.requests().filter(|requests| *requests > 0) {
-            self.reported = self.reported * REPORT_DECAY + requests as f64;
-            self.reported_own =
-                self.reported_own * REPORT_DECAY + state.in_flight.min(requests) as f64;
+            // Each report has one vote, so one wrong server does not decide.
+            let own = state.in_flight.min(requests) as f64 / requests as f64;
+            self.reported = self.reported * REPORT_DECAY + 1.0;
+            self.reported_own = self.reported_own * REPORT_DECAY + own;
         }
     }
 
@@ -274,9 +277,11 @@ const SHARED_SLACK_TOKENS: u64 = 16_000;
 const CACHED_WORTH: u64 = 16;
 /// The same for a token that may be cached or not.
 const MAYBE_CACHED_WORTH: u64 = 8;
+/// Half a minute of a usual server's work. In a longer queue, other prompts may push the session out of the cache anyway.
+const WORTH_MAX_TOKENS: u64 = 1 << 18;
 /// A router with this share of all requests is alone. Each of two has a half.
 const ALONE_SHARE: f64 = 0.75;
-/// The reported requests that are needed to tell.
+/// The reports that are needed to tell.
 const REPORTED_MIN: f64 = 30.0;
 /// The last two hundred reports count.
 const REPORT_DECAY: f64 = 0.995;

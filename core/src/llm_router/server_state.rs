@@ -71,7 +71,9 @@ impl ServerState {
 
     pub(super) fn report(&mut self, now: Time, load: ServerLoad) {
         self.others_waiting = load.waiting.unwrap_or(0).saturating_sub(self.queued);
-        self.others_in_flight = load.requests().unwrap_or(0).saturating_sub(self.in_flight);
+        if let Some(requests) = load.requests() {
+            self.others_in_flight = requests.saturating_sub(self.in_flight);
+        }
         self.cache_used = load.cache_used.unwrap_or(0.0);
         self.cache_tokens = load.cache_tokens.or(self.cache_tokens);
         self.report_ends = now + REPORT_LASTS;
@@ -93,7 +95,7 @@ impl ServerState {
         let pressure = ((self.cache_used - CACHE_FULL) / (1.0 - CACHE_FULL)).max(0.0);
         let reported = others + (pressure * self.cache_tokens() as f64) as u64;
         // A wrong report must not raise the mean of all servers without a bound.
-        own + reported.min(2 * self.cache_tokens())
+        own + reported.min(REPORTED_TOKENS_MAX)
     }
 }
 
@@ -103,6 +105,8 @@ const REQUEST_TOKENS: u64 = 500;
 const CACHE_FULL: f64 = 0.9;
 /// The cache of a server that does not name its size: a mid-size model on one large GPU.
 const USUAL_CACHE_TOKENS: u64 = 1 << 19;
+/// Two minutes of a usual server's work, and enough to make any request leave.
+const REPORTED_TOKENS_MAX: u64 = 1 << 20;
 /// Routers ask every second, so a few lost reports do no harm.
 const REPORT_LASTS: Duration = Duration::from_secs(5);
 /// A server that fails at once has no queue, so without this rule it would attract requests.

@@ -99,6 +99,10 @@ fn a_router_learns_whether_it_is_alone() {
     assert!(!Job::shared().router.is_alone());
     assert!(Job::with_share(1).router.is_alone());
     assert!(!Job::with_share(2).router.is_alone());
+    let mut job = Job::alone();
+    let stuck = ServerLoad { waiting: Some(0), running: Some(9_999), ..ServerLoad::default() };
+    (0..10).for_each(|_| job.router.report(job.now, OWNER, stuck));
+    assert!(job.router.is_alone(), "the other servers outvote a wrong one");
 }
 
 #[test]
