@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use http::Version;
 use http::header::HeaderValue;
@@ -65,6 +66,8 @@ pub(crate) struct RouteSetup {
     pub(crate) counters: Arc<RouteCounters>,
     /// True if it leads to model servers.
     pub(crate) is_llm: bool,
+    /// The time until a task begins its response.
+    pub(crate) response_timeout: Duration,
     config: Arc<ActiveConfig>,
     /// Its place among the routes of the configuration.
     place: usize,
@@ -137,6 +140,7 @@ impl WorkerSetup {
                 cache: services.cache.clone().filter(|_| route.options.is_cached()),
                 counters: queues.counters.route(&route.name),
                 is_llm: route.is_llm(),
+                response_timeout: route.response_timeout(config.timeouts.response),
                 config: Arc::clone(&config),
                 place,
             })
@@ -243,6 +247,8 @@ pub(crate) struct Worker {
     pub(crate) replay_budget: Rc<ByteBudget>,
     /// The memory for request bodies that contain the key.
     pub(crate) key_body_budget: Rc<ByteBudget>,
+    /// Held while another thread decompresses or parses a long body for this worker.
+    pub(crate) long_body_turn: Arc<tokio::sync::Mutex<()>>,
     /// The number of tunnels of all workers.
     pub(crate) tunnels: Arc<AtomicUsize>,
     /// The numbers that scripts of all workers count together.
@@ -292,6 +298,7 @@ impl Worker {
             pool: ConnectionPool::new(config.timeouts, config.limits, Arc::clone(&counters)),
             replay_budget: Rc::new(ByteBudget::new(config.limits.replay_bytes)),
             key_body_budget: Rc::new(ByteBudget::new(config.limits.key_bytes)),
+            long_body_turn: Arc::default(),
             tunnels,
             counts,
             limits: Arc::clone(&config.services.limits),

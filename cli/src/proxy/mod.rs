@@ -127,9 +127,9 @@ pub(crate) struct ProxyArgs {
     #[arg(long, env = "MANDOLINE_JOB")]
     job: Option<Text<JobName>>,
     /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME, metadata:NAME,
-    /// cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD) or 'text'; lower(..), prefix(.., 2KiB), first(..,
-    /// ..) and join(.., ..) of these; GROUP/KEY keeps a group together, such as header:tenant/header:user [default:
-    /// path:1]
+    /// cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or 'text'; lower(..), hash(..),
+    /// prefix(.., 2KiB), first(.., ..), any(.., ..) and join(.., ..) of these; GROUP/KEY keeps a group together, such as
+    /// header:tenant/header:user [default: path:1]
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE")]
     key: Option<Text<KeyFrom>>,
     /// Addresses of the assigners [default: 127.0.0.1:7400]

@@ -1,5 +1,7 @@
 //! Routes: each matches some requests and has one destination.
 
+use std::time::Duration;
+
 use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_input::units::{ByteSize, HumanDuration};
@@ -118,6 +120,15 @@ impl RouteConfig {
             .is_some_and(|key| self.options.llm.unwrap_or_else(|| key.reads_conversation()))
     }
 
+    /// Returns the time until a task begins its response. `usual` is `timeouts.response`.
+    pub(crate) fn response_timeout(&self, usual: Duration) -> Duration {
+        match self.options.response_timeout {
+            Some(HumanDuration(own)) => own,
+            None if self.is_llm() => usual.max(LLM_RESPONSE),
+            None => usual,
+        }
+    }
+
     /// Describes the destination for people, such as `job carts`, and the place of the key.
     pub fn describe(&self) -> (String, String) {
         let (to, mut key) = self.to.describe();
@@ -165,6 +176,9 @@ impl RouteConfig {
         reject(format!("route {name} has a lookup and {why}: remove one of them"))
     }
 }
+
+/// The time that a model has to begin its answer. The clients of OpenAI and Anthropic wait as long.
+const LLM_RESPONSE: Duration = Duration::from_secs(600);
 
 static USUAL_UPGRADES: [Upgrade; 1] = [Upgrade::WEBSOCKET];
 

@@ -215,10 +215,7 @@ fn forward(
     let total = own.total_timeout.map(|HumanDuration(total)| ("total", total));
     let always = [
         ("connect", timeouts.connect),
-        (
-            "response",
-            own.response_timeout.map_or(timeouts.response, |HumanDuration(length)| length),
-        ),
+        ("response", route.response_timeout),
         ("stall", timeouts.stall),
         ("hold", timeouts.hold),
     ];

@@ -21,6 +21,7 @@ pub struct LlmRequest {
     /// The current attempt.
     call: Option<(SessionId, LlmCall)>,
     answer: UsageReader,
+    is_in_preamble: bool,
     /// Whether the request counts as failed in the load report.
     pub has_failed: bool,
 }
@@ -30,7 +31,7 @@ impl LlmRequest {
     pub fn new(job: Arc<LlmJob>, key: SliceKey, body_bytes: Option<u64>) -> Self {
         let tokens = body_bytes.map_or(USUAL_TOKENS, |bytes| (bytes / 4).min(ESTIMATE_MAX));
         let (prompt, answer) = (Prompt { key, tokens }, UsageReader::default());
-        Self { job, prompt, call: None, answer, has_failed: false }
+        Self { job, prompt, call: None, answer, is_in_preamble: false, has_failed: false }
     }
 
     /// Chooses a server among those that `may_use` accepts.
@@ -70,10 +71,13 @@ impl LlmRequest {
         load.map(|load| self.job.router().report(self.job.now(), *server, load)).is_ok()
     }
 
-    /// Records a piece of the answer's body. With the first one, the request has left the server's queue.
+    /// Records a piece of the answer's body. With the first token, the request has left the server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
         if let Some((_, call)) = self.call.as_mut().filter(|(_, call)| call.is_queued()) {
-            self.job.router().answered(call);
+            self.is_in_preamble = ends_in_preamble(piece).unwrap_or(self.is_in_preamble);
+            if !self.is_in_preamble {
+                self.job.router().answered(call);
+            }
         }
         self.answer.read(piece);
     }
@@ -104,6 +108,18 @@ pub(crate) fn is_inference(head: &Parts) -> bool {
     head.method == Method::POST && INFERENCE_PATHS.contains(&last)
 }
 
+/// Returns true if the beginning of an answer only says that the server has got the request.
+pub(crate) fn has_no_token(answer: &[u8]) -> bool {
+    answer.len() < PREAMBLE_MAX_BYTES && ends_in_preamble(answer) == Some(true)
+}
+
+/// Returns whether the last event in these bytes is one of `PREAMBLE_EVENTS`, if an event begins in them.
+fn ends_in_preamble(bytes: &[u8]) -> Option<bool> {
+    let mut lines = bytes.rsplit(|byte| *byte == b'\n').skip(1);
+    let name = lines.find_map(|line| line.strip_prefix(b"event:"))?.trim_ascii();
+    Some(PREAMBLE_EVENTS.iter().any(|event| event.as_bytes() == name))
+}
+
 /// Returns true if the body is an upload of files, which has no session in it.
 pub fn is_upload(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.as_bytes().get(..10));
@@ -113,6 +129,10 @@ pub fn is_upload(headers: &HeaderMap) -> bool {
 /// The last segments of the paths in the APIs of OpenAI, Anthropic, SGLang and llama.cpp.
 const INFERENCE_PATHS: [&str; 6] =
     ["completions", "responses", "messages", "embeddings", "generate", "completion"];
+/// The events of the Responses API that vLLM and SGLang send before the request has left their queue.
+const PREAMBLE_EVENTS: [&str; 3] = ["response.created", "response.queued", "response.in_progress"];
+/// Each of these events repeats the instructions and the tools, which have up to 100 kB.
+const PREAMBLE_MAX_BYTES: usize = 256 << 10;
 /// The estimate for a body of unknown length.
 const USUAL_TOKENS: u64 = 4_000;
 /// A longer body has images in it, which have few tokens for their bytes.

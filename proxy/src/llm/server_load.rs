@@ -89,8 +89,8 @@ impl Reading {
             | "kv_cache_utilization" => {
                 self.cache_used = Some(self.cache_used.map_or(value, |other| other.max(value)));
             }
-            "kv_cache_tokens_per_block" => self.block_tokens = Some(value),
-            "kv_cache_max_blocks" => self.blocks = Some(value),
+            "kv_cache_tokens_per_block" | "page_size" => self.block_tokens = Some(value),
+            "kv_cache_max_blocks" | "num_pages" => self.blocks = Some(value),
             _ => {}
         }
     }
@@ -153,7 +153,9 @@ vllm:cache_config_info{mamba_block_size="4",block_size="16",num_gpu_blocks="1000
             sglang:token_usage 0.25\r\nsglang:cache_config_info{num_pages=\"16000\",page_size=\"1\"} 1";
         let trtllm = "trtllm_num_requests_waiting 3\ntrtllm_num_requests_running 5\n\
             trtllm_kv_cache_utilization 0.25\ntrtllm_kv_cache_tokens_per_block 32\ntrtllm_kv_cache_max_blocks 500";
-        for page in [vllm, sglang, trtllm] {
+        let newer_sglang = sglang.replace("cache_config_info", "other")
+            + "\nsglang:page_size 1\nsglang:num_pages 16000";
+        for page in [vllm, sglang, &newer_sglang, trtllm] {
             assert_eq!(from_page(page), Ok(LOAD), "{page}");
         }
         let llama = from_page("llamacpp:requests_processing 5\nllamacpp:requests_deferred 3\n");

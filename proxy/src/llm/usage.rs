@@ -1,7 +1,7 @@
 //! Finds the numbers of tokens in the answer of a model server, while the answer passes.
 //!
 //! All APIs put them at the end of the answer, whether it is one JSON text or a stream of events. Only Anthropic's
-//! streams name the prompt at their beginning. A model cannot forge a number, since the quotes in its text are escaped.
+//! streams name the prompt at their beginning. Only the last `usage` counts, since a model's call of a tool may have one too.
 
 use mandoline_core::llm_router::TokenUsage;
 use mandoline_core::text::parse_digits;
@@ -27,27 +27,37 @@ impl UsageReader {
     /// Returns the tokens, if the answer has named them.
     pub(super) fn usage(&self) -> Option<TokenUsage> {
         let text = String::from_utf8_lossy(&self.kept);
-        let number = |name: &str| last_number(&text, name);
-        let output =
-            ["completion_tokens", "output_tokens", "predicted_n"].into_iter().find_map(number);
-        // Anthropic's API and the timings of llama.cpp leave the cached tokens out of the prompt.
-        let apart = number("cache_read_input_tokens").or_else(|| number("cache_n"));
-        let cached = number("cached_tokens");
-        let prompt = match (number("prompt_tokens"), number("input_tokens")) {
-            (Some(prompt), _) => prompt,
-            (None, Some(input)) if cached.is_some() => input,
-            (None, input) => {
-                let created = number("cache_creation_input_tokens").unwrap_or(0);
-                input.or_else(|| number("prompt_n"))? + created + apart.unwrap_or(0)
-            }
+        let mut usages = text.rsplit("\"usage\":").take(text.matches("\"usage\":").count());
+        let Some(last) = usages.next() else {
+            return from_timings(text.rsplit_once("\"timings\":")?.1);
         };
-        Some(TokenUsage { prompt, cached: cached.or(apart), output: output.unwrap_or(0) })
+        let output = number(last, "completion_tokens").or_else(|| number(last, "output_tokens"));
+        let (prompt, cached) = prompt(last).or_else(|| prompt(usages.last()?))?;
+        let cached = cached.map(|cached| cached.min(prompt));
+        Some(TokenUsage { prompt, cached, output: output.unwrap_or(0) })
     }
 }
 
-/// Returns the value of the last field of this name, if it is a plausible number of tokens.
-fn last_number(text: &str, name: &str) -> Option<u64> {
-    let (_, value) = text.rsplit_once(&format!("\"{name}\":"))?;
+/// Returns the tokens of the prompt and of its cached part, from the text of a `usage`.
+fn prompt(usage: &str) -> Option<(u64, Option<u64>)> {
+    let prompt = number(usage, "prompt_tokens").or_else(|| number(usage, "input_tokens"))?;
+    // Anthropic's API leaves these two out of the prompt.
+    let read = number(usage, "cache_read_input_tokens");
+    let apart = read.unwrap_or(0) + number(usage, "cache_creation_input_tokens").unwrap_or(0);
+    let cached = number(usage, "cached_tokens").or(read);
+    Some((if usage.contains("\"prompt_tokens\"") { prompt } else { prompt + apart }, cached))
+}
+
+/// Reads the `timings` of llama.cpp, which its streams have even without `usage`.
+fn from_timings(timings: &str) -> Option<TokenUsage> {
+    let cached = number(timings, "cache_n");
+    let prompt = number(timings, "prompt_n")? + cached.unwrap_or(0);
+    Some(TokenUsage { prompt, cached, output: number(timings, "predicted_n")? })
+}
+
+/// Returns the value of the first field of this name, if it is a plausible number of tokens.
+fn number(text: &str, name: &str) -> Option<u64> {
+    let (_, value) = text.split_once(&format!("\"{name}\":"))?;
     let digits = value.trim_start().split(|c: char| !c.is_ascii_digit()).next()?;
     parse_digits(digits).filter(|tokens| *tokens <= TOKENS_MAX)
 }
@@ -94,6 +104,12 @@ mod tests {
             ),
             ("", r#"{"usage":{"prompt_tokens":99999999999}}"#, None),
             ("", r#"{"usage":{"prompt_tokens":-5}}"#, None),
+            (
+                "",
+                r#"{"input":{"usage":{"prompt_tokens":9000,"completion_tokens":9000}},"usage":{"input_tokens":5,"output_tokens":4}}"#,
+                Some((5, None, 4)),
+            ),
+            ("", r#"{"usage":{"prompt_tokens":5,"cached_tokens":9000}}"#, Some((5, Some(5), 0))),
             ("", "data: [DONE]", None),
         ] {
             let answer = format!("{begins}{text}{ends}");

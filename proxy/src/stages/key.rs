@@ -37,8 +37,11 @@ pub(crate) async fn key<E: Effects>(
         client: Some(request.client.address()),
         body: None,
     };
-    let has_no_session = || route.is_llm && has_no_prompt(request);
-    let body = match key.needs_body(&asked) && !has_no_session() {
+    let needs_body = match route.is_llm {
+        true => key.needs_body(&asked) && !has_no_prompt(request),
+        false => key.reads_body(),
+    };
+    let body = match needs_body {
         true => Some(Box::pin(read_body(request, &request.head.headers, route.is_llm)).await?),
         false => None,
     };
@@ -71,7 +74,10 @@ pub(crate) async fn key<E: Effects>(
 
 /// Returns true if a request to a model server has no JSON body, such as that for the list of models.
 fn has_no_prompt<E: Effects>(request: &IncomingRequest<E>) -> bool {
-    let is_empty = request.body.is_empty() && request.exchange.explanation().is_none();
+    let is_empty = match request.exchange.explanation() {
+        None => request.body.is_empty(),
+        Some(draft) => draft.body.is_none() && request.head.method.is_safe(),
+    };
     is_empty || is_upload(&request.head.headers)
 }
 
@@ -108,7 +114,7 @@ fn found<E: Effects>(
     request.exchange.explain(|draft| draft.key(key));
     if let Some(IncomingRequest { worker, setup, body, exchange, .. }) = E::real(request) {
         if route.is_llm {
-            body.keep_up_to(setup.config.limits.llm_body_bytes);
+            body.keep_up_to(setup.config.limits.llm_body_bytes, &worker.replay_budget);
             let servers = job.llm(&setup.config, &worker.counters);
             exchange.llm = Some(Box::new(LlmRequest::new(servers, key, body.length())));
         }

@@ -1,11 +1,13 @@
 //! Reads a request's body for its key or for a script, and keeps it for forwarding.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use http::header::{CONTENT_ENCODING, HeaderMap};
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
-use tokio::task::spawn_blocking;
+use tokio::sync::Mutex;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::messages::byte_budget::ByteBudget;
@@ -21,6 +23,7 @@ pub(crate) struct KeyBody {
     pub(crate) content: Vec<u8>,
     /// The reason why it is still compressed.
     pub(crate) fault: Option<DecodeError>,
+    turn: Arc<Mutex<()>>,
     _memory: DecodedMemory,
 }
 
@@ -38,7 +41,7 @@ impl KeyBody {
         }
         let KeyInput { head, host, client, .. } = asked;
         let (key, head, host) = (key.clone(), head.clone(), host.map(str::to_owned));
-        let found = spawn_blocking(move || {
+        let found = off_worker(&self.turn, move || {
             find(
                 &key,
                 &KeyInput { head: &head, host: host.as_deref(), client, body: Some(&content) },
@@ -84,11 +87,11 @@ pub(crate) async fn read_body<E: Effects>(
         })?,
     };
     let worker = &request.worker;
-    let budget = Rc::clone(&worker.key_body_budget);
+    let (budget, turn) = (Rc::clone(&worker.key_body_budget), Arc::clone(&worker.long_body_turn));
     let is_long = most > DECODE_INLINE_BYTES && request.exchange.explanation().is_none();
     let decoded = if headers.contains_key(CONTENT_ENCODING) && is_long {
         let (headers, body) = (headers.clone(), body.clone());
-        let decoded = spawn_blocking(move || decode(&headers, &body, most)).await;
+        let decoded = off_worker(&turn, move || decode(&headers, &body, most)).await;
         decoded.unwrap_or(Err(DecodeError::Damaged))
     } else {
         decode(headers, &body, most)
@@ -110,7 +113,17 @@ pub(crate) async fn read_body<E: Effects>(
         }
     };
     budget.take(bytes);
-    Ok(KeyBody { content, fault, _memory: DecodedMemory { budget, bytes } })
+    Ok(KeyBody { content, fault, turn, _memory: DecodedMemory { budget, bytes } })
+}
+
+/// Runs long work on another thread. A worker has one such thread at a time, since no budget counts its memory.
+async fn off_worker<T: Send + 'static>(
+    turn: &Arc<Mutex<()>>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let turn = Arc::clone(turn).lock_owned().await;
+    let done = spawn_blocking(move || (work(), turn)).await;
+    done.map(|(result, _turn)| result)
 }
 
 /// Reads a body and keeps it for forwarding. It has a separate memory limit, so long bodies do not use up the memory

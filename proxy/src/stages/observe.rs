@@ -350,7 +350,9 @@ impl Drop for Exchange {
         let record = &self.record;
         if let Some(llm) = &mut self.llm {
             llm.has_failed = record.outcome == RequestOutcome::Failed;
-            count_tokens(&self.worker.counters, llm);
+            if record.outcome == RequestOutcome::Answered {
+                count_tokens(&self.worker.counters, llm);
+            }
         } else if let (Some(key), Some(job), RequestOutcome::Failed) =
             (record.key, &self.job, record.outcome)
         {

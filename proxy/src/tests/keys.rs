@@ -232,5 +232,5 @@ async fn a_compressed_body_has_its_key() {
         let answer = ask(coding, "x-user: ann\r\n", text).await;
         assert!(answer.contains(&format!("\r\n\r\n{}", owner(b"ann"))), "{answer}");
     }
-    assert_eq!(stage.stats().encoded_bodies, 3);
+    assert_eq!(stage.stats().encoded_bodies, 6);
 }

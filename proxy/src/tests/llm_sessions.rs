@@ -105,7 +105,7 @@ async fn a_bad_body_gets_an_error_and_a_request_without_a_prompt_passes() {
         (post("x-session-id: a\r\nx-session-id: b\r\n", "{}"), 400, "more than one key"),
         (post("x-session-id: a\r\n", "no JSON"), 200, "a got 7"),
         (post("content-type: multipart/form-data; boundary=x\r\n", "--x--"), 200, "a got 5"),
-        (post("", r#"{"query": "q"}"#), 200, "a got 14"),
+        (post("", r#"{"model": "m"}"#), 200, "a got 14"),
         (
             "GET /v1/models HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n".to_owned(),
             200,
@@ -156,6 +156,22 @@ async fn a_body_is_held_only_without_a_header_and_only_up_to_the_limits() {
 }
 
 #[tokio::test]
+async fn requests_that_wait_for_their_server_leave_room_for_new_ones() {
+    let (server, mut waiting) = queueing().await;
+    let stage = stage(Owners::all(server.address).await, |config| {
+        (config.limits.key_bytes, config.limits.replay_bytes) = (256 << 10, 256 << 10);
+        config.workers = std::num::NonZeroUsize::MIN;
+    });
+    let mut queue = Vec::new();
+    for _ in 0..10 {
+        let mut client = stage.connect().await;
+        client.send(post("", &format!(r#"{{"input": "{}END"}}"#, "x".repeat(100_000)))).await;
+        queue.push((client, within("the request is queued", waiting.recv()).await));
+    }
+    assert_eq!(stage.stats().key_bodies_refused, 0);
+}
+
+#[tokio::test]
 async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_stays() {
     let ((dying, mut waiting), next) = (queueing().await, model("next").await);
     let owners = Owners::none();
@@ -169,15 +185,18 @@ async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_sta
     };
     let (mut streaming, mut stream) = ask("/v1/chat/completions").await;
     let (queued, queue) = ask("/v1/chat/completions").await;
+    let (created, mut preamble) = ask("/v1/responses").await;
+    preamble.send("19\r\nevent: response.created\n\n\r\n").await;
     let (upload, stored) = ask("/v1/files").await;
     // Longer than `timeouts.response`.
     tokio::time::sleep(Duration::from_millis(100)).await;
     stream.send("5\r\nfirst\r\n").await;
     streaming.read_to("first").await;
-    drop((queue, stored));
+    drop((queue, preamble, stored));
     stage.owners.give(2, &[(0, 2, next.address)]).await;
 
     assert!(queued.rest().await.ends_with("next got 400003"));
+    assert!(created.rest().await.ends_with("next got 400003"));
     assert!(!upload.rest().await.contains("next"), "only a question to a model is repeated");
     stream.send("4\r\nlast\r\n0\r\n\r\n").await;
     assert!(streaming.rest().await.ends_with("last\r\n0\r\n\r\n"));

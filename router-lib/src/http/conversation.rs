@@ -46,7 +46,11 @@ impl<'de> Visitor<'de> for RequestVisitor {
         if has_duplicate {
             return Ok(Err(KeyError::Twice));
         }
-        Ok(digests.into_iter().flatten().flatten().reduce(chain).ok_or(KeyError::NoKey))
+        let hash = |digests: &[Option<Option<SliceKey>>]| {
+            digests.iter().flatten().flatten().copied().reduce(chain)
+        };
+        let (usual, others) = digests.split_at(USUAL_FIELDS);
+        Ok(hash(usual).or_else(|| hash(others)).ok_or(KeyError::NoKey))
     }
 }
 
@@ -143,13 +147,19 @@ fn chain(before: SliceKey, next: SliceKey) -> SliceKey {
 
 /// The fields with a prompt in the APIs of OpenAI and Anthropic, and how many bytes of each count. A raw `prompt` has no
 /// messages and grows with each turn. About 1,000 tokens of it count: a shorter prompt is cheap to compute again.
-const PROMPT_FIELDS: [(&str, usize); 5] = [
+const PROMPT_FIELDS: [(&str, usize); 8] = [
     ("system", usize::MAX),
     ("instructions", usize::MAX),
     ("messages", usize::MAX),
     ("input", usize::MAX),
     ("prompt", 4 << 10),
+    // SGLang's own API, and rerankers.
+    ("text", 4 << 10),
+    ("input_ids", 4 << 10),
+    ("query", 4 << 10),
 ];
+/// The others count only without these, since `text` is a setting in the Responses API.
+const USUAL_FIELDS: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -165,7 +175,7 @@ mod tests {
                 r#"{{"messages": [{{"role": "user", "content": [{{"text": "look"}}, {part}]}}]}}"#
             )
         };
-        let conversations: [&[&str]; 9] = [
+        let conversations: [&[&str]; 10] = [
             &[
                 r#"{"messages": [{"role": "system", "content": "s"}, {"role": "user", "content": "hi"}]}"#,
                 r#"{"messages": [{"role": "system", "content": "s"}, {"content": "hi", "role": "user"},
@@ -186,7 +196,8 @@ mod tests {
             ],
             &[&raw("first"), &raw("first, and more")],
             &[&tokens(1), &tokens(2)],
-            &[r#"{"prompt": [7, 8]}"#],
+            &[r#"{"prompt": [7, 8]}"#, r#"{"input_ids": [7, 8]}"#],
+            &[r#"{"text": "hey"}"#, r#"{"input": "hey", "text": {"verbosity": "low"}}"#],
             &[&image("AAAA")],
             &[&image("AAAB")],
         ];

@@ -115,6 +115,7 @@ impl ClientBody {
         }
         inner.attempt += 1;
         inner.at = 0;
+        inner.whole = inner.keeps_bytes > 0;
         inner.let_go();
         // Nobody has waited for the client since the last try was given up.
         inner.asked = None;
@@ -131,11 +132,15 @@ impl ClientBody {
         self.state.as_ref().is_none_or(|state| state.borrow().whole)
     }
 
-    /// Keeps the body for another try even if it is long, up to `most` bytes.
-    pub(crate) fn keep_up_to(&self, most: usize) {
-        if let Some(state) = &self.state {
-            state.borrow_mut().keeps_bytes = most;
+    /// Keeps the body for another try even if it is long: up to `most` bytes, and in this room. If the part that was
+    /// read does not fit there, the next try is the last.
+    pub(crate) fn keep_up_to(&self, most: usize, room: &Rc<ByteBudget>) {
+        let Some(state) = &self.state else { return };
+        let fits = room.fits(self.kept_bytes());
+        if fits {
+            self.count_in(room);
         }
+        state.borrow_mut().keeps_bytes = if fits { most } else { 0 };
     }
 
     /// Keeps nothing from now on: there will be no other try.

@@ -22,6 +22,7 @@ use tracing::{debug, warn};
 
 use crate::config::route::RouteOptions;
 use crate::hold::grpc_timeout::client_timeout;
+use crate::llm::request::has_no_token;
 use crate::messages::interim_relay::InterimRelay;
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;
@@ -38,9 +39,6 @@ use crate::upstreams::target::{NextHop, RequestTarget};
 /// REFUSED_STREAM is no better than one that accepts none.
 const UNTOUCHED_MAX: usize = 4;
 
-/// The time that a model has to begin its answer. The clients of OpenAI and Anthropic wait as long.
-const LLM_RESPONSE: Duration = Duration::from_secs(600);
-
 /// What the exchange says of one try: the beginning of the time for its answer, and its place in a trace.
 pub(crate) type Attempt = (Instant, Option<TraceContext>);
 
@@ -53,10 +51,7 @@ pub(crate) async fn exchange(
 ) -> Result<Answer, AttemptError> {
     let ForwardedRequest { worker, admitted, body, .. } = forwarded;
     let version = http_version(forwarded, upstream);
-    let usual = forwarded.setup.config.timeouts.response;
-    let usual = if admitted.route.is_llm { usual.max(LLM_RESPONSE) } else { usual };
-    let own = admitted.route.options().response_timeout;
-    let limit = own.map_or(usual, |HumanDuration(length)| length);
+    let limit = admitted.route.response_timeout;
     let mut kept_may_do = true;
     let mut untouched = 0;
     loop {
@@ -159,7 +154,8 @@ async fn first_token(
     checkout: &mut Checkout,
 ) -> Result<Response<ResponseBody>, (Fate, ExchangeError)> {
     if response.status() == StatusCode::OK && !response.body().is_over() {
-        let begun = poll_fn(|context| checkout.poll_body(context, response.body())).await;
+        let begun =
+            poll_fn(|context| checkout.poll_body(context, response.body(), has_no_token)).await;
         begun.map_err(|error| (Fate::Unknown, error))?;
     }
     Ok(response)

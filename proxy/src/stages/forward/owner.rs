@@ -278,12 +278,13 @@ impl OwnerSearch<'_> {
         self.exchange.end_attempt();
         match (&mut self.exchange.llm, &answered) {
             (Some(llm), Ok((response, _))) => {
-                if !llm.record_head(response.status(), response.headers()) {
+                let is_usable = llm.record_head(response.status(), response.headers());
+                if !is_usable {
                     self.request.worker.counters.count(CounterId::BadLoadReports);
                 }
             }
             (Some(llm), Err(AttemptError::Unreached(_) | AttemptError::Broken)) => {
-                llm.record_no_answer()
+                llm.record_no_answer();
             }
             _ => {}
         }

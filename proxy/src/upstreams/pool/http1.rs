@@ -175,14 +175,17 @@ impl Http1Connection {
         }
     }
 
-    /// Waits until something has come behind the head of a response.
+    /// Waits until something has come behind the head of a response, and `is_too_little` no longer holds for it.
     pub(crate) fn poll_readable(
         &mut self,
         context: &mut Context<'_>,
+        is_too_little: impl Fn(&[u8]) -> bool,
     ) -> Poll<Result<(), Http1Error>> {
         self.poll_upload(context)?;
-        if self.received.is_empty() && ready!(self.poll_read(context, HEAD_READ_BYTES))? == 0 {
-            return Poll::Ready(Err(Http1Error::Closed));
+        while self.received.is_empty() || is_too_little(&self.received) {
+            if ready!(self.poll_read(context, HEAD_READ_BYTES))? == 0 {
+                return Poll::Ready(Err(Http1Error::Closed));
+            }
         }
         Poll::Ready(Ok(()))
     }

@@ -307,18 +307,24 @@ impl Checkout {
         })
     }
 
-    /// Waits until a response's body has something to read, and leaves it there.
+    /// Waits until a response's body has something to read, and leaves it there. In HTTP/1.1 it waits for more of a
+    /// stream while `is_too_little` holds for its bytes. In HTTP/2 the stream's window would not allow that.
     pub(crate) fn poll_body(
         &mut self,
         context: &mut Context<'_>,
         body: &ResponseBody,
+        is_too_little: fn(&[u8]) -> bool,
     ) -> Poll<Result<(), ExchangeError>> {
         match (&mut self.sender, body) {
+            (Sender::Http1(connection), ResponseBody::Http1(body)) => {
+                let may_wait = |bytes: &[u8]| body.left().is_none() && !bytes.ends_with(LAST_CHUNK);
+                let waits = |bytes: &[u8]| may_wait(bytes) && is_too_little(bytes);
+                connection.poll_readable(context, waits).map_err(ExchangeError::from)
+            }
             (_, ResponseBody::Http2(body)) => {
                 body.poll_readable(context).map_err(|error| Http2Error::from(error).into())
             }
-            (Sender::Http1(connection), _) => connection.poll_readable(context).map_err(Into::into),
-            (Sender::Http2(_), _) => {
+            (Sender::Http2(_), ResponseBody::Http1(_)) => {
                 unreachable!("a response belongs to the connection that it came on")
             }
         }
@@ -372,3 +378,6 @@ impl Checkout {
         judge.finish(verdict);
     }
 }
+
+/// The end of a chunked body.
+const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
