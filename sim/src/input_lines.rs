@@ -121,6 +121,9 @@ pub enum InputProblem {
     /// A recording for `chaos` has no round.
     #[error("the file has no round: give one JSON object a line for each round")]
     NoRound,
+    /// A file or a line is not a valid trace of LLM requests.
+    #[error("{0}")]
+    LlmTrace(Box<dyn Error + Send + Sync>),
 }
 
 /// A line, with its line break if it has one.

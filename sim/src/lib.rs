@@ -27,6 +27,7 @@ pub mod contest;
 pub mod registry;
 pub mod sensitivity;
 pub mod advise;
+pub mod llm;
 pub mod chaos;
 pub mod check;
 pub mod cluster;

@@ -11,6 +11,7 @@ mod balance;
 mod dicer_chaos;
 mod sensitivity;
 mod advise;
+mod llm;
 mod cluster;
 
 use std::io::{ErrorKind, Write as _};
@@ -34,6 +35,7 @@ enum SimCommand {
     DicerChaos(dicer_chaos::ChaosArgs),
     Sensitivity(sensitivity::SensitivityArgs),
     Advise(advise::AdviseArgs),
+    Llm(llm::LlmArgs),
     Cluster(cluster::ClusterArgs),
 }
 
@@ -50,6 +52,7 @@ async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
         SimCommand::DicerChaos(args) => dicer_chaos::run(&args),
         SimCommand::Sensitivity(args) => sensitivity::run(&args),
         SimCommand::Advise(args) => advise::run(&args),
+        SimCommand::Llm(args) => llm::run(&args),
         SimCommand::Cluster(args) => cluster::run(&args),
     });
     tokio::select! {

@@ -1,6 +1,6 @@
 //! Mandoline's own planner: the forecast and the plan of the real assigner, fed with simulated reports.
 //!
-//! The reports of an interval have a length of one second, so counts are loads for any length of the interval. Tasks
+//! By default a report has a length of one second, so counts are loads for any length of the interval. Tasks
 //! report keys with more than a fiftieth of a mean task's load, as their sketches do.
 
 use std::collections::BTreeMap;
@@ -38,6 +38,9 @@ pub struct Mandoline {
     sessions: BTreeMap<u32, SessionId>,
     last_session: u64,
     clairvoyant: bool,
+    /// The length of an interval in the reports, and the thousandths of a unit that each of its counts stands for.
+    window: Duration,
+    count_milli: u64,
 }
 
 impl Mandoline {
@@ -63,7 +66,17 @@ impl Mandoline {
             sessions: BTreeMap::new(),
             last_session: 0,
             clairvoyant: false,
+            window: Duration::from_secs(1),
+            count_milli: 1_000,
         }
+    }
+
+    /// Makes the planner for intervals of this length, which count thousandths of a unit. Its assignments have the cap
+    /// of the spec.
+    pub(crate) fn for_costs(spec: JobSpec, window: Duration) -> Self {
+        let mut this = Self::with(spec, Tuning::STANDARD, Smoothing::STANDARD);
+        Arc::make_mut(&mut this.assignment).spill = this.spec.spill.map(|spill| spill.cap);
+        Self { window, count_milli: 1, ..this }
     }
 
     /// Makes a planner that sees the coming interval in place of the last one. No real planner can, so it serves for
@@ -73,6 +86,11 @@ impl Mandoline {
         this.spec.band = Band::Adaptive(Ratio::percent(2));
         this.clairvoyant = true;
         this
+    }
+
+    /// Returns the assignment of the last plan.
+    pub(crate) fn assignment(&self) -> &Assignment {
+        &self.assignment
     }
 
     fn meet(&mut self, members: &[FleetMember]) {
@@ -115,13 +133,13 @@ impl Mandoline {
         let mean = seen.total() / (self.assignment.tasks.len() as u64).max(1);
         let hot = seen.hotter_than(mean / NAMED);
         let report = |(_, session): (&u32, &SessionId)| {
-            let (generation, length) = (self.assignment.generation, Duration::from_secs(1));
-            (*session, Report::new(*session, generation, length, Vec::new()))
+            (*session, Report::new(*session, self.assignment.generation, self.window, Vec::new()))
         };
         let heard = self.sessions.iter().filter(|(id, _)| !silent.contains(id));
         let mut reports: BTreeMap<SessionId, Report> = heard.map(report).collect();
         let each = |load: u64, replicas: usize| {
-            Load::from_milli(load.saturating_mul(1_000) / replicas.max(1) as u64)
+            let milli = load.saturating_mul(self.count_milli) / replicas.max(1) as u64;
+            Load::from_milli((milli as f64 / self.window.as_secs_f64()) as u64)
         };
         for ((slice, assigned), load) in self.assignment.slices.iter().zip(&loads) {
             let replicas = assigned.replicas.as_slice();
