@@ -75,7 +75,7 @@ def print_results(results: list[Result]) -> None:
     for result in results:
         rows.append([
             result.contender,
-            cell(result.hits, "{:.1%}"),
+            cell(result.hits, "{:.2%}"),
             *(cell(seconds, "{:.2f} s") for seconds in (result.first_token_p50, result.first_token_p99)),
             *(cell(ratio, "{:.2f}") for ratio in (result.busiest_by_prefill, result.busiest_by_requests)),
             str(result.failed),
