@@ -262,6 +262,10 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
     let child = until("the child's process id", || {
         std::fs::read_to_string(&pid).ok()?.strip_suffix('\n')?.parse().ok()
     });
+    // An agent that has not heard of its slices has nothing to drain. It follows the job longer than a new proxy does.
+    agent.line("task a is registered");
+    let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
+    answered_by(&cluster, &proxy, &["a"]).await;
     cluster.kill_nodes();
     rustix::process::kill_process(rustix::process::Pid::from_raw(child).unwrap(), Signal::KILL)
         .unwrap();
