@@ -147,12 +147,13 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     b.well.store(true, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
-    // Both report a problem at the same time. One of them stays anyway.
+    // Both report a problem at the same time. Both stay, and go on sharing the keys.
     [&a, &b].iter().for_each(|server| server.well.store(false, Ordering::Relaxed));
-    until("one of both to be kept", || {
+    until("both to be kept", || {
         let said = agent.stderr();
-        (said.matches("stays registered though it is not healthy").count() == 2).then_some(())
+        (said.matches("stays registered though it is not healthy").count() == 3).then_some(())
     });
+    answered_by(&cluster, &proxy, &["a", "b"]).await;
     [&a, &b].iter().for_each(|server| server.well.store(true, Ordering::Relaxed));
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 

@@ -123,8 +123,11 @@ async fn the_pods_of_a_service_are_tasks() {
 
     kubernetes.set_pods(&[("kv-0", false), ("kv-1", false), ("kv-2", false)]);
     cluster.served("kv", 3, PATIENCE).await.unwrap();
+    // A new label changes nothing. The agent sees it before the pod that terminates.
+    kubernetes.kubectl(&["label", "endpointslice", "kv-1", "colour=blue"], "");
     kubernetes.set_pods(&[("kv-0", true), ("kv-1", false), ("kv-2", false)]);
     agent.line("task kv-0 is drained");
+    assert_eq!(agent.stderr().matches("is leaving").count(), 1, "{}", agent.stderr());
 
     // Another agent takes over, and each pod keeps its keys.
     let clerk = mandoline::Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();

@@ -99,14 +99,14 @@ def e8(c: Cluster) -> str:
     assert len(set(used[30:])) > 1
     for server in c.servers:
         server.status, server.health = 200, 503
-    until("one server is left", lambda: c.gateways["a"].places(10) and len(c.tasks()) == 1)
-    other = next(server for server in c.servers if server.address not in c.tasks())
-    other.health = 200
-    c.spread([other])
+    until("the agent keeps several servers", lambda: c.log("agent-chat").count("stays registered") > 1)
+    assert len(set(c.gateways["a"].places())) > 1
+    c.servers[0].health = 200
+    c.spread(c.servers[:1])
     for server in c.servers:
         server.health = 200
     c.spread(c.servers)
-    return "partly: all answer 502: spread; all checks fail: routed, but to one server, until another recovers"
+    return "if all answer 502 or fail their checks, requests stay spread; one recovers, and gets them all"
 
 
 def m1(c: Cluster) -> str:
@@ -138,17 +138,23 @@ def m2(c: Cluster) -> str:
 
 
 def m3(c: Cluster) -> str:
-    before, first = c.gateways["a"].places(), c.servers[0].address
+    """The agent's file has only labels for placement. tests/it/endpoint_slices.rs changes a label in Kubernetes."""
     lines = [f"{server.name}={server.address}" for server in c.servers]
-    c.write_list("chat", [*reversed(lines[1:]), "# a comment", f"{lines[0]} colour=blue"])
+    c.write_list("chat", [f"{lines[0]} zone=a rack=1", *lines[1:]])
 
-    def has_the_label() -> bool:
-        assert all(old in (new, first) for old, new in zip(before, c.gateways["a"].places(), strict=True))
-        return "colour" in c.tasks().get(first, {}).get("labels", {})
+    def has_the_labels() -> bool:
+        c.gateways["a"].places(10)
+        return "rack" in c.tasks().get(c.servers[0].address, {}).get("labels", {})
 
-    until("the server has its label", has_the_label)
+    until("the server has its labels", has_the_labels)
     c.spread(c.servers)
-    return "partly: no request fails, but the agent registers a server with a new label again, so its sessions move"
+    before, left = c.gateways["a"].places(), c.log("agent-chat").count("is leaving")
+    # The last line is never healthy. It shows that the agent has read the file.
+    unused = f"unused=127.0.0.1:{c.free_port()}"
+    c.write_list("chat", [*reversed(lines[1:]), "# a comment", f"{lines[0]} rack=1 zone=a", unused])
+    until("the agent has read the file", lambda: "task unused is not healthy" in c.log("agent-chat"))
+    assert (c.gateways["a"].places(), c.log("agent-chat").count("is leaving")) == (before, left)
+    return "lines and labels in another order move no session; a new zone registers its server again, and no request fails"
 
 
 def m4(c: Cluster) -> str:

@@ -146,7 +146,9 @@ impl ManagedServers {
             entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
         if !self.is_list_complete {
             let serving = self.setup.serving();
-            for (name, server) in self.servers.iter().filter(|(name, _)| serving.contains(name)) {
+            for (name, server) in
+                self.servers.iter().filter(|(name, _)| serving.contains_key(*name))
+            {
                 listed.entry(name.clone()).or_insert_with(|| server.entry.clone());
             }
         }
@@ -202,6 +204,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::registrar::LastCheck;
     use crate::agent::tests::context;
 
     #[tokio::test]
@@ -211,7 +214,8 @@ mod tests {
                 .map(|one| one.parse().unwrap())
                 .into();
             let setup = context("--job kv --for a:1");
-            setup.serving().extend(entries[..2].iter().map(|entry| entry.name.clone()));
+            let serving = entries[..2].iter().map(|entry| (entry.name.clone(), LastCheck::Passed));
+            setup.serving().extend(serving);
             // Servers without a registrar.
             let servers = entries.iter().map(|entry| {
                 let (stop, handle) = (CancellationToken::new(), tokio::spawn(async {}));

@@ -1,10 +1,10 @@
 //! Registers one server as a task while it is healthy.
 //!
-//! If enough health checks fail, the agent drains the server like a task that shuts down. The last healthy server of
-//! several is an exception: a fault of the agent's own network is then likelier than a failure of all servers. So this
-//! server stays registered until another one is healthy.
+//! If enough health checks fail, the agent drains the server like a task that shuts down. If the checks of several
+//! servers all fail, a fault of the agent's own network is likelier than a failure of all servers. So they stay registered
+//! until one of them passes a check.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -40,7 +40,14 @@ pub(crate) struct AgentContext {
     /// The number of listed servers.
     pub(crate) listed: AtomicUsize,
     /// The servers that are registered and not leaving.
-    pub(crate) serving: Mutex<BTreeSet<TaskName>>,
+    pub(crate) serving: Mutex<BTreeMap<TaskName, LastCheck>>,
+}
+
+/// The result of a server's last health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LastCheck {
+    Passed,
+    Failed,
 }
 
 /// What assigners learn of the tasks.
@@ -138,16 +145,15 @@ impl AgentContext {
     }
 
     /// Returns the servers that are registered and not leaving.
-    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeSet<TaskName>> {
+    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, LastCheck>> {
         self.serving.lock().expect("no holder of this lock panics")
     }
 
-    /// Returns true if the task may leave because another one stays. If the last two ask at the same time, one of them
-    /// gets false.
-    fn try_leave(&self, task: &TaskName) -> bool {
-        let mut serving = self.serving();
-        let may_leave = serving.len() > 1 || self.listed.load(Ordering::Relaxed) == 1;
-        may_leave && serving.remove(task)
+    /// Returns true if an unhealthy server may leave. The last check of the others decides, since servers that fail
+    /// together reach the threshold one after the other.
+    fn may_leave(&self) -> bool {
+        self.listed.load(Ordering::Relaxed) == 1
+            || self.serving().values().any(|check| *check == LastCheck::Passed)
     }
 }
 
@@ -218,13 +224,18 @@ impl Registrar {
         }
         self.last_health = problem.cloned();
         self.was_healthy |= healthy;
+        let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
+        self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
         match (healthy, self.slicelet.is_some()) {
             (true, false) => {
                 self.slicelet = Some(self.setup.start(&self.entry)?);
-                self.setup.serving().insert(task.clone());
+                self.setup.serving().insert(task.clone(), last);
                 eprintln!("task {task} is healthy: registering {address}");
             }
-            (false, true) if self.setup.try_leave(&task) => self.drain("not healthy").await,
+            // A server that passes its checks again is about to be healthy.
+            (false, true) if outcome.is_err() && self.setup.may_leave() => {
+                self.drain("not healthy").await;
+            }
             (false, true) if !self.is_kept_unhealthy => {
                 self.is_kept_unhealthy = true;
                 eprintln!(

@@ -38,7 +38,10 @@ impl FromStr for ServerEntry {
         };
         let name = name.parse().map_err(|error| format!("{error}"))?;
         let address = address.parse().map_err(|error| format!("{error}"))?;
-        let labels = words.flat_map(labels_of).map(str::parse).collect::<Result<_, String>>()?;
+        let mut labels: Vec<Label> =
+            words.flat_map(labels_of).map(str::parse).collect::<Result<_, String>>()?;
+        // Another order is no change, so it moves no slices.
+        labels.sort_by(|one, other| one.key.cmp(&other.key));
         Ok(Self { labels, ..Self::new(name, address) })
     }
 }

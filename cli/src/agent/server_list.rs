@@ -283,7 +283,7 @@ mod tests {
         let shown: Vec<String> = entries.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["kv-0=10.0.0.7:9000", "kv-1=[::1]:9001"]);
         let labels: Vec<&str> = entries[0].labels.iter().map(|label| &*label.value).collect();
-        assert_eq!(labels, ["a", "eu", "y,z"]);
+        assert_eq!(labels, ["eu", "y,z", "a"], "in the order of their keys");
     }
 
     #[test]
