@@ -150,6 +150,7 @@ pub(crate) struct InputLines {
     /// The kind of compression, if any.
     compression: Option<&'static str>,
     number: u64,
+    line_max_bytes: usize,
     // Lines that were read ahead and put back, in order.
     ahead: VecDeque<InputLine>,
 }
@@ -184,7 +185,13 @@ impl InputLines {
             }
             None => opened(source),
         })?;
-        Ok(Self { path: path.to_owned(), text, compression, number: 0, ahead: VecDeque::new() })
+        let (path, ahead) = (path.to_owned(), VecDeque::new());
+        Ok(Self { path, text, compression, number: 0, line_max_bytes: LINE_MAX_BYTES, ahead })
+    }
+
+    /// Replaces `LINE_MAX_BYTES`.
+    pub(crate) fn with_line_limit(self, line_max_bytes: usize) -> Self {
+        Self { line_max_bytes, ..self }
     }
 
     /// Returns an error about the file, or about a line of it.
@@ -246,7 +253,7 @@ impl InputLines {
         let reader = &mut self.text;
         // A log that was truncated while a server wrote to it begins with zeros in place of the lost part.
         let zeros = skip(reader, |bytes| bytes.iter().position(|b| *b != 0))?;
-        let limit = LINE_MAX_BYTES as u64;
+        let limit = self.line_max_bytes as u64;
         let read = reader.by_ref().take(limit).read_until(b'\n', &mut line.bytes)?;
         if read == 0 && !zeros.is_endless {
             return Ok(LineRead::End);
@@ -254,7 +261,7 @@ impl InputLines {
         self.number += 1;
         line.number = self.number;
         let mut is_endless = zeros.is_endless;
-        if read == LINE_MAX_BYTES && !line.bytes.ends_with(b"\n") {
+        if read == self.line_max_bytes && !line.bytes.ends_with(b"\n") {
             let rest = skip(reader, |bytes| bytes.iter().position(|b| *b == b'\n'))?;
             line.is_cut = rest.skipped > 0;
             is_endless |= rest.is_endless;

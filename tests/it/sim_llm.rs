@@ -125,12 +125,30 @@ fn the_spec_decides_whether_requests_spill() {
 }
 
 #[test]
+fn turns_of_bailian_find_their_session_in_any_order_and_may_be_long() {
+    let turn = |&(id, parent): &(u64, i64)| {
+        let blocks: Vec<u64> = (10_000_000..10_008_000).collect();
+        let row = json!({
+            "chat_id": id, "parent_chat_id": parent, "timestamp": 0,
+            "input_length": 128_000, "output_length": 9, "hash_ids": blocks,
+        });
+        format!("{row}\n")
+    };
+    for turns in [[(1, -1), (2, 1), (3, 2)], [(3, 2), (2, 1), (1, -1)], [(1, 3), (2, 1), (3, 2)]] {
+        let trace = turns.each_ref().map(turn).concat();
+        assert_eq!(results(&trace, &["--servers", "1"])["sessions"], 1, "{turns:?}");
+    }
+}
+
+#[test]
 fn the_text_has_advice_and_warnings() {
     let years_apart = "Timestamp,Request tokens,Response tokens\n0,9,9\n9000000000,9,9\n";
-    let cases: [(&str, &[&str], &str); 5] = [
+    let busy_then_quiet = "Timestamp,Request tokens,Response tokens\n0,9000000,9\n86400,9,9\n";
+    let cases: [(&str, &[&str], &str); 6] = [
         (&conversations(), &[], "\nSession routing saves work here: "),
         (&conversations(), &["--cache-tokens", "1"], "\nSession routing saves little work here: "),
         (&conversations(), &["--prefill-rate", "100"], "overloaded with every policy"),
+        (busy_then_quiet, &["--servers", "1"], "overloaded with every policy"),
         (BURST_GPT, &[], "Beware: 1 failed request(s)"),
         (years_apart, &[], "Beware: no session has a second request"),
     ];
@@ -155,7 +173,8 @@ fn bad_input_is_refused_with_its_line() {
         (MOONCAKE.replace("hash_ids", "ids"), ":2: missing field `hash_ids`"),
         (MOONCAKE.replace("1536", "15360"), ":5: 3 hash_ids do not fit 15360 tokens"),
         (MOONCAKE.replace("60000", "-1"), ":5: the timestamp is not valid"),
-        (MOONCAKE.replace("[7]", &format!("{:?}", [7; 30_000])), ":4: the line is longer than"),
+        (MOONCAKE.replace("[7]", &format!("{:?}", [7; 400_000])), ":4: the line is longer than"),
+        (BAILIAN.replace("64", "2048"), ":3: 4 hash_ids do not fit 2048 tokens"),
         (format!("{BAILIAN}{MOONCAKE}"), ":7: chat_id is missing"),
         (BURST_GPT.replace(",100,", ",1e99,"), ":6: `Request tokens` is not valid"),
         (BURST_GPT.replace("500,0", "500,none"), ":4: `Response tokens` is not valid"),

@@ -167,7 +167,7 @@ fn warnings(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> Vec<St
     if utilization > OVERLOADED {
         let needed = (f64::from(args.servers) * utilization / UTILIZATION_ADVISED).ceil();
         warnings.push(format!(
-            "the servers are overloaded with every policy: prompts need {:.0} % of their time. Try --servers {needed}, or check --prefill-rate.",
+            "the servers are overloaded with every policy: at the peak, prompts need {:.0} % of their time. Try --servers {needed}, or check --prefill-rate.",
             utilization * 100.0
         ));
     }

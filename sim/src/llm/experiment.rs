@@ -1,5 +1,6 @@
 //! Runs a trace through the routers of one policy, and measures the result.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
@@ -73,7 +74,7 @@ pub struct LlmOutcome {
     pub first_token: Percentiles,
     /// The tokens that the busiest server has computed, over the mean.
     pub imbalance: f64,
-    /// The time of all prefills, over the time that the servers have. Above 1, queues grow without end.
+    /// The time of the prefills in the busiest ten minutes, over the time that the servers have. Above 1, queues grow.
     pub utilization: f64,
     /// The share of the requests that did not go to the owner of their slice.
     pub spilled: Option<f64>,
@@ -90,6 +91,7 @@ impl LlmExperiment<'_> {
             engines: self.fleet.members(0).into_iter().map(engine).collect(),
             next_report: Time::ZERO,
             first_token_seconds: Vec::new(),
+            computed_by_window: BTreeMap::new(),
         };
         let mut prng = SplitMix64::seed_from_u64(combine(self.seed, ROUTER_STREAM));
         for (index, request) in self.trace.requests.iter().enumerate() {
@@ -119,14 +121,16 @@ impl LlmExperiment<'_> {
         let computed = replay.engines.iter().map(|engine| engine.computed_tokens);
         let (total, most) = (computed.clone().sum::<u64>(), computed.max().unwrap_or(0));
         let mean = total as f64 / replay.engines.len() as f64;
-        let seconds = self.trace.span().max(SPAN_MIN).as_secs_f64();
+        let seconds = self.trace.span().clamp(SPAN_MIN, WINDOW).as_secs_f64();
+        let peak = replay.computed_by_window.into_values().max().unwrap_or(0) as f64;
+        let rate = replay.engines.len() as f64 * self.model.prefill_rate as f64;
         LlmOutcome {
             policy,
             routers,
             hits: (prompts - total) as f64 / prompts.max(1) as f64,
             first_token: Percentiles::of(replay.first_token_seconds).expect("there is a request"),
             imbalance: if total == 0 { 1.0 } else { most as f64 / mean },
-            utilization: mean / self.model.prefill_rate as f64 / seconds,
+            utilization: peak / rate / seconds,
             spilled: replay.routing.spilled(),
             load_churn: replay.routing.load_churn(),
         }
@@ -138,6 +142,8 @@ struct Replay<'a> {
     engines: Vec<Engine<'a>>,
     next_report: Time,
     first_token_seconds: Vec<f64>,
+    /// The tokens that were not cached, by the `WINDOW` in which their requests arrived.
+    computed_by_window: BTreeMap<u64, u64>,
 }
 
 impl<'a> Replay<'a> {
@@ -163,7 +169,12 @@ impl<'a> Replay<'a> {
                         self.first_token_seconds.push(at.since(call.request.at).as_secs_f64());
                         self.routing.answered(call);
                     }
-                    EngineEvent::End(call, usage) => self.routing.end(call, server, usage),
+                    EngineEvent::End(call, usage) => {
+                        let window = call.request.at.since(Time::ZERO).as_secs() / WINDOW.as_secs();
+                        *self.computed_by_window.entry(window).or_default() +=
+                            usage.prompt - usage.cached.unwrap_or(0);
+                        self.routing.end(call, server, usage);
+                    }
                 }
             }
         }
@@ -177,6 +188,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_REPORTED: Duration = Duration::from_secs(5);
 /// A shorter trace is one burst, and the servers have time after it.
 const SPAN_MIN: Duration = Duration::from_secs(60);
+/// Long enough for queues to grow, and too short for a quiet night to hide them.
+const WINDOW: Duration = Duration::from_secs(600);
 /// Separate the random streams of one seed: any two numbers would do.
 const ROUTER_STREAM: u64 = 1;
 const TIE_STREAM: u64 = 2;

@@ -14,12 +14,10 @@ use crate::llm::trace::{LlmTrace, TraceRequest, TraceSize, combine};
 
 /// Reads a trace. Its rows may be in any order.
 pub fn read(path: &Path) -> Result<LlmTrace, InputError> {
-    let mut lines = InputLines::open(path)?;
+    let mut lines = InputLines::open(path)?.with_line_limit(LINE_MAX_BYTES);
     let (mut reader, mut line) = (RowReader::default(), InputLine::default());
     while lines.next_into(&mut line)? {
-        let taken =
-            if line.is_cut { Err(InputProblem::Long) } else { reader.take(&line).map_err(problem) };
-        taken.map_err(|problem| lines.error(Some(line.number), problem))?;
+        reader.take(&line).map_err(|error| lines.error(Some(line.number), problem(error)))?;
     }
     let empty = || problem(format!("the file has no successful request: give {FORMATS}").into());
     reader.finish().ok_or_else(|| lines.error(None, empty()))
@@ -34,7 +32,10 @@ const fn problem(error: RowError) -> InputProblem {
 #[derive(Default)]
 struct RowReader {
     format: Option<Format>,
-    rows: Vec<Row>,
+    /// The `session` of a request with a parent is the id of its turn.
+    requests: Vec<TraceRequest>,
+    /// For the id of a turn, that of an earlier turn of its session.
+    parents: HashMap<u64, u64>,
     failed: u64,
     size: TraceSize,
 }
@@ -46,7 +47,6 @@ enum Format {
 }
 
 struct Row {
-    /// Its `session` is the id of this turn if it has a parent.
     request: TraceRequest,
     /// The id of the turn before.
     parent: Option<u64>,
@@ -54,6 +54,11 @@ struct Row {
 
 impl RowReader {
     fn take(&mut self, line: &InputLine) -> Result<(), RowError> {
+        if line.is_cut {
+            return Err(
+                format!("the line is longer than {LINE_MAX_BYTES} bytes: give {FORMATS}").into()
+            );
+        }
         let text = String::from_utf8_lossy(&line.bytes);
         // Spreadsheets write an empty row as separators.
         if text.chars().all(|c| c.is_whitespace() || c == '"' || SEPARATORS.contains(&c)) {
@@ -62,7 +67,7 @@ impl RowReader {
         let row = match &self.format {
             Some(Format::Mooncake) => Some(JsonRow::parse(&text)?.mooncake()?),
             Some(Format::Bailian) => Some(JsonRow::parse(&text)?.bailian()?),
-            Some(Format::BurstGpt(columns)) => columns.row(&text, self.rows.len() as u64)?,
+            Some(Format::BurstGpt(columns)) => columns.row(&text, self.requests.len() as u64)?,
             None if text.trim_start().starts_with('{') => {
                 let is_bailian = JsonRow::parse(&text)?.chat_id.is_some();
                 self.format = Some(if is_bailian { Format::Bailian } else { Format::Mooncake });
@@ -74,9 +79,10 @@ impl RowReader {
             }
         };
         match row {
-            Some(row) => {
-                self.size.add(row.request.blocks.len())?;
-                self.rows.push(row);
+            Some(Row { request, parent }) => {
+                self.size.add(request.blocks.len())?;
+                self.parents.extend(parent.map(|parent| (request.session, parent)));
+                self.requests.push(request);
             }
             None => self.failed += 1,
         }
@@ -85,25 +91,30 @@ impl RowReader {
 
     /// Sorts the rows by time, and gives each turn the session of its parent.
     fn finish(mut self) -> Option<LlmTrace> {
-        self.rows.sort_by_key(|row| row.request.at);
-        let start = self.rows.first()?.request.at;
-        let mut sessions: HashMap<u64, u64> = HashMap::new();
-        let requests = self.rows.into_iter().map(|Row { mut request, parent }| {
+        self.requests.sort_by_key(|request| request.at);
+        let start = self.requests.first()?.at;
+        for request in &mut self.requests {
             request.at = Time::ZERO + request.at.since(start);
-            if let Some(parent) = parent {
-                let session = sessions.get(&parent).copied().unwrap_or(parent);
-                sessions.insert(request.session, session);
-                request.session = session;
-            }
-            request
-        });
+            request.session = first_turn(&mut self.parents, request.session);
+        }
         let (format, block_tokens) = match self.format? {
             Format::Mooncake => ("Mooncake", MOONCAKE_BLOCK_TOKENS),
             Format::Bailian => ("Qwen-Bailian", SMALL_BLOCK_TOKENS),
             Format::BurstGpt(_) => ("BurstGPT", SMALL_BLOCK_TOKENS),
         };
-        Some(LlmTrace { format, failed: self.failed, block_tokens, requests: requests.collect() })
+        Some(LlmTrace { format, failed: self.failed, block_tokens, requests: self.requests })
     }
+}
+
+/// Follows the parents of a turn, and shortens the way for the next call. A cycle ends where it closes.
+fn first_turn(parents: &mut HashMap<u64, u64>, mut turn: u64) -> u64 {
+    let mut later = Vec::new();
+    while let Some(parent) = parents.remove(&turn) {
+        later.push(turn);
+        turn = parent;
+    }
+    parents.extend(later.into_iter().filter(|other| *other != turn).map(|other| (other, turn)));
+    turn
 }
 
 /// A line of Mooncake, or with the ids of chats a line of Bailian.
@@ -129,12 +140,7 @@ impl JsonRow {
 
     /// The first block is often a system prompt that all sessions share, so a session is the first two.
     fn mooncake(&self) -> Result<Row, RowError> {
-        let mut request = self.request(self.timestamp / 1_000.0)?;
-        let (given, tokens) = (request.blocks.len() as u64, request.prompt_tokens);
-        if given.abs_diff(tokens.div_ceil(MOONCAKE_BLOCK_TOKENS)) > 1 {
-            let hint = format!("give one for each {MOONCAKE_BLOCK_TOKENS} tokens");
-            return Err(format!("{given} hash_ids do not fit {tokens} tokens: {hint}").into());
-        }
+        let mut request = self.request(self.timestamp / 1_000.0, MOONCAKE_BLOCK_TOKENS)?;
         request.session = request.blocks.iter().take(2).next_back().copied().unwrap_or(0);
         Ok(Row { request, parent: None })
     }
@@ -142,11 +148,20 @@ impl JsonRow {
     fn bailian(&self) -> Result<Row, RowError> {
         let session = self.chat_id.ok_or("chat_id is missing: give it in all lines or in none")?;
         let parent = self.parent_chat_id.and_then(|id| u64::try_from(id).ok());
-        Ok(Row { request: TraceRequest { session, ..self.request(self.timestamp)? }, parent })
+        let request = self.request(self.timestamp, SMALL_BLOCK_TOKENS)?;
+        Ok(Row { request: TraceRequest { session, ..request }, parent })
     }
 
     /// Chains the ids of the blocks, since those of Bailian do not depend on the blocks before them.
-    fn request(&self, seconds: f64) -> Result<TraceRequest, RowError> {
+    fn request(&self, seconds: f64, block_tokens: u64) -> Result<TraceRequest, RowError> {
+        let (given, prompt_tokens) =
+            (self.hash_ids.len(), tokens("input_length", self.input_length)?);
+        if prompt_tokens.div_ceil(block_tokens).abs_diff(given as u64) > 1 {
+            let hint = format!("give one for each {block_tokens} tokens");
+            return Err(
+                format!("{given} hash_ids do not fit {prompt_tokens} tokens: {hint}").into()
+            );
+        }
         let chained = self.hash_ids.iter().scan(0, |prefix, id| {
             *prefix = combine(*prefix, *id);
             Some(*prefix)
@@ -154,7 +169,7 @@ impl JsonRow {
         Ok(TraceRequest {
             at: time(seconds)?,
             session: 0,
-            prompt_tokens: tokens("input_length", self.input_length)?,
+            prompt_tokens,
             output_tokens: tokens("output_length", self.output_length)?,
             blocks: chained.collect(),
         })
@@ -247,6 +262,8 @@ fn tokens(name: &str, count: f64) -> Result<u64, RowError> {
 const FORMATS: &str = "a trace of Mooncake, Qwen-Bailian or BurstGPT";
 /// Spreadsheets choose among these by their language.
 const SEPARATORS: [char; 3] = [',', ';', '\t'];
+/// A million tokens in blocks of 16, with ids of ten digits.
+const LINE_MAX_BYTES: usize = 1 << 20;
 const MOONCAKE_BLOCK_TOKENS: u64 = 512;
 /// The blocks of Bailian, and those of vLLM.
 const SMALL_BLOCK_TOKENS: u64 = 16;
