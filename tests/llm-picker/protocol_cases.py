@@ -3,11 +3,11 @@
 import json
 import secrets
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 import grpc
-from client import DESTINATION, chat, session, until
+from client import CHAT_PATH, DESTINATION, chat, session, until
 from cluster import Cluster
 from picker import PROCESSOR, Picker, echoed, head, kinds, piece
 from servers import EVENTS, NOT_JSON, RECEIVED
@@ -63,7 +63,10 @@ def b4(c: Cluster) -> str:
     headers = {"x-gateway-model-name-rewrite": "a-longer-name"}
     received = c.gateways["options"].ask(headers).received
     assert received.body == chat().replace(b'"m"', b'"a-longer-name"'), received.body
-    assert received.headers["content-length"] in (None, str(len(received.body)))
+    # Envoy may send the body in chunks, so only grpcio sees the length.
+    messages = {"request_headers": head(POST | headers)}, {"request_body": piece(chat(), is_end=True)}
+    changes = c.pickers["options"].play(*messages)[0].request_headers.response.header_mutation.set_headers
+    assert {it.header.key: it.header.raw_value for it in changes}["content-length"] == b"%d" % len(received.body)
     received = c.gateways["a"].ask(headers).received
     assert received.body == chat() and "x-gateway-model-name-rewrite" not in received.headers
     return "--model-rewrite replaces the model and nothing else; without it the header is dropped"
@@ -151,7 +154,7 @@ def c5(c: Cluster) -> str:
     for server in c.servers:
         text = f"[::1]:{c.free_port()},  {server.address} ,"
         assert c.gateways["b"].ask({"x-subset-text": text}).server == server.address
-    return "one text with commas, spaces and IPv6"
+    return "one text with commas, spaces and an unknown IPv6 address"
 
 
 def s1(c: Cluster) -> str:
@@ -243,7 +246,7 @@ def e5(c: Cluster) -> str:
     for headers in ({}, session("e5")):
         home = c.gateways["a"].ask(headers).server
         other = next(server.address for server in c.servers if server.address != home)
-        names = [f"{DESTINATION}-served", f"{DESTINATION}-subset", "x-prefiller-host-port"]
+        names = [f"{DESTINATION}-served", f"{DESTINATION}-subset", "x-prefiller-host-port", "x-prefiller-url"]
         answer = c.gateways["a"].ask(headers | dict.fromkeys([DESTINATION, *names], other))
         assert answer.server == home and other not in str(answer.received.headers) + str(answer.headers)
     return "the client's destination and other reserved headers reach neither the server nor the response"
@@ -254,6 +257,18 @@ def e9(c: Cluster) -> str:
     assert [c.pickers["a"].health(name) for name in services] == ["SERVING"] * 4 + ["NOT_FOUND"]
     assert [c.pickers["empty"].health(name) for name in services[:4]] == ["SERVING"] + ["NOT_SERVING"] * 3
     return "grpcio: always alive, ready only with an assignment, NOT_FOUND for other names"
+
+
+def stalled(c: Cluster) -> str:
+    gateway, picker = c.gateways["options"], c.pickers["options"]
+    before, routed = gateway.places(), picker.metric("routed_total")
+    with ExitStack() as connections:
+        for number in range(12):
+            connection = connections.enter_context(closing(gateway.connect()))
+            connection.request("POST", CHAT_PATH, b"{", session(number) | {"content-length": "600000"})
+        until("the picker has routed them", lambda: picker.metric("routed_total") == routed + 12)
+        assert gateway.places() == before
+    return "twelve bodies that declare 600 kB and stall move no session, and fill no queue"
 
 
 def limits(c: Cluster) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from client import Headers, chat, session
 from cluster import Cluster
+from picker import fetch
 
 SESSIONS = range(15)
 
@@ -82,5 +83,8 @@ def a7(c: Cluster) -> str:
 
 def privacy(c: Cluster) -> str:
     texts = [c.log(name) for name in c.pickers] + [json.dumps(c.mandoline("hot", "chat"))]
+    pages = [fetch(picker.port, "/metrics") or "" for picker in c.pickers.values()]
+    assert all("mandoline_picker_" in page for page in pages)
+    texts += pages
     assert not any(secret in text for text in texts for secret in ("session-", "claude-", "hello"))
-    return "no session id and no prompt is in the pickers' logs or in `hot`"
+    return "no session id and no prompt is in the pickers' logs and metrics, or in `hot`"

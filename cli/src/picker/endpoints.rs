@@ -18,6 +18,7 @@ use mandoline_proxy::llm::job::LlmJob;
 use mandoline_proxy::llm::request::LlmRequest;
 use tracing::warn;
 
+use crate::picker::exchange::LastPart;
 use crate::picker::held_request::HeldRequest;
 use crate::picker::messages;
 use crate::picker::metrics::Counters;
@@ -59,7 +60,12 @@ impl Endpoints {
         is_stale
     }
 
-    pub(super) fn pick(&self, key: SliceKey, held: &HeldRequest) -> Result<RoutedRequest, Refusal> {
+    pub(super) fn pick(
+        &self,
+        key: SliceKey,
+        held: &HeldRequest,
+        last: LastPart,
+    ) -> Result<RoutedRequest, Refusal> {
         let assignment = self.assignment()?;
         let is_allowed =
             |at: &SocketAddr| held.candidates.as_ref().is_none_or(|all| all.contains(at));
@@ -73,6 +79,9 @@ impl Endpoints {
             return Err(Refusal::QueueFull);
         }
         request.send(choice.task.session);
+        if !matches!(last, LastPart::Head { is_end: false }) {
+            request.record_body_end();
+        }
         self.counters.routed.fetch_add(1, Relaxed);
         self.counters.spilled.fetch_add(choice.is_spilled.into(), Relaxed);
         let mut endpoints = Vec::from_iter(endpoint(&choice.task));
@@ -86,7 +95,7 @@ impl Endpoints {
         Ok(RoutedRequest { endpoints, request })
     }
 
-    /// Records a part of the response. Ignores other messages.
+    /// Records the end of the request, or a part of the response. Ignores other messages.
     pub(super) fn record(&self, routed: &mut RoutedRequest, message: &ProcessingRequest) {
         let RoutedRequest { endpoints, request } = routed;
         match &message.request {
@@ -103,6 +112,8 @@ impl Endpoints {
                 }
             }
             Some(Request::ResponseBody(piece)) => request.record_piece(&piece.body),
+            Some(Request::RequestBody(piece)) if piece.end_of_stream => request.record_body_end(),
+            Some(Request::RequestTrailers(_)) => request.record_body_end(),
             _ => {}
         }
     }

@@ -303,7 +303,8 @@ mod tests {
 
     #[test]
     fn reserved_headers_are_removed() {
-        for name in [messages::DESTINATION, "x-prefiller-host-port", "x-encoder-hosts-ports"] {
+        let servers = ["x-prefiller-url", "x-prefiller-host-port", "x-encoder-hosts-ports"];
+        for name in [messages::DESTINATION].into_iter().chain(servers) {
             check(vec![(head(&[(name, "127.0.0.1:1")], true), format!("route -{name}").as_str())]);
         }
     }

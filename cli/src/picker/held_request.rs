@@ -108,7 +108,8 @@ impl HeldRequest {
 /// Returns true if only a picker or a gateway may set a header. The sidecars of llm-d connect to the address in headers
 /// such as `x-prefiller-host-port`.
 fn is_reserved(name: &str) -> bool {
-    let names_a_server = name.ends_with("-host-port") || name.ends_with("-hosts-ports");
+    let names_a_server =
+        name == "x-prefiller-url" || name.ends_with("-host-port") || name.ends_with("-hosts-ports");
     name.starts_with(DESTINATION) || name == MODEL_REWRITE || names_a_server
 }
 

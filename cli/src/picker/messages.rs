@@ -135,3 +135,19 @@ const BALANCER: &str = "envoy.lb";
 const PIECE_BYTES: usize = 62_000;
 /// Envoy allows 100 by default. A `HeaderMap` panics near 25,000.
 const HEADERS_MAX: usize = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn candidates_may_be_one_text_with_ipv6() {
+        let text = Value { string_value: "[::1]:1,  10.0.0.7:2 ,".to_owned(), ..Value::default() };
+        let fields = [("x-gateway-destination-endpoint-subset".to_owned(), text)].into();
+        let mut message = ProcessingRequest::default();
+        let metadata = &mut message.metadata_context.get_or_insert_default().filter_metadata;
+        metadata.insert("envoy.lb.subset_hint".to_owned(), Struct { fields });
+        let wanted = ["[::1]:1", "10.0.0.7:2"].map(|address| address.parse().unwrap());
+        assert_eq!(candidates(&message).unwrap(), wanted);
+    }
+}

@@ -84,7 +84,7 @@ impl GatewayStream {
             true => block_in_place(|| request.prepare(rules)),
             false => request.prepare(rules),
         };
-        match session.and_then(|it| Ok((endpoints.pick(it.key, &request)?, it.token))) {
+        match session.and_then(|it| Ok((endpoints.pick(it.key, &request, last)?, it.token))) {
             Ok((routed, token)) => {
                 let routed = self.routed.insert(routed);
                 self.exchange.route(request, last, &routed.endpoints, token)

@@ -17,9 +17,13 @@ use crate::llm::usage::UsageReader;
 #[derive(Debug)]
 pub struct LlmRequest {
     job: Arc<LlmJob>,
+    /// The prompt by the length that the client has declared.
     prompt: Prompt,
-    /// The current attempt.
-    call: Option<(SessionId, LlmCall)>,
+    /// Until then the prompt counts as empty, or a client could add load by declaring a length and sending nothing.
+    has_body_arrived: bool,
+    /// The server of the current attempt.
+    server: Option<SessionId>,
+    call: Option<LlmCall>,
     answer: UsageReader,
     is_in_preamble: bool,
     /// Whether the request counts as failed in the load report.
@@ -30,8 +34,16 @@ impl LlmRequest {
     /// Begins a request. The length of its body stands in for its tokens until the server has counted them.
     pub fn new(job: Arc<LlmJob>, key: SliceKey, body_bytes: Option<u64>) -> Self {
         let tokens = body_bytes.map_or(USUAL_TOKENS, |bytes| (bytes / 4).min(ESTIMATE_MAX));
-        let (prompt, answer) = (Prompt { key, tokens }, UsageReader::default());
-        Self { job, prompt, call: None, answer, is_in_preamble: false, has_failed: false }
+        Self {
+            job,
+            prompt: Prompt { key, tokens },
+            has_body_arrived: false,
+            server: None,
+            call: None,
+            answer: UsageReader::default(),
+            is_in_preamble: false,
+            has_failed: false,
+        }
     }
 
     /// Chooses a server among those that `may_use` accepts.
@@ -42,17 +54,25 @@ impl LlmRequest {
 
     /// Records that the request goes to this server, in place of the one before.
     pub fn send(&mut self, server: SessionId) {
-        let Some(assignment) = self.job.clerk.assignment() else { return };
-        let mut router = self.job.router();
-        if let Some((_, before)) = self.call.take() {
-            router.end(before, None);
+        if let Some(before) = self.call.take() {
+            self.job.router().end(before, None);
         }
-        self.call = Some((server, router.begin(&assignment, self.prompt, server)));
+        self.server = Some(server);
+        if self.has_body_arrived {
+            self.begin_call();
+        }
+    }
+
+    /// Records that the whole body has arrived. From then on the request is in its server's queue.
+    pub fn record_body_end(&mut self) {
+        self.has_body_arrived = true;
+        self.begin_call();
     }
 
     /// Records that the server was not reached, or broke off before it answered.
     pub fn record_no_answer(&mut self) {
-        if let Some((_, call)) = &mut self.call {
+        self.begin_call();
+        if let Some(call) = &mut self.call {
             self.job.router().failed(self.job.now(), call);
         }
     }
@@ -63,17 +83,17 @@ impl LlmRequest {
         if matches!(status.as_u16(), 502..=504) {
             self.record_no_answer();
         }
-        let (Some(report), Some((server, _))) = (headers.get("endpoint-load-metrics"), &self.call)
+        let (Some(report), Some(server)) = (headers.get("endpoint-load-metrics"), self.server)
         else {
             return true;
         };
         let load = server_load::from_header(report.to_str().unwrap_or_default());
-        load.map(|load| self.job.router().report(self.job.now(), *server, load)).is_ok()
+        load.map(|load| self.job.router().report(self.job.now(), server, load)).is_ok()
     }
 
     /// Records a piece of the answer's body. With the first token, the request has left the server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
-        if let Some((_, call)) = self.call.as_mut().filter(|(_, call)| call.is_queued()) {
+        if let Some(call) = self.call.as_mut().filter(|call| call.is_queued()) {
             self.is_in_preamble = ends_in_preamble(piece).unwrap_or(self.is_in_preamble);
             if !self.is_in_preamble {
                 self.job.router().answered(call);
@@ -86,12 +106,25 @@ impl LlmRequest {
     pub fn usage(&self) -> Option<TokenUsage> {
         self.answer.usage()
     }
+
+    /// Tells the router of the current attempt, unless the router knows it.
+    fn begin_call(&mut self) {
+        if let (None, Some(server)) = (&self.call, self.server)
+            && let Some(assignment) = self.job.clerk.assignment()
+        {
+            self.call = Some(self.job.router().begin(&assignment, self.arrived_prompt(), server));
+        }
+    }
+
+    const fn arrived_prompt(&self) -> Prompt {
+        if self.has_body_arrived { self.prompt } else { Prompt { tokens: 0, ..self.prompt } }
+    }
 }
 
 impl Drop for LlmRequest {
     fn drop(&mut self) {
-        let (usage, Prompt { key, tokens }) = (self.usage(), self.prompt);
-        if let Some((_, call)) = self.call.take() {
+        let (usage, Prompt { key, tokens }) = (self.usage(), self.arrived_prompt());
+        if let Some(call) = self.call.take() {
             self.job.router().end(call, usage);
         }
         let cost = usage.unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();

@@ -227,6 +227,21 @@ async fn a_long_queue_in_tokens_sends_a_session_to_another_server() {
 }
 
 #[tokio::test]
+async fn a_prompt_is_no_load_until_it_has_arrived() {
+    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let owners = Owners::none();
+    owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
+    let stage = stage(owners, |_| {});
+    let mut stalled = stage.connect().await;
+    stalled.send(head("/v1/chat/completions", "x-session-id: long\r\n", 400_000) + "END").await;
+    let _begun = within("the first bytes have passed", waiting.recv()).await;
+    let mut client = stage.connect().await;
+    client.send(post("x-session-id: short\r\n", "END")).await;
+    let _queued = within("the owner gets the next request", waiting.recv()).await;
+    assert_eq!(stage.stats().spilled, 0);
+}
+
+#[tokio::test]
 async fn the_reports_of_a_server_count_unless_they_are_absurd() {
     for (page, header, is_avoided) in [
         ("vllm:num_requests_waiting 300\nvllm:num_requests_running 9", "", true),

@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -190,6 +190,17 @@ impl ClientBody {
     /// Says whether the client has more to send than was read.
     pub(crate) fn is_coming(&self) -> bool {
         self.state.as_ref().is_some_and(|state| !state.borrow().is_over())
+    }
+
+    /// Is ready once the client has sent all of the body. It reads nothing itself.
+    pub(crate) fn poll_end(&self, context: &Context<'_>) -> Poll<()> {
+        let Some(state) = &self.state else { return Poll::Ready(()) };
+        let mut state = state.borrow_mut();
+        if state.is_over() && state.fault.is_none() {
+            return Poll::Ready(());
+        }
+        state.end_waker = Some(context.waker().clone());
+        Poll::Pending
     }
 
     /// Reads on while nobody takes the body, up to about `most` bytes and only where there is room: `reserve` is asked for it

@@ -75,6 +75,8 @@ pub(super) struct BodyState {
     pub(super) wants: Option<Waker>,
     pub(super) length: Option<u64>,
     pub(super) ended: bool,
+    // Woken when the last piece was read.
+    pub(super) end_waker: Option<Waker>,
     // What was read from the source; `kept[..at]` was sent in this try.
     pub(super) kept: VecDeque<Bytes>,
     pub(super) at: usize,
@@ -166,6 +168,7 @@ impl BodyState {
             held_back: false,
             wants: None,
             ended: false,
+            end_waker: None,
             kept: VecDeque::new(),
             at: 0,
             kept_bytes: 0,
@@ -272,6 +275,9 @@ impl BodyState {
                 self.trailers = Some(trailers.clone());
             }
             self.ended = true;
+        }
+        if self.end_waker.is_some() && self.is_over() {
+            self.end_waker.take().into_iter().for_each(Waker::wake);
         }
         Poll::Ready(Ok(frame))
     }

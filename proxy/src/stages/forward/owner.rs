@@ -5,7 +5,7 @@
 //! well, and the first answer counts.
 
 use std::cell::Cell;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -253,9 +253,19 @@ impl OwnerSearch<'_> {
         let this = (self.exchange.waits_since, self.exchange.trace_context());
         let mut attempted = pin!(attempt(request, target, this));
         let queue = &request.admitted.job.owner_queue;
+        let llm = &mut self.exchange.llm;
+        let answer = poll_fn(|context| {
+            let answer = attempted.as_mut().poll(context);
+            if let Some(llm) = llm
+                && request.body.poll_end(context).is_ready()
+            {
+                llm.record_body_end();
+            }
+            answer
+        });
         tokio::select! {
             biased;
-            answered = &mut attempted => return self.ended(answered),
+            answered = answer => return self.ended(answered),
             () = queue.task_gone(target.session(), target.generation) => {}
         }
         if !request.body.is_whole() || !request.is_idempotent() {
