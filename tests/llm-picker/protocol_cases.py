@@ -64,8 +64,10 @@ def b4(c: Cluster) -> str:
     received = c.gateways["options"].ask(headers).received
     assert received.body == chat().replace(b'"m"', b'"a-longer-name"'), received.body
     # Envoy may send the body in chunks, so only grpcio sees the length.
-    messages = {"request_headers": head(POST | headers)}, {"request_body": piece(chat(), is_end=True)}
-    changes = c.pickers["options"].play(*messages)[0].request_headers.response.header_mutation.set_headers
+    route, *_ = c.pickers["options"].play(
+        {"request_headers": head(POST | headers)}, {"request_body": piece(chat(), is_end=True)}
+    )
+    changes = route.request_headers.response.header_mutation.set_headers
     assert {it.header.key: it.header.raw_value for it in changes}["content-length"] == b"%d" % len(received.body)
     received = c.gateways["a"].ask(headers).received
     assert received.body == chat() and "x-gateway-model-name-rewrite" not in received.headers
