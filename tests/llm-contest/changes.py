@@ -17,6 +17,8 @@ SAME_ENGINE = 0.8
 FALSE_ALARMS = 0.001
 # With fewer second turns, even random routing could pass.
 MIN_SECOND_TURNS = 20
+# An engine's cache lasts about two minutes on this trace. A later turn has nothing to find, so a router may send it anywhere.
+PAUSE_MAX_SECONDS = 90
 UNDISTURBED = "undisturbed"
 TURNS = ["1st", "2nd", "3rd"]
 
@@ -115,7 +117,7 @@ async def update(mandoline: Mandoline, server: Server) -> None:
 
 
 def group_turns(outcomes: list[Outcome], events: list[Event]) -> dict[tuple[str, str], list[Turn]]:
-    """Groups the turns that follow an earlier turn, by the latest event and their number since that event.
+    """Groups the turns that soon follow an earlier turn, by the latest event and their number since that event.
 
     A turn is undisturbed if no event has happened since its session began.
     """
@@ -127,6 +129,8 @@ def group_turns(outcomes: list[Outcome], events: list[Event]) -> dict[tuple[str,
     groups |= {(event.name, turn): [] for event in events for turn in ["during", *TURNS]}
     for session in sessions.values():
         for index, outcome in enumerate(session[1:], 1):
+            if outcome.sent - session[index - 1].sent > PAUSE_MAX_SECONDS:
+                continue
             turn = Turn(outcome, outcome.engine == session[index - 1].engine)
             event = next((event for event in reversed(events) if event.start <= outcome.sent), None)
             if event is None or event.end <= session[0].sent:
