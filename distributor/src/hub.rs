@@ -5,6 +5,7 @@
 //! they are gone. `publish` never waits for a watcher. It is called from the task that applies commands.
 
 pub mod documents;
+pub mod shared_text;
 pub mod watcher_list;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,10 +26,11 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::hub::documents::{DocumentsSubscription, PublishedDocuments};
+use crate::hub::shared_text::SharedText;
 use crate::hub::watcher_list::{LaggingWatcher, WatcherList};
 
-/// The most watchers of one node. At 5 KiB each (measured) they take 100 MiB, and a push to all takes a second of one
-/// core.
+/// The most watchers of one node, by any protocol and with the sessions of tasks. With a connection each they take
+/// 500 MiB, and a push to all takes half a second of one core.
 pub const WATCHERS_MAX: usize = 20_000;
 /// The most deltas for watchers that fall behind. At one delta a second, they cover a minute of steady change.
 pub const DELTAS_MAX: usize = 64;
@@ -117,6 +119,7 @@ struct DeltaLog {
 struct EncodedAssignment {
     assignment: Arc<Assignment>,
     frames: OnceCell<Arc<[Frame]>>,
+    text: SharedText,
 }
 
 /// All flags fit into one small message, so there are no deltas.
@@ -131,11 +134,13 @@ struct EncodedDelta {
     from: Generation,
     to: Generation,
     frame: Frame,
+    text: SharedText,
 }
 
 impl EncodedDelta {
     fn new(delta: &Delta) -> Self {
-        Self { from: delta.from, to: delta.to, frame: Frame::new(&encode_delta(delta)) }
+        let frame = Frame::new(&encode_delta(delta));
+        Self { from: delta.from, to: delta.to, frame, text: SharedText::default() }
     }
 }
 
@@ -167,6 +172,7 @@ impl Hub {
         let edition = Arc::new(EncodedAssignment {
             assignment: Arc::clone(&assignment),
             frames: OnceCell::new(),
+            text: SharedText::default(),
         });
         let mut topics = lock(&self.inner.topics);
         let topic = topic(&mut topics, &assignment.job);
@@ -412,13 +418,16 @@ pub struct Subscription {
 pub enum SubscriptionUpdate {
     /// A full assignment.
     Full(Arc<Assignment>),
-    /// A delta, or the answer that the job is unknown.
-    Frame(Frame),
+    /// A delta.
+    Delta(Frame),
+    /// The job is unknown.
+    Unknown(JobName),
 }
 
 /// The next message for a watcher.
 enum NextMessage {
-    Now(Frame),
+    Delta(Frame, SharedText),
+    Unknown,
     Everything(Arc<EncodedAssignment>),
     Nothing,
 }
@@ -433,9 +442,13 @@ impl Subscription {
     /// Returns the next message, as soon as there is one. Safe to cancel: no message is lost.
     pub async fn next(&mut self) -> Frame {
         loop {
+            if let Some(frame) = self.pending.pop() {
+                return frame;
+            }
             self.changed.borrow_and_update();
             match self.ready() {
-                NextMessage::Now(frame) => return frame,
+                NextMessage::Delta(frame, _) => return frame,
+                NextMessage::Unknown => return Frame::new(&encode_unknown(&self.topic.job)),
                 NextMessage::Everything(edition) => {
                     let frames = edition.frames().await;
                     self.note_told(Some(edition.assignment.generation));
@@ -446,16 +459,21 @@ impl Subscription {
         }
     }
 
-    /// Returns the next update, for protocols other than gRPC. A watcher uses either this or `next`. Safe to cancel,
-    /// like `next`.
-    pub async fn tell(&mut self) -> SubscriptionUpdate {
+    /// Returns the next update for protocols other than gRPC, with the place for its text. A watcher uses either this
+    /// or `next`. Safe to cancel, like `next`.
+    pub async fn tell(&mut self) -> (SubscriptionUpdate, SharedText) {
         loop {
             self.changed.borrow_and_update();
             match self.ready() {
-                NextMessage::Now(frame) => return SubscriptionUpdate::Frame(frame),
+                NextMessage::Delta(frame, text) => return (SubscriptionUpdate::Delta(frame), text),
+                NextMessage::Unknown => {
+                    let job = self.topic.job.clone();
+                    return (SubscriptionUpdate::Unknown(job), SharedText::default());
+                }
                 NextMessage::Everything(edition) => {
                     self.note_told(Some(edition.assignment.generation));
-                    return SubscriptionUpdate::Full(Arc::clone(&edition.assignment));
+                    let assignment = Arc::clone(&edition.assignment);
+                    return (SubscriptionUpdate::Full(assignment), edition.text.clone());
                 }
                 NextMessage::Nothing => self.wait_for_change().await,
             }
@@ -475,9 +493,6 @@ impl Subscription {
     }
 
     fn ready(&mut self) -> NextMessage {
-        if let Some(frame) = self.pending.pop() {
-            return NextMessage::Now(frame);
-        }
         let topic = Arc::clone(&self.topic);
         let log = lock(&topic.log);
         let Some(edition) = &log.latest else {
@@ -485,17 +500,18 @@ impl Subscription {
             if std::mem::replace(&mut self.told_unknown, true) {
                 return NextMessage::Nothing;
             }
-            return NextMessage::Now(Frame::new(&encode_unknown(&self.topic.job)));
+            return NextMessage::Unknown;
         };
         self.told_unknown = false;
         // A watcher with a newer generation waits until the hub has caught up.
         if self.told >= Some(edition.assignment.generation) {
             return NextMessage::Nothing;
         }
-        match log.deltas.iter().find(|step| Some(step.from) == self.told) {
+        // Most watchers lack only the newest delta.
+        match log.deltas.iter().rfind(|step| Some(step.from) == self.told) {
             Some(step) => {
                 self.note_told(Some(step.to));
-                NextMessage::Now(step.frame.clone())
+                NextMessage::Delta(step.frame.clone(), step.text.clone())
             }
             None => NextMessage::Everything(Arc::clone(edition)),
         }

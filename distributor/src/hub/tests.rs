@@ -67,19 +67,16 @@ fn another_form_is_told_the_same() {
     let hub = Hub::new();
     hub.publish(empty("kv", 1), None);
     let mut watcher = hub.subscribe(&job(), None).unwrap();
-    let mut tell = || watcher.tell().now_or_never();
+    let mut tell = || watcher.tell().now_or_never().map(|(update, _)| update);
     assert_eq!(tell(), Some(SubscriptionUpdate::Full(empty("kv", 1))));
     assert_eq!(tell(), None);
     advance(&hub, "kv");
     hub.forget(&job());
-    let Some(SubscriptionUpdate::Frame(unknown)) = tell() else {
-        panic!("it is told that the job is gone")
-    };
-    assert_eq!(unknown.message(), encode_unknown(&job()));
+    assert_eq!(tell(), Some(SubscriptionUpdate::Unknown(job())));
     hub.publish(empty("kv", 5), None);
     assert_eq!(tell(), Some(SubscriptionUpdate::Full(empty("kv", 5))));
     advance(&hub, "kv");
-    assert!(matches!(tell(), Some(SubscriptionUpdate::Frame(_))));
+    assert!(matches!(tell(), Some(SubscriptionUpdate::Delta(_))));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //!
 //! `docs/protocol.md` describes the client's side. The updates are those of the hub: everything once, then deltas; a
 //! slow reader skips outdated ones. There is no queue. An event is written as fast as the connection takes it, a large
-//! one in pieces. So a watcher costs one piece, and a reference to an assignment that is in memory anyway.
+//! one in pieces. All watchers share the text of an event.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,17 +26,14 @@ use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskPhase};
 use mandoline_proto::update::{Assembler, Update};
 use serde_json::{Map, Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::hub::{Subscription, SubscriptionUpdate};
+use crate::hub::shared_text::SharedText;
+use crate::hub::{Frame, Subscription, SubscriptionUpdate};
 use crate::server::job_access::{JobAccess, JobRequestError};
 
-/// The most HTTP watchers of one node. Each event is encoded for each of them, in some 10 ms for 10,000 slices. gRPC
-/// watchers share one encoding, so there may be many more of them.
-const WATCHERS_MAX: usize = 1_000;
 /// The interval between keep-alive comments. There are two within ten seconds, when impatient proxies close a quiet
 /// stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(4);
@@ -47,14 +44,13 @@ const RETRY: &str = "retry: 1000\n\n";
 
 /// Returns the route of the watch. It requires the cluster's token, like every call.
 pub fn routes(jobs: JobAccess, stop: CancellationToken) -> Router {
-    let source = SseWatchService { jobs, places: Arc::new(Semaphore::new(WATCHERS_MAX)), stop };
+    let source = SseWatchService { jobs, stop };
     Router::new().route("/api/v1/jobs/{job}/watch", get(watch)).with_state(source)
 }
 
 #[derive(Clone)]
 struct SseWatchService {
     jobs: JobAccess,
-    places: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -64,11 +60,6 @@ async fn watch(
 ) -> Result<Response, JobRequestError> {
     let (caller, job) = source.jobs.admit(&request)?;
     let known = known(request.uri.query(), &request.headers).map_err(JobRequestError::invalid)?;
-    let place = Arc::clone(&source.places).try_acquire_owned().map_err(|_| {
-        JobRequestError::unavailable(format!(
-            "this node has reached its limit of {WATCHERS_MAX} HTTP watchers: use another node, or watch over gRPC"
-        ))
-    })?;
     let subscription = source.jobs.hub.subscribe(&job, known);
     let subscription = subscription.map_err(JobRequestError::unavailable)?;
     source.jobs.assignment(&job)?;
@@ -79,7 +70,6 @@ async fn watch(
         keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
         has_ended: false,
         stop: source.stop,
-        _place: place,
     };
     let told = stream::unfold(feed, SseStream::next);
     let events = futures_util::StreamExt::chain(
@@ -135,7 +125,6 @@ struct SseStream {
     keep_alive_at: Instant,
     has_ended: bool,
     stop: CancellationToken,
-    _place: OwnedSemaphorePermit,
 }
 
 impl SseStream {
@@ -149,52 +138,64 @@ impl SseStream {
             None => {
                 self.rest = None;
                 tokio::select! {
-                    told = self.subscription.tell() => self.event(told),
-                    () = sleep_until(self.keep_alive_at) => ":\n\n".to_owned(),
+                    (update, text) = self.subscription.tell() => self.event(update, text),
+                    () = sleep_until(self.keep_alive_at) => Bytes::from_static(b":\n\n"),
                     () = self.stop.cancelled() => return None,
                 }
             }
         };
         self.keep_alive_at = Instant::now() + KEEP_ALIVE_EVERY;
-        Some((text.into(), self))
+        Some((text, self))
     }
 
-    fn event(&mut self, told: SubscriptionUpdate) -> String {
-        let frame = match told {
+    /// Returns an event, or its first piece.
+    fn event(&mut self, update: SubscriptionUpdate, text: SharedText) -> Bytes {
+        match update {
             SubscriptionUpdate::Full(assignment) => {
-                let rest = self.rest.insert(AssignmentPieces::new(assignment));
-                return rest.head();
+                let rest = self.rest.insert(AssignmentPieces { assignment, text, sent: 0 });
+                rest.next().expect("an assignment has a head")
             }
-            SubscriptionUpdate::Frame(frame) => frame,
-        };
-        match Assembler::default().take_bytes(&frame.message()) {
-            Ok(Some(Update::Delta(delta))) => {
-                let data = delta_json(&delta);
-                format!("event: delta\nid: {}\ndata: {data}\n\n", delta.to)
-            }
-            Ok(Some(Update::Unknown(job))) => {
+            SubscriptionUpdate::Delta(frame) => text.piece(0, || delta_event(&frame)),
+            SubscriptionUpdate::Unknown(job) => {
                 self.has_ended = true;
-                format!("event: gone\ndata: {}\n\n", json!({ "job": job.as_str() }))
-            }
-            Ok(Some(Update::Full(_)) | None) | Err(_) => {
-                unreachable!("the hub's frames hold a delta or a name")
+                format!("event: gone\ndata: {}\n\n", json!({ "job": job.as_str() })).into()
             }
         }
     }
+}
+
+fn delta_event(frame: &Frame) -> String {
+    let Ok(Some(Update::Delta(delta))) = Assembler::default().take_bytes(&frame.message()) else {
+        unreachable!("the hub has encoded a delta")
+    };
+    format!("event: delta\nid: {}\ndata: {}\n\n", delta.to, delta_json(&delta))
 }
 
 /// A full assignment on its way out, in pieces. Each piece is a `data` line of its own. A client joins the lines of an
 /// event with line feeds, and JSON treats them as white space.
 struct AssignmentPieces {
     assignment: Arc<Assignment>,
-    tasks: usize,
-    slices: usize,
-    ended: bool,
+    text: SharedText,
+    /// The number of pieces that this watcher has.
+    sent: usize,
 }
 
 impl AssignmentPieces {
-    const fn new(assignment: Arc<Assignment>) -> Self {
-        Self { assignment, tasks: 0, slices: 0, ended: false }
+    /// Returns the next piece: the head, then tasks, then slices, then the end.
+    fn next(&mut self) -> Option<Bytes> {
+        let first_of_slices = 1 + self.assignment.tasks.len().div_ceil(ITEMS_PER_PIECE);
+        let last = first_of_slices + self.assignment.slices.count().div_ceil(ITEMS_PER_PIECE);
+        let index = self.sent;
+        if index > last {
+            return None;
+        }
+        self.sent += 1;
+        Some(self.text.piece(index, || match index {
+            0 => self.head(),
+            _ if index < first_of_slices => self.tasks((index - 1) * ITEMS_PER_PIECE),
+            _ if index < last => self.slices((index - first_of_slices) * ITEMS_PER_PIECE),
+            _ => "data: ]}\n\n".to_owned(),
+        }))
     }
 
     fn head(&self) -> String {
@@ -207,25 +208,17 @@ impl AssignmentPieces {
         )
     }
 
-    fn next(&mut self) -> Option<String> {
-        let Assignment { tasks, slices, .. } = &*self.assignment;
-        if self.tasks < tasks.len() {
-            let (from, to) = (self.tasks, tasks.len().min(self.tasks + ITEMS_PER_PIECE));
-            self.tasks = to;
-            return Some(piece(
-                from,
-                tasks.values().skip(from).take(ITEMS_PER_PIECE).map(|task| task_json(task)),
-            ));
-        }
-        let count = slices.count();
-        if self.slices < count {
-            let (from, to) = (self.slices, count.min(self.slices + ITEMS_PER_PIECE));
-            self.slices = to;
-            let opening = if from == 0 { "data: ],\"slices\":[\n" } else { "" };
-            let slice = |index| slice_json(slices.slice_at(index), slices.value_at(index));
-            return Some(opening.to_owned() + &piece(from, (from..to).map(slice)));
-        }
-        (!std::mem::replace(&mut self.ended, true)).then(|| "data: ]}\n\n".to_owned())
+    fn tasks(&self, from: usize) -> String {
+        let tasks = self.assignment.tasks.values().skip(from).take(ITEMS_PER_PIECE);
+        piece(from, tasks.map(|task| task_json(task)))
+    }
+
+    fn slices(&self, from: usize) -> String {
+        let slices = &self.assignment.slices;
+        let to = slices.count().min(from + ITEMS_PER_PIECE);
+        let opening = if from == 0 { "data: ],\"slices\":[\n" } else { "" };
+        let slice = |index| slice_json(slices.slice_at(index), slices.value_at(index));
+        opening.to_owned() + &piece(from, (from..to).map(slice))
     }
 }
 
@@ -343,7 +336,6 @@ mod tests {
             keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
             has_ended: false,
             stop: CancellationToken::new(),
-            _place: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
         }
     }
 
@@ -410,6 +402,23 @@ mod tests {
         assert!(text.starts_with("event: gone\ndata: "), "{text}");
         assert_eq!(data, json!({ "job": "kv" }));
         assert!(feed.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn watchers_share_the_text_of_an_event() {
+        let hub = Hub::new();
+        hub.publish(assignment(1, 1), None);
+        let mut feeds = [feed(&hub), feed(&hub)];
+        // The head, the tasks, the slices and the end of the assignment, then a delta.
+        for piece in 0..5 {
+            if piece == 4 {
+                crate::tests::advance(&hub, "kv");
+            }
+            let [(one, first), (other, second)] =
+                feeds.map(|feed| feed.next().now_or_never().unwrap().unwrap());
+            assert_eq!(one.as_ptr(), other.as_ptr(), "{one:?}");
+            feeds = [first, second];
+        }
     }
 
     #[tokio::test(start_paused = true)]
