@@ -33,6 +33,9 @@ use crate::server::client_certificate::ClientNames;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a client that does not read an answer. The kernel then closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients retry after a
+/// second. After an outage all callers connect at once, so this asks for the system's limit (`net.core.somaxconn`).
+const BACKLOG: i32 = 65_535;
 /// The wait after a failed accept. Most likely the process has no descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The interval between two log lines about rejected connections.
@@ -83,6 +86,8 @@ pub async fn accept(
     access: Option<AccessFile>,
     arrivals: mpsc::Sender<io::Result<ClientConnection>>,
 ) -> io::Result<()> {
+    // A second `listen` only lengthens the queue. If it fails, the port works with the short one.
+    let _ = rustix::net::listen(&listener, BACKLOG);
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let slots = PortConnections::new(port.connections_max(descriptors()));
     let mut handshakes = JoinSet::new();
