@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
-use futures_util::stream;
+use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use http_body::Frame as BodyFrame;
@@ -191,26 +191,32 @@ fn streaming(told: AnySubscription, stop: CancellationToken) -> http::Response<B
 
 /// Returns the body of a stream: shared frames, and a status after `stop`.
 fn body(told: AnySubscription, stop: CancellationToken) -> Body {
-    let next = |state: Option<(AnySubscription, CancellationToken)>| async move {
-        let (mut told, stop) = state?;
-        let frame = tokio::select! {
-            frame = told.next() => Some(frame),
-            () = stop.cancelled() => None,
-        };
-        Some(match frame {
-            Some(frame) => (BodyFrame::data(frame.framed()), Some((told, stop))),
-            None => (BodyFrame::trailers(stopping()), None),
-        })
-    };
-    let frames = stream::unfold(Some((told, stop)), next);
-    Body::new(StreamBody::new(futures_util::StreamExt::map(frames, Ok::<_, Status>)))
+    let next =
+        |mut told: AnySubscription| async move { Some((Ok(told.next().await.framed()), told)) };
+    let frames = stream::unfold(told, next).take_until(stop.cancelled_owned());
+    let stopping = async { Err(Status::unavailable("this node is stopping: use another node")) };
+    grpc_body(frames.chain(stream::once(stopping)))
 }
 
-fn stopping() -> http::HeaderMap {
+/// Returns the body of a gRPC response from messages that have their frames already. An error must be the last item,
+/// and becomes the status.
+pub fn grpc_body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    let ok = stream::once(async { Err(Status::ok("")) });
+    let mut has_status = false;
+    let frames = pieces.chain(ok).filter_map(move |piece| {
+        let frame = match piece {
+            Ok(bytes) => Some(BodyFrame::data(bytes)),
+            Err(_) if std::mem::replace(&mut has_status, true) => None,
+            Err(status) => Some(BodyFrame::trailers(trailers(&status))),
+        };
+        std::future::ready(frame.map(Ok::<_, Status>))
+    });
+    Body::new(StreamBody::new(frames))
+}
+
+fn trailers(status: &Status) -> http::HeaderMap {
     let mut trailers = http::HeaderMap::new();
-    Status::unavailable("this node is stopping: use another node")
-        .add_header(&mut trailers)
-        .expect("the message is plain text");
+    status.add_header(&mut trailers).expect("the message is plain text");
     trailers
 }
 

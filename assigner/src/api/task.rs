@@ -9,6 +9,7 @@
 //! error in a later message leads to a warning, and the session goes on.
 
 mod replies;
+mod reply_body;
 mod session;
 mod opening;
 mod connection;
@@ -18,6 +19,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, Empty};
 use mandoline_core::caller_reports::CheckedCallerReport;
 use mandoline_core::name::JobName;
 use mandoline_distributor::caller::Caller;
@@ -32,7 +34,6 @@ use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
 use mandoline_proto::task::caller_report;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
@@ -41,6 +42,8 @@ use crate::api::task::connection::SessionConnection;
 use crate::api::task::opening::OpeningMessage;
 pub(crate) use crate::api::task::replies::leader_of;
 use crate::api::task::replies::redirect;
+use crate::api::task::reply_body::SessionReplies;
+pub use crate::api::task::reply_body::SharedUpdates;
 use crate::api::task::session::SessionContext;
 use crate::leader_loop::LeaderHandle;
 use crate::raft::Consensus;
@@ -72,11 +75,11 @@ impl TaskService {
         guard: AccessGuard,
         streams: TaskTracker,
         stop: CancellationToken,
-    ) -> TasksServer<Self> {
+    ) -> SharedUpdates<TasksServer<Self>> {
         let read_timeout = READ_TIMEOUT;
         let context =
             SessionContext { consensus, hub, leader, sessions, guard, stop, read_timeout };
-        TasksServer::new(Self { context: Arc::new(context), streams })
+        SharedUpdates(TasksServer::new(Self { context: Arc::new(context), streams }))
     }
 
     /// Finds or creates the session. Otherwise returns the final reply, with the reason.
@@ -129,7 +132,8 @@ impl TaskService {
 
 #[tonic::async_trait]
 impl Tasks for TaskService {
-    type SessionStream = ReceiverStream<Result<pb::SessionReply, Status>>;
+    /// `SharedUpdates` replaces this stream by the replies.
+    type SessionStream = Empty<Result<pb::SessionReply, Status>>;
 
     async fn session(
         &self,
@@ -144,7 +148,7 @@ impl Tasks for TaskService {
         })??;
         let first = OpeningMessage::read(first)?;
         caller.require(Need::Serve(first.job().as_str()))?;
-        let (replies, stream) = mpsc::channel(REPLIES_IN_FLIGHT_MAX);
+        let (replies, receiver) = mpsc::channel(REPLIES_IN_FLIGHT_MAX);
         match self.open(first, &caller).await {
             Ok(session) => {
                 self.streams.spawn(session.run(asked, replies));
@@ -154,7 +158,9 @@ impl Tasks for TaskService {
                 replies.try_send(Ok(reply)).expect("a new queue has room");
             }
         }
-        Ok(Response::new(ReceiverStream::new(stream)))
+        let mut response = Response::new(stream::empty());
+        response.extensions_mut().insert(SessionReplies::new(receiver));
+        Ok(response)
     }
 
     async fn offer(&self, request: Request<pb::Offer>) -> Result<Response<pb::OfferReply>, Status> {

@@ -119,24 +119,28 @@ impl SessionConnection {
         tracing::info!(%job, %session, "Session attached");
         self.context.leader.tell(LeaderEvent::Connected { job: job.clone(), session }).await;
         self.refresh();
+        // A token of its own: all sessions would contend for the lock of the shared one.
+        let stop = self.context.stop.child_token();
         let end = loop {
+            // Most replies find room at once, and need no turn of the `select!`.
+            while !self.reply_queue.is_empty()
+                && let Ok(permit) = replies.try_reserve()
+            {
+                self.send_reply(permit);
+            }
             if self.ending.is_some() && self.reply_queue.is_empty() {
                 break self.ending.take().expect("the loop has checked it");
             }
             let goes_on = self.ending.is_none();
             tokio::select! {
-                () = self.context.stop.cancelled(), if goes_on => self.redirect_to_leader().await,
+                () = stop.cancelled(), if goes_on => self.redirect_to_leader().await,
                 changed = self.role.changed(), if goes_on => self.role_changed(changed.is_ok()).await,
                 () = self.attachment.signals.replaced.cancelled(), if goes_on => self.ending = Some(DisconnectReason::SessionOver),
                 permit = replies.reserve(), if !self.reply_queue.is_empty() => match permit {
-                    Ok(permit) => {
-                        let reply = self.reply_queue.pop_front();
-                        permit.send(Ok(pb::SessionReply { reply }));
-                        self.read_deadline = Instant::now() + self.context.read_timeout;
-                    }
+                    Ok(permit) => self.send_reply(permit),
                     Err(_) => break DisconnectReason::ConnectionLost,
                 },
-                () = sleep_until(self.read_deadline), if !self.reply_queue.is_empty() => break DisconnectReason::ReadTimeout,
+                () = async { sleep_until(self.read_deadline).await }, if !self.reply_queue.is_empty() => break DisconnectReason::ReadTimeout,
                 drained = wait_for_pending(&mut self.draining) => self.drain_settled(drained).await,
                 () = self.attachment.signals.refresh.notified(), if goes_on => self.refresh(),
                 () = self.callers_replaced.cancelled(), if goes_on => self.tell_callers(),
@@ -151,6 +155,11 @@ impl SessionConnection {
             }
         };
         self.finish(end, &replies).await;
+    }
+
+    fn send_reply(&mut self, permit: mpsc::Permit<'_, Result<pb::SessionReply, Status>>) {
+        permit.send(Ok(pb::SessionReply { reply: self.reply_queue.pop_front() }));
+        self.read_deadline = Instant::now() + self.context.read_timeout;
     }
 
     /// Handles a message of the task.

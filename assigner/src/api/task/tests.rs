@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Streaming;
 
-use super::TaskService;
+use super::{SharedUpdates, TaskService};
 use super::session::SessionContext;
 use crate::leader_loop::{LeaderHandle, UnseenChanges, apply_listener};
 use crate::raft::Consensus;
@@ -84,7 +84,7 @@ impl TestNode {
         };
         let service = TaskService { context: Arc::new(context), streams: streams.clone() };
         let server = tonic::transport::Server::builder()
-            .add_service(TasksServer::new(service))
+            .add_service(SharedUpdates(TasksServer::new(service)))
             .serve_with_incoming_shutdown(
                 TcpListenerStream::new(socket),
                 stop.clone().cancelled_owned(),
