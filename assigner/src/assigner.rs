@@ -412,14 +412,17 @@ impl StatusPages for NodePages {
             applied: status.applied.unwrap_or_default(),
             members: status.members.len(),
             watchers: self.hub.watchers(),
+            lagging_watchers: self.hub.lagging_watchers().len(),
             sessions: self.sessions.count(),
             pauses: state.flags.pauses.len(),
             refused_calls: self.guard.counts().refused(),
             certificate_days: self.tls.as_ref().map(|tls| tls.days_left().unwrap_or_default()),
         };
         let (mut callers, brakes) = (self.node.caller_totals(), self.node.brakes());
+        let rounds = self.node.rounds();
         let jobs = state.jobs.iter().map(|(name, job)| JobReading {
             job,
+            round: rounds.get(name).copied().unwrap_or_default(),
             brake: brakes.get(name).map(|brake| BrakeReading {
                 missing: brake.hold.missing.len(),
                 held_for: brake.held_for(),

@@ -17,6 +17,7 @@ use mandoline_core::state::ClusterState;
 use mandoline_core::time::Time;
 use mandoline_distributor::clock::TokioClock;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::leader_loop::changes::ChangeSet;
@@ -26,8 +27,8 @@ pub use crate::leader_loop::handle::{
     CallerReportResult, EventPermit, LeaderHandle, PauseReportResult, RestartResult,
     TaskMeasurement, TaskMeasurements,
 };
-pub use crate::leader_loop::job_stats::ActiveBrake;
 use crate::leader_loop::job_stats::JobStats;
+pub use crate::leader_loop::job_stats::{ActiveBrake, RoundStats};
 use crate::leader_loop::term::LeadershipTerm;
 use crate::raft::{Consensus, RaftRole};
 use crate::sessions::{Grant, Sessions};
@@ -55,7 +56,7 @@ impl LeaderLoop {
         let mut requests = Vec::with_capacity(REQUESTS_AT_ONCE);
         loop {
             self.follow_role();
-            let deadline = self.leading.as_ref().and_then(|leading| leading.leader.deadline());
+            let deadline = self.leading.as_mut().and_then(LeadershipTerm::deadline);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -91,7 +92,11 @@ impl LeaderLoop {
         for request in requests {
             match request {
                 LeaderRequest::Event(event) => events.push(*event),
-                LeaderRequest::Ask(question) => question(self),
+                LeaderRequest::Ask(question) => {
+                    question(self);
+                    self.forget_deadline();
+                }
+                LeaderRequest::CallerReport(receive) => receive(self),
             }
         }
         self.handle_events(events);
@@ -121,7 +126,10 @@ impl LeaderLoop {
             let version = self.consensus.state().job(job).map(|job| job.version).ok();
             let known = match version {
                 Some(version) => self.versions.insert(job.clone(), version),
-                None => self.versions.remove(job),
+                None => {
+                    self.stats.rounds().remove(job);
+                    self.versions.remove(job)
+                }
             };
             if known != version {
                 self.sessions.refresh_job(job);
@@ -143,15 +151,30 @@ impl LeaderLoop {
     fn handle_events(&mut self, events: impl IntoIterator<Item = LeaderEvent>) {
         // An event may arrive before the news that this node leads.
         self.follow_role();
-        let mut events = events.into_iter().peekable();
-        if events.peek().is_some() {
+        let events: Vec<LeaderEvent> = events.into_iter().collect();
+        for event in &events {
+            if let LeaderEvent::Reported { job, report } = event {
+                self.stats.note_report(job, report.slices.len());
+            }
+            if may_advance_deadline(event) {
+                self.forget_deadline();
+            }
+        }
+        if !events.is_empty() {
             self.with_leader(|leader, now, state, out| {
-                events.for_each(|event| leader.handle(now, state, event, out));
+                events.into_iter().for_each(|event| leader.handle(now, state, event, out));
             });
         }
     }
 
+    fn forget_deadline(&mut self) {
+        if let Some(leading) = &mut self.leading {
+            leading.forget_deadline();
+        }
+    }
+
     fn tick(&mut self) {
+        self.forget_deadline();
         self.with_leader(|leader, now, state, out| leader.tick(now, state, out));
         if let Some(LeadershipTerm { leader, .. }) = &self.leading {
             self.stats.publish_caller_totals(leader);
@@ -166,11 +189,12 @@ impl LeaderLoop {
     ) {
         let Some(leading) = &mut self.leading else { return };
         let mut out = std::mem::take(&mut leading.actions);
+        let began = Instant::now();
         ask(&mut leading.leader, self.clock.now(), &self.consensus.state(), &mut out);
         for action in out.drain(..) {
             match action {
                 LeaderAction::Propose(command) => leading.propose(&self.consensus, command),
-                LeaderAction::Plan(round) => leading.plan(round),
+                LeaderAction::Plan(round) => leading.plan(round, began.elapsed(), &self.stats),
                 LeaderAction::ConfirmLeadership => leading.confirm(&self.consensus),
                 LeaderAction::Grant { job, session, request, generation } => {
                     self.sessions.grant(&job, session, Grant { request, generation });
@@ -184,4 +208,17 @@ impl LeaderLoop {
         leading.actions = out;
         leading.start_proposals(&self.consensus);
     }
+}
+
+/// Returns false for the frequent events, which can only postpone the leader's next `tick`. A heartbeat also gives a
+/// missing task a deadline again. But then the brake holds, and its next `tick` comes earlier.
+const fn may_advance_deadline(event: &LeaderEvent) -> bool {
+    !matches!(
+        event,
+        LeaderEvent::Connected { .. }
+            | LeaderEvent::Heartbeat { .. }
+            | LeaderEvent::RenewalRequested { .. }
+            | LeaderEvent::LeadershipConfirmed(_)
+            | LeaderEvent::Reported { .. }
+    )
 }

@@ -11,6 +11,7 @@ use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_r
 use tonic::Code;
 
 use crate::alarms::{Alarm, AlarmKind};
+use crate::leader_loop::RoundStats;
 
 /// The metrics of a node. Clones share their counters.
 #[derive(Clone, Debug)]
@@ -37,6 +38,8 @@ pub struct NodeReading {
     pub members: usize,
     /// The open streams of watchers.
     pub watchers: usize,
+    /// The watchers without the newest assignment of their job.
+    pub lagging_watchers: usize,
     /// The open sessions of tasks.
     pub sessions: usize,
     /// The number of pauses.
@@ -52,6 +55,8 @@ pub struct NodeReading {
 pub struct JobReading<'a> {
     /// The job.
     pub job: &'a Job,
+    /// Its last round. Zero if this node is not the leader.
+    pub round: RoundStats,
     /// The brake, if it holds.
     pub brake: Option<BrakeReading>,
     /// The reports of its callers. Empty if this node is not the leader.
@@ -101,13 +106,16 @@ impl AssignerMetrics {
         let page = self.events.fork();
         record(&page, &NODE, &[(LabelSet::default(), node)]);
         let (mut all, mut brakes, mut callers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
             all.push((labels.clone(), reading.job));
             brakes.push((labels.clone(), reading.brake));
+            rounds.push((labels.clone(), reading.round));
             callers.push((labels, reading.callers));
         }
         record(&page, &JOBS, &all);
+        record(&page, &ROUNDS, &rounds);
         record(&page, &BRAKES, &brakes);
         record(&page, &CHURN, &all);
         record(&page, &CALLERS, &callers);
@@ -127,7 +135,7 @@ const ADMIN_CALLS: &str = "mandoline_assigner_admin_calls";
 const ADMIN_FORWARDED: &str = "mandoline_assigner_admin_forwarded";
 
 /// The node.
-const NODE: [MetricRow<NodeReading>; 10] = [
+const NODE: [MetricRow<NodeReading>; 11] = [
     MetricRow::gauge("mandoline_assigner_leading", "1 while this node is the leader.", |node| {
         node.leading as i64
     }),
@@ -154,6 +162,11 @@ const NODE: [MetricRow<NodeReading>; 10] = [
         "mandoline_assigner_watchers",
         "Open streams of watchers on this node.",
         |node| node.watchers as i64,
+    ),
+    MetricRow::gauge(
+        "mandoline_assigner_watchers_lagging",
+        "Watchers on this node without the newest assignment of their job.",
+        |node| node.lagging_watchers as i64,
     ),
     MetricRow::gauge(
         "mandoline_assigner_sessions",
@@ -204,6 +217,20 @@ const JOBS: [MetricRow<Job>; 7] = [
         "mandoline_assigner_job_pins",
         "Key ranges that an operator pinned to a task.",
         |job| job.pins.len() as i64,
+    ),
+];
+
+/// The last round of each job. 0 if this node is not the leader.
+const ROUNDS: [MetricRow<RoundStats>; 2] = [
+    MetricRow::float_gauge(
+        "mandoline_assigner_job_round_seconds",
+        "Time that the last round took for its forecast and its plan.",
+        |round| round.took.as_secs_f64(),
+    ),
+    MetricRow::gauge(
+        "mandoline_assigner_job_largest_report_slices",
+        "Slices in the largest load report of a task, as of the last round.",
+        |round| round.largest_report_slices as i64,
     ),
 ];
 
@@ -330,14 +357,18 @@ mod tests {
             applied: 100,
             members: 3,
             watchers: 12,
+            lagging_watchers: 2,
             sessions: 11,
             pauses: 4,
             refused_calls: 13,
             certificate_days: Some(-5),
         };
         let job = job();
+        let mut round = RoundStats::default();
+        (round.took, round.largest_report_slices) = (Duration::from_millis(250), 32);
         let reading = JobReading {
             job: &job,
+            round,
             brake: Some(BrakeReading { missing: 6, held_for: Duration::from_secs(90) }),
             callers: CallerTotals {
                 callers: 9,

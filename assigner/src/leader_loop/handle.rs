@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::leader_loop::LeaderLoop;
 use crate::leader_loop::changes::UnseenChanges;
-use crate::leader_loop::job_stats::{ActiveBrake, JobStats};
+use crate::leader_loop::job_stats::{ActiveBrake, JobStats, RoundStats};
 use crate::raft::Consensus;
 use crate::sessions::Sessions;
 
@@ -34,6 +34,8 @@ pub(super) enum LeaderRequest {
     Event(Box<LeaderEvent>),
     /// Runs a question between two events.
     Ask(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
+    /// Runs like `Ask`, but changes no deadline of the leader. Thousands of callers send these.
+    CallerReport(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
 }
 
 /// The leader's answer to a task that wants to restart. `None`: this node is not the leader. An error: there is no such
@@ -132,8 +134,16 @@ impl LeaderHandle {
         job: JobName,
         report: CheckedCallerReport,
     ) -> CallerReportResult {
-        self.ask_leader(move |leader, now, _| leader.receive_caller_report(now, &job, report))
-            .await?
+        let (answer, answered) = oneshot::channel();
+        let receive = move |LeaderLoop { leading, clock, .. }: &mut LeaderLoop| {
+            if let Some(leading) = leading {
+                // If the caller has gone, the answer is dropped.
+                let _ =
+                    answer.send(leading.leader.receive_caller_report(clock.now(), &job, report));
+            }
+        };
+        self.requests.send(LeaderRequest::CallerReport(Box::new(receive))).await.ok()?;
+        answered.await.ok()?
     }
 
     /// Asks the leader whether a task may restart.
@@ -222,6 +232,11 @@ impl LeaderHandle {
     /// leader.
     pub fn caller_totals(&self) -> BTreeMap<JobName, CallerTotals> {
         self.stats.caller_totals()
+    }
+
+    /// Returns the cost of each job's last round. Empty if this node is not the leader.
+    pub fn rounds(&self) -> BTreeMap<JobName, RoundStats> {
+        self.stats.rounds().clone()
     }
 
     /// Returns the brakes that hold, by job. Empty if this node is not the leader.

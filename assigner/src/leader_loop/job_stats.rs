@@ -1,7 +1,7 @@
 //! The leader's data about each job for status pages, as of the job's last round.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::brake::Hold;
@@ -33,6 +33,17 @@ impl ActiveBrake {
     }
 }
 
+/// The cost of a job's last round.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RoundStats {
+    /// The time for the forecast and the plan.
+    pub took: Duration,
+    /// The slices in the largest load report of a task.
+    pub largest_report_slices: usize,
+    /// The same for the next round, so far.
+    next_largest_report_slices: usize,
+}
+
 /// The data of all jobs. Empty if this node is not the leader.
 #[derive(Debug, Default)]
 pub(super) struct JobStats {
@@ -40,6 +51,7 @@ pub(super) struct JobStats {
     caller_totals: Mutex<BTreeMap<JobName, CallerTotals>>,
     /// The brakes that hold.
     brakes: Mutex<BTreeMap<JobName, ActiveBrake>>,
+    rounds: Mutex<BTreeMap<JobName, RoundStats>>,
 }
 
 impl JobStats {
@@ -51,8 +63,32 @@ impl JobStats {
         self.brakes.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    pub(super) fn rounds(&self) -> MutexGuard<'_, BTreeMap<JobName, RoundStats>> {
+        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the size of a task's load report. Reports before the first round of a job do not count.
+    pub(super) fn note_report(&self, job: &JobName, slices: usize) {
+        if let Some(round) = self.rounds().get_mut(job) {
+            round.next_largest_report_slices = round.next_largest_report_slices.max(slices);
+        }
+    }
+
+    pub(super) fn begin_round(&self, job: &JobName) {
+        let mut rounds = self.rounds();
+        let round = rounds.entry(job.clone()).or_default();
+        round.largest_report_slices = std::mem::take(&mut round.next_largest_report_slices);
+    }
+
+    pub(super) fn end_round(&self, job: &JobName, took: Duration) {
+        if let Some(round) = self.rounds().get_mut(job) {
+            round.took = took;
+        }
+    }
+
     /// Forgets all jobs, because this node does not lead.
     pub(super) fn clear(&self) {
+        self.rounds().clear();
         self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner).clear();
         self.brakes.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }

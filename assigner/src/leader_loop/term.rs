@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::balance::{self, Round};
@@ -10,9 +11,11 @@ use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::load::Load;
 use mandoline_core::plan::Plan;
 use mandoline_core::spec::Ratio;
+use mandoline_core::time::Time;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use crate::leader_loop::job_stats::JobStats;
 use crate::raft::Consensus;
 
 /// The most proposals in flight. More would only wait in the log.
@@ -28,6 +31,8 @@ pub(super) struct LeadershipTerm {
     pub(super) leader: Leader,
     /// An empty buffer for the actions of the leader.
     pub(super) actions: Vec<LeaderAction>,
+    /// The time of the next `tick`, if it is known. It may be too early, but never too late.
+    deadline: Option<Time>,
     queue: VecDeque<Command>,
     proposals: JoinSet<Option<Command>>,
     plans: JoinSet<LeaderEvent>,
@@ -38,7 +43,18 @@ impl LeadershipTerm {
     pub(super) fn new(term: u64, leader: Leader) -> Self {
         let (actions, queue) = (Vec::new(), VecDeque::new());
         let (proposals, plans, confirmations) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        Self { term, leader, actions, queue, proposals, plans, confirmations }
+        Self { term, leader, actions, deadline: None, queue, proposals, plans, confirmations }
+    }
+
+    /// Returns when to call `tick` next. The leader looks at every session for that, so the answer is kept.
+    pub(super) fn deadline(&mut self) -> Option<Time> {
+        self.deadline = self.deadline.or_else(|| self.leader.deadline());
+        self.deadline
+    }
+
+    /// Makes `deadline` ask the leader again.
+    pub(super) const fn forget_deadline(&mut self) {
+        self.deadline = None;
     }
 
     pub(super) fn propose(&mut self, consensus: &Consensus, command: Command) {
@@ -68,8 +84,16 @@ impl LeadershipTerm {
         self.confirmations.spawn(async move { consensus.confirm_leadership().await.is_ok() });
     }
 
-    pub(super) fn plan(&mut self, round: Box<Round>) {
-        self.plans.spawn_blocking(move || plan(&round));
+    /// Starts a plan. `prepared_in` is the time that the loop has spent on the round.
+    pub(super) fn plan(&mut self, round: Box<Round>, prepared_in: Duration, stats: &Arc<JobStats>) {
+        stats.begin_round(&round.assignment.job);
+        let stats = Arc::clone(stats);
+        self.plans.spawn_blocking(move || {
+            let began = Instant::now();
+            let planned = plan(&round);
+            stats.end_round(&round.assignment.job, prepared_in + began.elapsed());
+            planned
+        });
     }
 
     /// Waits for the end of a proposal, plan or confirmation. Without any, waits forever. Safe to cancel.
