@@ -26,6 +26,7 @@ mod bad_calls;
 mod same_owner;
 mod backhaul;
 mod flood;
+mod fleet;
 mod requests_during_changes;
 mod refused_keys;
 mod proxy_reload;

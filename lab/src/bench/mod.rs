@@ -19,6 +19,7 @@ mod proxy;
 mod flood;
 mod limits;
 mod overload;
+mod fleet;
 
 use std::process::ExitCode;
 
@@ -52,6 +53,7 @@ enum BenchCommand {
     Flood(flood::FloodArgs),
     Limits(limits::LimitsArgs),
     Overload(overload::OverloadArgs),
+    Fleet(fleet::FleetArgs),
     #[command(hide = true)]
     Echo(echo::EchoArgs),
 }
@@ -79,6 +81,7 @@ async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
         BenchCommand::Flood(args) => flood::run(args).await,
         BenchCommand::Limits(args) => limits::run(args).await,
         BenchCommand::Overload(args) => overload::run(args).await,
+        BenchCommand::Fleet(args) => fleet::run(args).await,
         BenchCommand::Echo(args) => echo::run(args).await,
     }
 }

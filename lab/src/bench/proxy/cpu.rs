@@ -37,6 +37,16 @@ pub(crate) fn used(process: u32) -> anyhow::Result<Duration> {
     Ok(Duration::from_nanos(nanos))
 }
 
+/// Returns the processor time of a process with that of its ended threads, in steps of 10 ms.
+pub(crate) fn used_by_all_threads(process: u32) -> anyhow::Result<Duration> {
+    let path = format!("/proc/{process}/stat");
+    let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    // `utime` and `stime` of proc_pid_stat(5). The name before them may have spaces.
+    let (_, fields) = stat.rsplit_once(") ").with_context(|| format!("{path} says {stat:?}"))?;
+    let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>);
+    Ok(Duration::from_millis(10 * ticks.sum::<Result<u64, _>>()?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@
 //! `lab/bench/proxy/`.
 
 pub(in crate::bench) mod origin;
-mod cpu;
+pub(in crate::bench) mod cpu;
 mod load;
 mod contenders;
 mod idle;

@@ -1,0 +1,289 @@
+//! The cases with watchers: changes that go to all of them, slow ones among them, and many that connect at once.
+
+use std::fmt;
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::future::try_join_all;
+use mandoline_core::generation::Generation;
+use mandoline_proto::pb;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::bench::fleet::server::{JOB, Server};
+use crate::bench::fleet::sessions::{Session, Traffic};
+use crate::bench::fleet::streams::{
+    EventStream, GrpcStream, WINDOW_MAX_BYTES, connect, framed, scratch,
+};
+use crate::bench::processes::START_WITHIN;
+
+/// The protocol of a watcher.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum WatchKind {
+    Grpc,
+    Sse,
+}
+
+impl fmt::Display for WatchKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Grpc => "gRPC",
+            Self::Sse => "server-sent events",
+        })
+    }
+}
+
+/// The cost of changes for watchers.
+#[derive(Debug, Serialize)]
+pub(super) struct FanOutCost {
+    kind: WatchKind,
+    watchers: usize,
+    /// Further watchers that do not read.
+    stalled: usize,
+    changes: usize,
+    us_per_watcher_and_change: f64,
+    kib_per_watcher: f64,
+    /// The median time until the last watcher has a change.
+    reach_all_ms: f64,
+    /// The watchers that the metrics show as lagging. `None`: the program does not tell.
+    lagging: Option<f64>,
+}
+
+/// Measures changes of 32 slices each, one at a time. `stalled` further watchers do not read.
+pub(super) async fn changes(
+    program: &Path,
+    kind: WatchKind,
+    (watchers, stalled): (usize, usize),
+    changes: usize,
+) -> anyhow::Result<FanOutCost> {
+    let server = Server::start(program, TASKS).await?;
+    let (memory_before, mut all) = (server.memory_kib("VmRSS:")?, Watchers::default());
+    while all.reading.len() < watchers {
+        for _ in 0..AT_ONCE.min(watchers - all.reading.len()) {
+            let socket = connect(server.address).await?;
+            all.reading.push(Watcher::open(
+                socket,
+                kind,
+                Some(server.generation),
+                WINDOW_MAX_BYTES,
+            )?);
+        }
+        all.wait_until_counted(&server).await?;
+    }
+    for _ in 0..stalled {
+        let socket = connect(server.address).await?;
+        all.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
+    }
+    all.wait_until_counted(&server).await?;
+    let (used_before, mut times, mut session) = (server.processor_time()?, Vec::new(), 1);
+    for change in 1..=changes {
+        let began = Instant::now();
+        session = restart_task(&server, session).await?;
+        all.wait_for(change).await?;
+        times.push(began.elapsed());
+    }
+    let used = server.processor_time()? - used_before;
+    times.sort_unstable();
+    let memory = server.memory_kib("VmRSS:")?.saturating_sub(memory_before);
+    Ok(FanOutCost {
+        kind,
+        watchers,
+        stalled,
+        changes,
+        us_per_watcher_and_change: used.as_secs_f64() * 1e6 / (watchers * changes) as f64,
+        kib_per_watcher: memory as f64 / watchers as f64,
+        reach_all_ms: times[times.len() / 2].as_secs_f64() * 1e3,
+        lagging: server.metrics().await?.value("watchers_lagging"),
+    })
+}
+
+/// Replaces the session of the first task, and returns the new one. That is one delta with the task's slices.
+async fn restart_task(server: &Server, stopped: u64) -> anyhow::Result<u64> {
+    let mut session = Session::register(connect(server.address).await?, 1, stopped);
+    let (mut scratch, end) = (scratch(), Instant::now() + START_WITHIN);
+    loop {
+        session.exchange(&mut scratch, &mut Traffic::default())?;
+        if let Some(id) = session.id {
+            return Ok(id);
+        }
+        ensure!(Instant::now() < end, "a task could not register within {START_WITHIN:?}");
+        sleep(VISIT_EVERY).await;
+    }
+}
+
+impl fmt::Display for FanOutCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, watchers, stalled, kib_per_watcher, reach_all_ms, .. } = self;
+        write!(
+            f,
+            "{watchers} watchers by {kind}: {:.1} us for each watcher and change, {kib_per_watcher:.0} KiB each; \
+             a change reaches all in {reach_all_ms:.0} ms",
+            self.us_per_watcher_and_change
+        )?;
+        if *stalled > 0 {
+            let lagging = self.lagging.map_or_else(|| "unknown".to_owned(), |it| it.to_string());
+            write!(f, "; {stalled} more do not read, lagging by the metrics: {lagging}")?;
+        }
+        Ok(())
+    }
+}
+
+/// The cost of watchers that connect at the same moment, without an assignment.
+#[derive(Debug, Serialize)]
+pub(super) struct ConnectCost {
+    kind: WatchKind,
+    watchers: usize,
+    /// A second or more means that the listen queue overflowed.
+    connected_ms: f64,
+    served_ms: f64,
+    us_per_watcher: f64,
+    peak_mib: u64,
+}
+
+/// Measures watchers from their connects until each has the full assignment.
+pub(super) async fn connects(
+    program: &Path,
+    kind: WatchKind,
+    watchers: usize,
+) -> anyhow::Result<ConnectCost> {
+    let server = Server::start(program, TASKS).await?;
+    let (used_before, began) = (server.processor_time()?, Instant::now());
+    let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
+    let connected = began.elapsed();
+    let open = |socket| Watcher::open(socket, kind, None, WINDOW_MAX_BYTES);
+    let reading = sockets.into_iter().map(open).collect::<Result<_, _>>()?;
+    let mut all = Watchers { reading, ..Watchers::default() };
+    all.wait_for(1).await?;
+    let used = server.processor_time()? - used_before;
+    Ok(ConnectCost {
+        kind,
+        watchers,
+        connected_ms: connected.as_secs_f64() * 1e3,
+        served_ms: began.elapsed().as_secs_f64() * 1e3,
+        us_per_watcher: used.as_secs_f64() * 1e6 / watchers as f64,
+        peak_mib: server.memory_kib("VmHWM:")? >> 10,
+    })
+}
+
+impl fmt::Display for ConnectCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, watchers, connected_ms, served_ms, us_per_watcher, peak_mib } = self;
+        write!(
+            f,
+            "{watchers} watchers by {kind} at once: connected after {connected_ms:.0} ms, served after \
+             {served_ms:.0} ms; {us_per_watcher:.0} us each, {peak_mib} MiB at most"
+        )
+    }
+}
+
+#[derive(Default)]
+struct Watchers {
+    reading: Vec<Watcher>,
+    stalled: Vec<Watcher>,
+    all_read_at: Option<Instant>,
+}
+
+impl Watchers {
+    /// Waits until the assigner's metrics count all watchers.
+    async fn wait_until_counted(&mut self, server: &Server) -> anyhow::Result<()> {
+        let (count, mut scratch) = (self.reading.len() + self.stalled.len(), scratch());
+        let end = Instant::now() + START_WITHIN;
+        loop {
+            let mut from = self.reading.len().saturating_sub(AT_ONCE);
+            if self.all_read_at.is_none_or(|at| at.elapsed() > READ_ALL_EVERY) {
+                (from, self.all_read_at) = (0, Some(Instant::now()));
+            }
+            self.reading[from..].iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
+            if server.metrics().await?.value("watchers") >= Some(count as f64) {
+                return Ok(());
+            }
+            ensure!(Instant::now() < end, "the assigner does not accept {count} watchers");
+            sleep(VISIT_EVERY).await;
+        }
+    }
+
+    /// Waits until each reading watcher has this number of updates.
+    async fn wait_for(&mut self, updates: usize) -> anyhow::Result<()> {
+        let (mut scratch, end) = (scratch(), Instant::now() + START_WITHIN);
+        for watcher in &mut self.stalled {
+            watcher.answer_pings(&mut scratch)?;
+        }
+        let mut waiting: Vec<&mut Watcher> = self.reading.iter_mut().collect();
+        while !waiting.is_empty() {
+            let left = waiting.len();
+            ensure!(Instant::now() < end, "{left} watchers lack an update after {START_WITHIN:?}");
+            sleep(VISIT_EVERY).await;
+            waiting.iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
+            waiting.retain(|watcher| watcher.updates < updates);
+        }
+        Ok(())
+    }
+}
+
+struct Watcher {
+    stream: WatchStream,
+    /// The complete deltas and full assignments so far.
+    updates: usize,
+}
+
+enum WatchStream {
+    Grpc(GrpcStream),
+    Sse(EventStream),
+}
+
+impl Watcher {
+    fn open(
+        socket: TcpStream,
+        kind: WatchKind,
+        known: Option<Generation>,
+        window_bytes: u32,
+    ) -> anyhow::Result<Self> {
+        let stream = match kind {
+            WatchKind::Grpc => {
+                let path = "/mandoline.v1.Assignments/Watch";
+                let mut stream = GrpcStream::open(socket, path, window_bytes);
+                let (job, known, watcher) = (JOB.into(), known.map(Into::into), "bench".into());
+                stream.queue_only(&framed(&pb::WatchRequest { job, known, watcher }));
+                stream.flush()?;
+                WatchStream::Grpc(stream)
+            }
+            WatchKind::Sse => WatchStream::Sse(EventStream::open(socket, JOB, known)?),
+        };
+        Ok(Self { stream, updates: 0 })
+    }
+
+    fn read(&mut self, scratch: &mut [u8]) -> anyhow::Result<()> {
+        match &mut self.stream {
+            WatchStream::Grpc(stream) => stream.exchange(scratch, |message| {
+                let is_complete =
+                    message.starts_with(DELTA_START) || message.ends_with(LAST_PART_END);
+                self.updates += usize::from(is_complete);
+            }),
+            WatchStream::Sse(stream) => stream.read(scratch).map(|events| self.updates += events),
+        }
+    }
+
+    /// Behaves like an application that hangs, while its gRPC library keeps the connection open.
+    fn answer_pings(&mut self, scratch: &mut [u8]) -> anyhow::Result<()> {
+        match &mut self.stream {
+            WatchStream::Grpc(stream) => stream.exchange(scratch, |_| ()),
+            WatchStream::Sse(_) => Ok(()),
+        }
+    }
+}
+
+/// The tasks of the watched job. They have 3,200 slices.
+const TASKS: u64 = 100;
+/// Fewer connections than any listen queue holds.
+const AT_ONCE: usize = 100;
+const VISIT_EVERY: Duration = Duration::from_millis(5);
+/// The assigner closes a connection that does not answer a ping within five seconds.
+const READ_ALL_EVERY: Duration = Duration::from_secs(1);
+/// Less than one update.
+const STALLED_WINDOW_BYTES: u32 = 1_024;
+// An encoded `Update` begins with the tag of `delta`, or ends with `last: true`.
+const DELTA_START: &[u8] = &[2 << 3 | 2];
+const LAST_PART_END: &[u8] = &[2 << 3, 1];

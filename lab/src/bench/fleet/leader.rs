@@ -1,0 +1,180 @@
+//! The cases with tasks: a leader at rest, a huge load report, and tasks that register at once.
+
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::future::try_join_all;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::bench::fleet::server::{SLICES_EACH, Server, default_spec};
+use crate::bench::fleet::sessions::{Fleet, Session, report};
+use crate::bench::fleet::streams::connect;
+use crate::bench::processes::START_WITHIN;
+
+/// The cost of a job whose load is even.
+#[derive(Debug, Serialize)]
+pub(super) struct LeaderCost {
+    tasks: u64,
+    slices: u64,
+    core_percent: f64,
+    /// All processor time, divided by the heartbeats.
+    us_per_heartbeat: f64,
+    peak_mib: u64,
+    /// The median. `None`: no round has ended, or the program does not tell.
+    round_ms: Option<f64>,
+    largest_report_slices: Option<f64>,
+    heartbeats: u64,
+    unanswered_heartbeats: u64,
+    reports: u64,
+    /// Messages with assignments. Without any, nothing has moved.
+    updates: u64,
+}
+
+/// Measures a leader whose tasks send heartbeats and reports. With `huge_report`, one task reports 100,000 slices.
+pub(super) async fn at_rest(
+    program: &Path,
+    tasks: u64,
+    window: Duration,
+    huge_report: bool,
+) -> anyhow::Result<LeaderCost> {
+    let server = Server::start(program, tasks).await?;
+    let mut fleet = attach(&server, tasks).await?;
+    if huge_report {
+        let load = SLICE_LOAD * (tasks * SLICES_EACH) as f64 / HUGE_SLICES as f64;
+        fleet.sessions[0].report = report(server.generation, 0..HUGE_SLICES, HUGE_SLICES, load);
+    }
+    // By then each task has sent a heartbeat, so the shorter interval loses none.
+    fleet.during(pause(default_spec().heartbeat * 2)).await?;
+    fleet.during(server.use_defaults()).await?;
+    // The first round stores the loads, and later ones do that once a minute.
+    fleet.during(pause(window.min(default_spec().balance_every * 3 / 2))).await?;
+    eprintln!("  measuring for {window:?}");
+    let (before, used_before, began) = (fleet.traffic, server.processor_time()?, Instant::now());
+    let (mut rounds, mut largest_report_slices) = (Vec::new(), None);
+    while let Some(left) = window.checked_sub(began.elapsed()) {
+        fleet.during(pause(left.min(default_spec().balance_every))).await?;
+        let metrics = fleet.during(server.metrics()).await?;
+        rounds.extend(metrics.value("job_round_seconds").filter(|seconds| *seconds > 0.0));
+        largest_report_slices = metrics.value("job_largest_report_slices");
+    }
+    let (used, after) = (server.processor_time()? - used_before, fleet.traffic);
+    let heartbeats = after.heartbeats - before.heartbeats;
+    rounds.sort_by(f64::total_cmp);
+    Ok(LeaderCost {
+        tasks,
+        slices: tasks * SLICES_EACH,
+        core_percent: used.div_duration_f64(began.elapsed()) * 100.0,
+        us_per_heartbeat: used.as_secs_f64() * 1e6 / heartbeats.max(1) as f64,
+        peak_mib: server.memory_kib("VmHWM:")? >> 10,
+        round_ms: rounds.get(rounds.len() / 2).map(|seconds| seconds * 1e3),
+        largest_report_slices,
+        heartbeats,
+        unanswered_heartbeats: after.unanswered - before.unanswered,
+        reports: after.reports - before.reports,
+        updates: after.updates - before.updates,
+    })
+}
+
+/// Attaches the tasks of the snapshot, a few at a time.
+async fn attach(server: &Server, tasks: u64) -> anyhow::Result<Fleet> {
+    let (mut fleet, end) = (Fleet::new(tasks as usize), Instant::now() + START_WITHIN);
+    for task in 1..=tasks {
+        let mut session = Session::attach(connect(server.address).await?, task, server.generation);
+        let own = (0..SLICES_EACH).map(|nth| nth * tasks + task - 1);
+        session.report = report(server.generation, own, tasks * SLICES_EACH, SLICE_LOAD);
+        fleet.sessions.push(session);
+        while (task.is_multiple_of(AT_ONCE) || task == tasks) && fleet.traffic.attached < task {
+            ensure!(Instant::now() < end, "only {task} tasks attached within {START_WITHIN:?}");
+            fleet.visit(|session| session.id.is_none())?;
+            fleet.during(pause(VISIT_EVERY)).await?;
+        }
+    }
+    eprintln!("  {tasks} tasks are attached");
+    Ok(fleet)
+}
+
+impl fmt::Display for LeaderCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { tasks, slices, core_percent, us_per_heartbeat, peak_mib, .. } = self;
+        let round = self.round_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms:.1} ms"));
+        write!(
+            f,
+            "{tasks} tasks, {slices} slices: {core_percent:.1} % of a core ({us_per_heartbeat:.0} us for each \
+             heartbeat), {peak_mib} MiB at most, a round: {round}; {} of {} heartbeats unanswered after 0.9 s, \
+             {} reports, {} updates",
+            self.unanswered_heartbeats, self.heartbeats, self.reports, self.updates
+        )?;
+        let largest = self.largest_report_slices;
+        largest.map_or(Ok(()), |slices| write!(f, "; the largest report has {slices} slices"))
+    }
+}
+
+/// The cost of tasks that register at the same moment.
+#[derive(Debug, Serialize)]
+pub(super) struct RegistrationCost {
+    tasks: u64,
+    /// The time until the last update.
+    seconds: f64,
+    processor_seconds: f64,
+    peak_mib: u64,
+    updates: u64,
+    update_mib: u64,
+}
+
+/// Measures a new job from the registrations until its assignment is at rest.
+pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<RegistrationCost> {
+    let server = Server::start(program, 0).await?;
+    server.use_defaults().await?;
+    let mut fleet = Fleet::new(tasks as usize);
+    let (used_before, began) = (server.processor_time()?, Instant::now());
+    let sockets = try_join_all((0..tasks).map(|_| connect(server.address))).await?;
+    let register = |(socket, task)| Session::register(socket, task, 0);
+    fleet.sessions.extend(sockets.into_iter().zip(1..).map(register));
+    let (mut updates, mut last_update, mut used) = (0, began, used_before);
+    while fleet.traffic.attached < tasks || last_update.elapsed() < QUIET {
+        ensure!(began.elapsed() < START_WITHIN, "the job is not at rest after {START_WITHIN:?}");
+        fleet.visit(|_| true)?;
+        if fleet.traffic.updates > updates {
+            (updates, last_update) = (fleet.traffic.updates, Instant::now());
+            used = server.processor_time()?;
+        }
+        fleet.during(pause(VISIT_EVERY)).await?;
+    }
+    Ok(RegistrationCost {
+        tasks,
+        seconds: (last_update - began).as_secs_f64(),
+        processor_seconds: (used - used_before).as_secs_f64(),
+        peak_mib: server.memory_kib("VmHWM:")? >> 10,
+        updates,
+        update_mib: fleet.traffic.update_bytes >> 20,
+    })
+}
+
+impl fmt::Display for RegistrationCost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { tasks, seconds, processor_seconds, peak_mib, updates, update_mib } = self;
+        write!(
+            f,
+            "{tasks} tasks at once: at rest after {seconds:.1} s and {processor_seconds:.2} s of processor time, \
+             {peak_mib} MiB at most; {updates} updates with {update_mib} MiB"
+        )
+    }
+}
+
+async fn pause(time: Duration) -> anyhow::Result<()> {
+    sleep(time).await;
+    Ok(())
+}
+
+/// In units a second. Counting noise is small at this load, so the balancer trusts it.
+const SLICE_LOAD: f64 = 100.0;
+/// A report of this many slices has 3 MB, and a message may have 4.
+const HUGE_SLICES: u64 = 100_000;
+/// Fewer connections than any listen queue holds.
+const AT_ONCE: u64 = 100;
+const VISIT_EVERY: Duration = Duration::from_millis(5);
+/// Longer than the first plan of a job takes.
+const QUIET: Duration = Duration::from_secs(2);

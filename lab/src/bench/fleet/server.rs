@@ -1,0 +1,151 @@
+//! The assigner under test: one process, started from a snapshot with one job.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::command::Command;
+use mandoline_core::generation::Generation;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::slice_map::SliceMap;
+use mandoline_core::spec::JobSpec;
+use mandoline_core::state::ClusterState;
+use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_proto::pb;
+use tonic_prost::prost::Message as _;
+
+use crate::bench::processes::{Cluster, Process, START_WITHIN, memory_kib, page};
+use crate::bench::proxy::cpu;
+
+/// The name of the job.
+pub(super) const JOB: &str = "kv";
+/// The balancer cuts slices until each task has this many.
+pub(super) const SLICES_EACH: u64 = 32;
+
+/// An assigner that leads a cluster of one.
+pub(super) struct Server {
+    cluster: Cluster,
+    process: u32,
+    pub(super) address: SocketAddr,
+    /// The generation of the job at the start.
+    pub(super) generation: Generation,
+}
+
+impl Server {
+    /// Starts an assigner whose job has these tasks already. Task `n` has session `n`, counted from 1.
+    pub(super) async fn start(program: &Path, tasks: u64) -> anyhow::Result<Self> {
+        let cluster = Cluster::describe(program, 1)?;
+        restore(&cluster, &state(tasks)?).await?;
+        let cluster = cluster.start_nodes().await?;
+        let find_job = async |cluster: &Cluster| cluster.status(0).await.ok()?.jobs.pop();
+        let job = cluster.until("the job of the snapshot", START_WITHIN, find_job).await?;
+        let generation = job.generation.context("the job has no generation")?.into();
+        let node = &cluster.nodes[0];
+        let process = node.process.as_ref().context("the assigner has ended")?.id();
+        Ok(Self { address: node.client, process, generation, cluster })
+    }
+
+    /// Gives the job the default settings: its tasks must send heartbeats, and rounds begin.
+    pub(super) async fn use_defaults(&self) -> anyhow::Result<()> {
+        self.cluster.apply(&(&default_spec()).into(), START_WITHIN).await.map(drop)
+    }
+
+    /// Returns the processor time that the assigner has used.
+    pub(super) fn processor_time(&self) -> anyhow::Result<Duration> {
+        cpu::used_by_all_threads(self.process)
+    }
+
+    /// Returns a figure of the assigner's memory, such as `VmRSS:`.
+    pub(super) fn memory_kib(&self, line: &str) -> anyhow::Result<u64> {
+        memory_kib(self.process, line)
+    }
+
+    /// Fetches the assigner's metrics.
+    pub(super) async fn metrics(&self) -> anyhow::Result<MetricsPage> {
+        let text = page(self.address, "/metrics").await;
+        let silent = || format!("the assigner does not show its metrics{}", self.cluster.logs());
+        text.map(MetricsPage).with_context(silent)
+    }
+}
+
+/// The metrics of an assigner at one moment.
+pub(super) struct MetricsPage(String);
+
+impl MetricsPage {
+    /// Returns the value of `mandoline_assigner_NAME`. Older programs lack some metrics.
+    pub(super) fn value(&self, name: &str) -> Option<f64> {
+        self.0.lines().find_map(|line| {
+            let rest = line.strip_prefix("mandoline_assigner_")?.strip_prefix(name)?;
+            rest.starts_with([' ', '{']).then(|| rest.rsplit(' ').next()?.parse().ok())?
+        })
+    }
+}
+
+/// Returns the job with the default settings.
+pub(super) fn default_spec() -> JobSpec {
+    JobSpec::new(JOB.parse().expect("the name is valid"))
+}
+
+/// Describes a task. Nothing connects to its address.
+pub(super) fn task_info(task: u64) -> TaskInfo {
+    let name = format!("kv-{task}").parse().expect("the name is valid");
+    let address = format!("127.1.{}.{}:80", task >> 8, task & 255);
+    TaskInfo::new(name, task, address.parse().expect("the address is valid"))
+}
+
+/// Returns the first key of one of `slices` equal slices.
+pub(super) const fn first_key(slice: u64, slices: u64) -> SliceKey {
+    SliceKey(slice * (u64::MAX / slices))
+}
+
+/// Gives the node a state, as an operator would.
+async fn restore(cluster: &Cluster, state: &ClusterState) -> anyhow::Result<()> {
+    let file = cluster.dir().join("fleet.snapshot");
+    std::fs::write(&file, snapshot_file(state))?;
+    let (file, data) = (file.display().to_string(), cluster.nodes[0].data.display().to_string());
+    let args = ["snapshot", "restore", &file, "--data-dir", &data].map(str::to_owned);
+    let mut process = Process::start(&cluster.program, "restore", &args, cluster.dir())?;
+    let status = process.wait_ended(START_WITHIN).await?;
+    ensure!(status.success(), "cannot restore a snapshot:\n{}", process.log_tail());
+    Ok(())
+}
+
+/// Encodes a snapshot in format 1 (`assigner/src/raft/record.rs`), which every program under test reads.
+fn snapshot_file(state: &ClusterState) -> Vec<u8> {
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    let backup = pb::Backup { saved_at_ms: 0, version, latest: true, state: Some(state.into()) };
+    let (format_and_kind, payload) = (&[1, 8, 0, 0][..], backup.encode_to_vec());
+    // The checksum is the hash of keys: XXH3-64 with seed 0.
+    let checksum = SliceKey::of(&[format_and_kind, &payload].concat()).0.to_le_bytes();
+    [&b"mandoline snapshot\n"[..], format_and_kind, &checksum, &payload].concat()
+}
+
+/// Returns a state in which the tasks have the slices in turns.
+fn state(tasks: u64) -> anyhow::Result<ClusterState> {
+    // Tasks have minutes to attach, no round moves slices, and a task that restarts keeps its slices.
+    let spec = JobSpec {
+        heartbeat: Duration::from_secs(60),
+        balance_every: Duration::from_secs(3_600),
+        grace: Duration::from_secs(60),
+        ..default_spec()
+    };
+    let mut state = ClusterState { last_session: tasks, ..ClusterState::default() };
+    state.apply(Command::ApplyJob { spec, if_version: None })?;
+    let job = state.jobs.values_mut().next().expect("the job was just applied");
+    let assignment = Arc::make_mut(&mut job.assignment);
+    for session in (1..=tasks).map(SessionId) {
+        assignment.tasks.insert(session, Arc::new(Task::new(session, task_info(session.0))));
+    }
+    let (slices, since) = (tasks * SLICES_EACH, assignment.generation);
+    let run = |slice| {
+        let replicas = Replicas::One(Replica { session: SessionId(1 + slice % tasks), since });
+        (first_key(slice, slices), SliceAssignment { replicas, ..SliceAssignment::default() })
+    };
+    if tasks > 0 {
+        assignment.slices = SliceMap::from_runs((0..slices).map(run).collect())?;
+    }
+    Ok(state)
+}
