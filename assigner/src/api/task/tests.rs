@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Streaming;
 
-use super::{SharedUpdates, TaskService};
 use super::session::SessionContext;
+use super::{SharedUpdates, TaskService};
 use crate::leader_loop::{LeaderHandle, UnseenChanges, apply_listener};
 use crate::raft::Consensus;
 use crate::raft::config::{Bootstrap, PeerTransport, RaftConfig, SnapshotSchedule, Timings};
