@@ -3,9 +3,9 @@
 use crate::balance::draft::holders::{Holders, PartTally};
 use crate::balance::draft::part_load::LoadTotals;
 use crate::balance::draft::replicas::PartReplicas;
+use crate::balance::draft::session_index::SessionIndex;
 use crate::balance::proportion::space_of;
 use crate::balance::round::Round;
-use crate::task::SessionId;
 
 /// What the pass finds.
 pub(super) struct SliceScan {
@@ -30,7 +30,7 @@ impl SliceScan {
         heavy_above: u64,
     ) -> Self {
         let count = round.loads.len();
-        let index = SessionIndex::new(holders);
+        let index = SessionIndex::new(holders.iter().map(|holder| holder.session).collect());
         let wanted = (round.policy.spec.replicas.min as usize).min(holders.serving_count()).max(1);
         let leaving: Vec<bool> = holders.iter().map(|holder| !holder.serving).collect();
         let some_leave = leaving.contains(&true);
@@ -88,44 +88,3 @@ impl SliceScan {
         self.replicas.push(holders);
     }
 }
-
-/// An index of holders by session. Session ids are minted in order, so they usually lie close together and a table
-/// works.
-enum SessionIndex {
-    /// The first session, and the holder of each session from there on.
-    Table(u64, Vec<u32>),
-    /// The session of each holder.
-    Sorted(Vec<SessionId>),
-}
-
-impl SessionIndex {
-    /// Makes the index.
-    fn new(holders: &Holders<'_>) -> Self {
-        let sessions = || holders.iter().map(|holder| holder.session);
-        let (first, last) = (sessions().next(), sessions().next_back());
-        let span = last.zip(first).map_or(0, |(last, first)| last.0 - first.0 + 1);
-        if span > 64 * sessions().len() as u64 + 1_024 {
-            return Self::Sorted(sessions().collect());
-        }
-        let first = first.map_or(0, |first| first.0);
-        let mut table = vec![ABSENT; span as usize];
-        for (place, session) in sessions().enumerate() {
-            table[(session.0 - first) as usize] = place as u32;
-        }
-        Self::Table(first, table)
-    }
-
-    /// Returns the holder of a session.
-    fn find(&self, session: SessionId) -> Option<u32> {
-        match self {
-            Self::Table(first, table) => {
-                let place = usize::try_from(session.0.checked_sub(*first)?).ok()?;
-                table.get(place).copied().filter(|place| *place != ABSENT)
-            }
-            Self::Sorted(sessions) => sessions.binary_search(&session).ok().map(|at| at as u32),
-        }
-    }
-}
-
-/// Marks a session without a task.
-const ABSENT: u32 = u32::MAX;
