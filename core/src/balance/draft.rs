@@ -151,7 +151,8 @@ impl<'a> Draft<'a> {
     pub(super) fn into_plan(mut self) -> Plan {
         let log = std::mem::take(&mut self.log);
         let mut edits = log.splits;
-        edits.extend(PlannedMoves::list(&self, log.moves));
+        edits.reserve(log.moves.len() + log.merges.len());
+        PlannedMoves::append(&self, log.moves, &mut edits);
         edits.extend(log.merges);
         Plan {
             base: self.round.assignment.generation,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, Range};
 
+use crate::balance::draft::session_index::SessionIndex;
 use crate::balance::proportion::scale;
 use crate::balance::round::Round;
 use crate::region::REGION;
@@ -17,6 +18,8 @@ pub(crate) struct Holder {
     pub(crate) stays: bool,
     /// Whether it serves quarantined keys and nothing else.
     pub(crate) keeper: bool,
+    /// Whether it prepares for a slice before it serves the slice.
+    pub(super) prepares: bool,
     /// Whether it held nothing when the round began.
     newcomer: bool,
     /// Whether it runs the newest of several revisions, or is new in a rollout of one.
@@ -59,6 +62,7 @@ pub(super) struct PartTally {
 /// All tasks of a round, in order of their sessions. Elsewhere a holder is its index in this list.
 pub(crate) struct Holders<'a> {
     list: Vec<Holder>,
+    index: SessionIndex,
     serving: usize,
     /// The regions of serving tasks, if the spec gives keys a home.
     regions: Vec<&'a str>,
@@ -93,6 +97,7 @@ impl<'a> Holders<'a> {
                 serving: stays && !keeper,
                 stays,
                 keeper,
+                prepares: task.info.prepares,
                 newcomer: false,
                 newest: match (newest, round.ongoing.rollout) {
                     (Some(newest), _) => newest == task.info.revision,
@@ -112,6 +117,7 @@ impl<'a> Holders<'a> {
         let list: Vec<Holder> = round.assignment.tasks.values().map(|task| holder(task)).collect();
         Self {
             serving: list.iter().filter(|holder| holder.serving).count(),
+            index: SessionIndex::new(list.iter().map(|holder| holder.session).collect()),
             list,
             regions,
             zones: zones.len(),
@@ -153,8 +159,7 @@ impl<'a> Holders<'a> {
 
     /// Returns the index of a session, if its task is there.
     pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
-        let place = self.list.binary_search_by_key(&session, |holder| holder.session);
-        place.ok().map(|place| place as u32)
+        self.index.find(session)
     }
 
     /// Returns the number of tasks that may be given slices.

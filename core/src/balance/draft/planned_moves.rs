@@ -61,9 +61,7 @@ impl Draft<'_> {
 
     /// Returns true if the current holder must serve until the new one is ready, or must let go first.
     fn is_waited_for(&self, part: u32, holder: u32) -> bool {
-        let task = self.round.assignment.tasks.get(&self.holders[holder].session);
-        self.slices.before(part).replicas.is_exclusive()
-            || task.is_some_and(|task| task.info.prepares)
+        self.slices.before(part).replicas.is_exclusive() || self.holders[holder].prepares
     }
 }
 
@@ -71,19 +69,22 @@ impl Draft<'_> {
 pub(super) struct PlannedMoves<'a> {
     draft: &'a Draft<'a>,
     loads: Vec<u64>,
-    edits: Vec<Edit>,
+    edits: &'a mut Vec<Edit>,
 }
 
 impl<'a> PlannedMoves<'a> {
-    /// Lists the moves by part. A part that moved and came back is no move.
-    pub(super) fn list(draft: &'a Draft<'a>, mut steps: Vec<DraftMove>) -> Vec<Edit> {
+    /// Appends the moves to `edits`, by part. A part that moved and came back is no move.
+    pub(super) fn append(
+        draft: &'a Draft<'a>,
+        mut steps: Vec<DraftMove>,
+        edits: &'a mut Vec<Edit>,
+    ) {
         let loads = draft.holders.iter().map(|holder| holder.start).collect();
-        let mut moves = Self { draft, loads, edits: Vec::new() };
+        let mut moves = Self { draft, loads, edits };
         steps.sort_by_key(|step| step.part); // stable, so the last reason counts
         for steps in steps.chunk_by(|a, b| a.part == b.part) {
             moves.add_part(steps);
         }
-        moves.edits
     }
 
     /// Adds the moves of one part: each new holder takes over from one that left, while there are such.

@@ -3,7 +3,6 @@
 use crate::balance::draft::holders::{Holders, PartTally};
 use crate::balance::draft::part_load::LoadTotals;
 use crate::balance::draft::replicas::PartReplicas;
-use crate::balance::draft::session_index::SessionIndex;
 use crate::balance::proportion::space_of;
 use crate::balance::round::Round;
 
@@ -30,7 +29,6 @@ impl SliceScan {
         heavy_above: u64,
     ) -> Self {
         let count = round.loads.len();
-        let index = SessionIndex::new(holders.iter().map(|holder| holder.session).collect());
         let wanted = (round.policy.spec.replicas.min as usize).min(holders.serving_count()).max(1);
         let leaving: Vec<bool> = holders.iter().map(|holder| !holder.serving).collect();
         let some_leave = leaving.contains(&true);
@@ -50,13 +48,13 @@ impl SliceScan {
             scan.weights.push(weight);
             let replicas = assigned.replicas.as_slice();
             let (is_vacant, is_shared) = if let [one] = replicas
-                && let Some(holder) = index.find(one.session)
+                && let Some(holder) = holders.find(one.session)
             {
                 scan.held[holder as usize].add(tally);
                 scan.replicas.push_one(holder);
                 (wanted > 1 || leaves(holder), false)
             } else {
-                let found = replicas.iter().filter_map(|replica| index.find(replica.session));
+                let found = replicas.iter().filter_map(|replica| holders.find(replica.session));
                 let group: Vec<u32> = found.collect();
                 let flags = (
                     group.len() < wanted || group.iter().any(|holder| leaves(*holder)),
