@@ -15,10 +15,11 @@ use crate::plan::Reason;
 use crate::slice::Slice;
 use crate::spec::Ratio;
 
-/// Cuts cold parts that are too wide to be spread evenly, and returns the added pieces.
-pub(super) fn cut_wide(draft: &mut Draft<'_>, parts: &[u32]) -> Vec<u32> {
+/// Cuts cold parts that are too wide to be spread evenly, and returns the added pieces. `mean` is the even share of the
+/// key space.
+pub(super) fn cut_wide(draft: &mut Draft<'_>, parts: &[u32], mean: u64) -> Vec<u32> {
     let most = draft.parts_max();
-    let widest = mean(draft) / PIECES;
+    let widest = mean / PIECES;
     let mut wide = parts.to_vec();
     let mut added = Vec::new();
     while let Some(part) = wide.pop() {
@@ -35,7 +36,7 @@ pub(super) fn cut_wide(draft: &mut Draft<'_>, parts: &[u32]) -> Vec<u32> {
 }
 
 /// Returns the key space of an ordinary task if all tasks have their even share.
-fn mean(draft: &Draft<'_>) -> u64 {
+pub(super) fn mean(draft: &Draft<'_>) -> u64 {
     scale(space_of(Slice::FULL), 1_000, draft.meters[LOAD].capacity())
 }
 
@@ -63,8 +64,13 @@ pub(super) fn level(draft: &mut Draft<'_>) {
     }
     crowded.sort_by_key(|holder| (Reverse(draft.holders[*holder].crowding()), *holder));
     draft.holders.sort_by_space();
+    // A holder takes no parts while it is crowded, so its list holds until its turn.
+    let mut spare = spare_parts(draft, &crowded);
     for from in crowded {
-        for part in spare(draft, from) {
+        let mut parts = spare[from as usize].take().expect("a crowded holder has a list");
+        parts.extend(cut_wide(draft, &parts, mean));
+        parts.sort_by_key(|part| (Reverse(draft.slices.of(*part).width()), *part));
+        for part in parts {
             if draft.holders[from].crowding() <= mean {
                 break;
             }
@@ -76,16 +82,20 @@ pub(super) fn level(draft: &mut Draft<'_>) {
     }
 }
 
-/// Returns the parts that a task can give away, the widest first.
-fn spare(draft: &mut Draft<'_>, from: u32) -> Vec<u32> {
-    let mut parts = draft.replicas.parts_of(from);
-    parts.retain(|part| {
-        draft.replicas.of(*part).len() == 1 && !draft.fixed.has(*part) && draft.is_cold(*part)
-    });
-    let added = cut_wide(draft, &parts);
-    parts.extend(added);
-    parts.sort_by_key(|part| (Reverse(draft.slices.of(*part).width()), *part));
-    parts
+/// Lists the parts that each of the givers can give away, by holder. Other holders have no list.
+fn spare_parts(draft: &Draft<'_>, givers: &[u32]) -> Vec<Option<Vec<u32>>> {
+    let mut spare = vec![None; draft.holders.count()];
+    givers.iter().for_each(|giver| spare[*giver as usize] = Some(Vec::new()));
+    for part in draft.slices.all() {
+        if let [holder] = draft.replicas.of(part)
+            && let Some(parts) = &mut spare[*holder as usize]
+            && draft.is_cold(part)
+            && !draft.fixed.has(part)
+        {
+            parts.push(part);
+        }
+    }
+    spare
 }
 
 /// Finds the task with the least key space that may have a part. It must not end up more crowded than the giver.

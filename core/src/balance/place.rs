@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use crate::balance::draft::{Draft, LOAD};
-use crate::balance::key_space::cut_wide;
+use crate::balance::key_space;
 use crate::plan::Reason;
 
 /// Fills vacancies, the heaviest first, each with the least loaded task. Cold slices go to the task with the least key
@@ -18,7 +18,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     vacant.extend(cuts.filter(|part| is_vacant(draft, *part, wanted)));
     vacant.retain(|part| !draft.fixed.is_quarantined(*part));
     if !draft.budget.is_free {
-        let pieces = cut_wide(draft, &vacant);
+        let pieces = key_space::cut_wide(draft, &vacant, key_space::mean(draft));
         vacant.extend(pieces);
     }
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));
