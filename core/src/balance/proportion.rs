@@ -5,6 +5,10 @@ use crate::slice::Slice;
 
 /// Returns `value * times / over`, saturating.
 pub(super) fn scale(value: u64, times: u64, over: u64) -> u64 {
+    // Most products fit in 64 bits, where a division costs far less.
+    if let Some(product) = value.checked_mul(times) {
+        return product / over.max(1);
+    }
     u64::try_from(u128::from(value) * u128::from(times) / u128::from(over.max(1)))
         .unwrap_or(u64::MAX)
 }
