@@ -42,8 +42,9 @@ fn next(draft: &mut Draft<'_>, taker: u32) -> Option<(u32, u32)> {
                 draft.share(meter, part) <= draft.meters[meter].room(taker, limit)
             })
     };
-    let parts = draft.replicas.parts_of(from);
-    let worth = parts.into_iter().filter(|part| fits(draft, *part));
-    let best = worth.max_by_key(|part| (draft.score(LOAD, *part, bound), Reverse(*part)))?;
+    let mut parts = draft.replicas.parts_of(from);
+    parts.retain(|part| fits(draft, *part));
+    let scores = draft.scores(LOAD, &parts, bound);
+    let (best, _) = scores.max_by_key(|(part, score)| (*score, Reverse(*part)))?;
     Some((best, from))
 }

@@ -44,10 +44,9 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
 /// Moves the excess of a holder. Tries takers that stay well below the limit, then takers that stay below it, then a
 /// piece cut to fit.
 fn give(draft: &mut Draft<'_>, meter: usize, hot: u32) {
-    let parts = draft.replicas.parts_of(hot);
-    give_parts(draft, meter, hot, &parts, |limits| limits.take_to);
+    give_parts(draft, meter, hot, |limits| limits.take_to);
     if draft.meters[meter].pressure(hot) > draft.meters[meter].limits.ceiling {
-        give_parts(draft, meter, hot, &parts, |limits| limits.ceiling);
+        give_parts(draft, meter, hot, |limits| limits.ceiling);
     }
     if draft.meters[meter].pressure(hot) > draft.meters[meter].limits.ceiling {
         give_piece(draft, meter, hot);
@@ -58,38 +57,35 @@ fn give_parts(
     draft: &mut Draft<'_>,
     meter: usize,
     hot: u32,
-    parts: &[u32],
     below: impl Fn(&PressureLimits) -> u64 + Copy,
 ) {
     let give_to = draft.meters[meter].limits.give_to;
-    let excess = draft.meters[meter].above(hot, give_to);
-    let fits = |share: u64, excess: u64, draft: &Draft<'_>| {
-        share > 0 && share <= draft.tuning.overshoot.of(excess)
-    };
-    let mut worth: Vec<(u64, u32)> = parts
-        .iter()
-        .copied()
-        .filter(|part| draft.replicas.has(*part, hot) && !draft.fixed.has(*part))
-        .filter(|part| fits(draft.share(meter, *part), excess, draft))
-        .map(|part| (draft.score(meter, part, excess), part))
-        .collect();
-    worth.sort_unstable_by_key(|(score, part)| (Reverse(*score), *part));
+    let excess = |draft: &Draft<'_>| draft.meters[meter].above(hot, give_to);
+    let mut largest = draft.tuning.overshoot.of(excess(draft));
+    let mut parts = draft.replicas.parts_of(hot);
+    parts.retain(|part| (1..=largest).contains(&draft.share(meter, *part)));
+    parts.retain(|part| !draft.fixed.has(*part));
+    let parts = best_first(draft.scores(meter, &parts, excess(draft)));
     draft.meters[meter].detach(hot);
-    for (_, part) in worth {
-        let excess = draft.meters[meter].above(hot, give_to);
-        let share = draft.share(meter, part);
-        let moved = draft.share(LOAD, part);
-        if excess == 0 {
-            break;
-        }
-        if !fits(share, excess, draft) || moved > draft.budget.left() {
-            continue;
-        }
-        if let Some(to) = draft.find_taker(meter, part, Some(hot), below) {
+    for part in parts {
+        if draft.share(meter, part) <= largest
+            && draft.share(LOAD, part) <= draft.budget.left()
+            && let Some(to) = draft.find_taker(meter, part, Some(hot), below)
+        {
             draft.even_out(part, hot, to, Reason::Load);
+            largest = draft.tuning.overshoot.of(excess(draft));
         }
     }
     draft.meters[meter].attach();
+}
+
+/// Sorts parts by falling score, and equal ones by their number.
+fn best_first(scores: impl Iterator<Item = (u32, u64)>) -> Vec<u32> {
+    // One number sorts faster than a pair.
+    let rank = |(part, score): (u32, u64)| (u128::from(!score) << 32) | u128::from(part);
+    let mut ranks: Vec<u128> = scores.map(rank).collect();
+    ranks.sort_unstable();
+    ranks.iter().map(|rank| *rank as u32).collect()
 }
 
 /// Cuts a part so that one piece has just the excess, and moves that piece.

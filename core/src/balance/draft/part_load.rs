@@ -15,6 +15,8 @@ pub(super) struct LoadTotals {
     reserve: u64,
     /// The same for the load in the long run.
     usual_reserve: u64,
+    /// The cost of moving the whole key space, in load.
+    space_cost: u64,
     /// The cost of moving all slices, or zero if the application reports none.
     pub(super) move_costs: u64,
 }
@@ -32,6 +34,7 @@ impl LoadTotals {
             load,
             reserve,
             usual_reserve: tuning.reserve.of(sum(&round.usual)),
+            space_cost: tuning.space_costs.of(load + reserve),
             move_costs: round.costs.iter().sum(),
         }
     }
@@ -54,19 +57,15 @@ impl LoadTotals {
 
 impl Draft<'_> {
     /// Returns the weight that a part adds to each of its holders.
+    #[inline]
     pub(crate) fn share(&self, meter: usize, part: u32) -> u64 {
-        self.meters[meter].weight(part) / self.replicas.of(part).len().max(1) as u64
+        self.replicas.share(part, self.meters[meter].weight(part))
     }
 
     /// Returns the load of a part, without the reserve.
     pub(crate) fn load(&self, part: u32) -> u64 {
-        match self.round.loads.get(part as usize) {
-            Some(load) if self.slices.is_whole(part) => load.milli(),
-            _ => {
-                let reserve = self.totals.reserve_on(self.slices.of(part));
-                self.meters[LOAD].weight(part).saturating_sub(reserve)
-            }
-        }
+        let reserve = self.totals.reserve_on(self.slices.of(part));
+        self.meters[LOAD].weight(part).saturating_sub(reserve)
     }
 
     /// Returns the weight of a part in the long run.
@@ -82,7 +81,9 @@ impl Draft<'_> {
 
     /// Returns true if a part has no load, and in the long run less than the reserve assumes everywhere.
     pub(crate) fn is_cold(&self, part: u32) -> bool {
-        if self.load(part) > 0 {
+        // The forecast settles this for most parts, and is cheaper to read than their slices.
+        let is_loaded = self.round.loads.get(part as usize).is_some_and(|load| load.milli() > 0);
+        if (is_loaded && self.slices.is_whole(part)) || self.load(part) > 0 {
             return false;
         }
         let origin = self.slices.origin(part) as usize;
@@ -95,24 +96,32 @@ impl Draft<'_> {
     /// key space. So narrow hot slices and wide cold slices are not moved around needlessly.
     ///
     /// If the application reports move costs, the cost is the part's share of them instead.
-    pub(crate) fn cost(&self, part: u32) -> u64 {
-        let total = self.totals.weight();
+    fn cost(&self, part: u32, slice: Slice) -> u64 {
         if self.totals.move_costs > 0
             && let Some(cost) = self.round.costs.get(part as usize)
         {
-            return scale(total, *cost, self.totals.move_costs);
+            return scale(self.totals.weight(), *cost, self.totals.move_costs);
         }
-        let replicas = self.replicas.of(part).len().max(1) as u64;
-        let space = even_share(self.tuning.space_costs.of(total), self.slices.of(part)) / replicas;
-        self.share(LOAD, part) + space
+        let space = even_share(self.totals.space_cost, slice);
+        self.share(LOAD, part) + self.replicas.share(part, space)
     }
 
-    /// Returns the relief of a move relative to its cost. Among equals the larger move wins: each halving of relief
-    /// costs a tenth (a power of 0.15).
-    pub(crate) fn score(&self, meter: usize, part: u32, excess: u64) -> u64 {
-        let relief = self.share(meter, part).min(excess);
-        let worth = scale(relief, 1_000_000, self.cost(part).max(1));
-        let halvings = (excess / relief.max(1)).checked_ilog2().unwrap_or(0);
-        scale(worth, 1_000_u64.saturating_sub(104 * u64::from(halvings)).max(100), 1_000)
+    /// Returns each part with its score: the relief of its move relative to the cost. Among equals the larger move wins:
+    /// each halving of relief costs a tenth (a power of 0.15).
+    pub(crate) fn scores(
+        &self,
+        meter: usize,
+        parts: &[u32],
+        excess: u64,
+    ) -> impl Iterator<Item = (u32, u64)> {
+        // The slices lie all over memory. In a loop that does nothing else, the processor fetches many at once.
+        let slices: Vec<Slice> = parts.iter().map(|part| self.slices.of(*part)).collect();
+        parts.iter().zip(slices).map(move |(&part, slice)| {
+            let relief = self.share(meter, part).min(excess);
+            let worth = scale(relief, 1_000_000, self.cost(part, slice).max(1));
+            let halvings = (excess / relief.max(1)).checked_ilog2().unwrap_or(0);
+            let kept = 1_000_u64.saturating_sub(104 * u64::from(halvings)).max(100);
+            (part, scale(worth, kept, 1_000))
+        })
     }
 }

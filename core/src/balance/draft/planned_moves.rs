@@ -112,7 +112,7 @@ impl<'a> PlannedMoves<'a> {
     fn push(&mut self, part: u32, from: Option<SessionId>, to: Option<u32>, reason: Reason) {
         debug_assert!(from.is_some() || to.is_some(), "a move has a giver or a taker");
         let draft = self.draft;
-        let load = draft.load(part) / draft.replicas.of(part).len().max(1) as u64;
+        let load = draft.replicas.share(part, draft.load(part));
         // A lost task is not among the holders.
         let giver = from.and_then(|from| draft.holders.find(from));
         let side = giver.or(to).unwrap_or_default() as usize;

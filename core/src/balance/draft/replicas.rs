@@ -27,8 +27,19 @@ impl PartReplicas {
     }
 
     /// Returns true if a holder holds a part.
+    #[inline]
     pub(crate) fn has(&self, part: u32, holder: u32) -> bool {
-        self.of(part).contains(&holder)
+        let owner = self.owners[part as usize];
+        owner == holder || (owner & GROUP != 0 && self.of(part).contains(&holder))
+    }
+
+    /// Divides an amount among the holders of a part.
+    #[inline]
+    pub(super) fn share(&self, part: u32, amount: u64) -> u64 {
+        match self.of(part).len() {
+            0 | 1 => amount,
+            holders => amount / holders as u64,
+        }
     }
 
     /// Returns the parts of a holder.
@@ -48,8 +59,9 @@ impl PartReplicas {
     pub(crate) fn list_parts(&mut self, wanted: impl Fn(u32) -> bool) {
         let unknown: Vec<bool> =
             (0..).zip(&self.lists).map(|(holder, list)| wanted(holder) && list.is_none()).collect();
+        let mean = self.owners.len() / self.lists.len().max(1);
         for (list, _) in self.lists.iter_mut().zip(&unknown).filter(|(_, unknown)| **unknown) {
-            *list = Some(Vec::new());
+            *list = Some(Vec::with_capacity(mean));
         }
         let mut add = |holder: u32, part: usize| {
             if unknown[holder as usize]

@@ -42,6 +42,7 @@ impl<'a> PartSlices<'a> {
     }
 
     /// Returns the keys of a part.
+    #[inline]
     pub(crate) fn of(&self, part: u32) -> Slice {
         if let Some(added) = self.added_index(part) {
             return self.added[added].0;
