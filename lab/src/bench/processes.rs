@@ -64,7 +64,7 @@ impl Process {
             .stdout(Stdio::null())
             .stderr(file)
             .spawn()
-            .with_context(|| format!("cannot start {name}"))?;
+            .with_context(|| format!("cannot start {:?} as {name}", command.get_program()))?;
         Ok(Self { name: name.to_owned(), child, log })
     }
 
