@@ -2,8 +2,10 @@
 //!
 //! The first rounds have skewed load and a churn budget of a fifth, or are the first plan of a job, which makes all its
 //! slices. Then come large fleets: steady, one task in a hundred lost, or doubled. Beside each stands one pass over the
-//! slices, the least work of any planner.
+//! slices, the least work of any planner. Last comes a whole round of the leader: the forecast from all reports, and the
+//! plan.
 
+use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +16,16 @@ use mandoline_core::balance::{BalancePolicy, Round, plan};
 use mandoline_core::command::Command;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::plan::{Edit, never_hands_over};
+use mandoline_core::report::Report;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_core::time::Time;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use rustix::time::{ClockId, clock_gettime};
@@ -128,16 +133,76 @@ fn pass(round: &Round, carried: &mut [Load]) {
 }
 
 /// Times the thread's own computing, so that other processes do not count.
-fn time_cpu(bencher: &mut Bencher<'_>, mut work: impl FnMut()) {
+fn cpu_time_of(work: impl FnOnce()) -> Duration {
     let now = || {
         let time = clock_gettime(ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
-    bencher.iter_custom(|times| {
-        let before = now();
-        (0..times).for_each(|_| work());
-        now() - before
+    let before = now();
+    work();
+    now() - before
+}
+
+fn time_cpu(bencher: &mut Bencher<'_>, mut work: impl FnMut()) {
+    bencher.iter_custom(|times| cpu_time_of(|| (0..times).for_each(|_| work())));
+}
+
+/// Returns each task's report, with nearly even loads.
+fn reports(assignment: &Assignment) -> Vec<LeaderEvent> {
+    let mut prng = SplitMix64::seed_from_u64(7);
+    let mut reports = BTreeMap::new();
+    for (slice, assigned) in assignment.slices.iter() {
+        let Replica { session, since } = assigned.replicas.as_slice()[0];
+        let new = || Report::new(session, since, Duration::from_secs(5), Vec::new());
+        let load = Load::from_milli(prng.random_range(9_000..11_000));
+        reports.entry(session).or_insert_with(new).slices.push((slice, load));
+    }
+    let event = |report: Report| LeaderEvent::Reported {
+        job: kv(),
+        report: report.try_into().expect("it is in order"),
+    };
+    reports.into_values().map(event).collect()
+}
+
+/// Times what a leader does in a round after two reports of each task, and after each command.
+fn leader(c: &mut Criterion) {
+    let mut group = c.benchmark_group("the leader of 10000 tasks, 320000 slices");
+    group.sample_size(10);
+    let mut fleet = fleet(10_000, 0, 320_000);
+    // Neighbouring slices of a real job have tasks that lie far apart in memory.
+    let scatter =
+        |one: Replica| Replica { session: SessionId(1 + one.session.0 * 7_919 % 10_000), ..one };
+    fleet.slices.values_mut().for_each(|it| it.replicas = it.replicas.map(scatter));
+    let reports = reports(&fleet);
+    let mut state = with_tasks(0);
+    state.jobs.get_mut(&kv()).expect("it was applied").assignment = Arc::new(fleet);
+    let mut leader = Leader::new(Time::ZERO, &state);
+    let handle =
+        |leader: &mut Leader, event| leader.handle(Time::ZERO, &state, event, &mut Vec::new());
+    for &session in state.jobs[&kv()].assignment.tasks.keys() {
+        handle(&mut leader, LeaderEvent::Connected { job: kv(), session });
+    }
+    let mut round = || {
+        reports.iter().chain(&reports).for_each(|report| handle(&mut leader, report.clone()));
+        leader.balance_now(Time::ZERO, &kv());
+        cpu_time_of(|| {
+            let mut out = Vec::new();
+            leader.tick(Time::ZERO, &state, &mut out);
+            let round = out.iter().find_map(|action| match action {
+                LeaderAction::Plan(round) => Some(round),
+                _ => None,
+            });
+            let mut plan = plan(round.expect("a round is due"));
+            // Nothing applies the edits, and the leader would wait for that.
+            plan.edits.clear();
+            handle(&mut leader, LeaderEvent::Planned { job: kv(), plan });
+        })
+    };
+    group.bench_function("a round", |b| b.iter_custom(|times| (0..times).map(|_| round()).sum()));
+    group.bench_function("a command was applied", |b| {
+        time_cpu(b, || handle(&mut leader, LeaderEvent::Applied { job: kv() }));
     });
+    group.finish();
 }
 
 fn large_fleets(c: &mut Criterion) {
@@ -185,5 +250,5 @@ fn benches(c: &mut Criterion) {
     }
 }
 
-criterion_group!(all, benches, large_fleets);
+criterion_group!(all, benches, large_fleets, leader);
 criterion_main!(all);
