@@ -26,10 +26,8 @@ use crate::assignment::Assignment;
 use crate::brake::CallerVerdict;
 use crate::caller_reports::comparison::OfferedSums;
 use crate::load::Load;
-use crate::report::{
-    HotKey, LoadCorrections, LoadTable, ReportError, check_hot, check_window, merge_by_key,
-    out_of_order,
-};
+use crate::load_table::{LoadCorrections, LoadTable};
+use crate::report::{HotKey, ReportError, check_hot, check_window, merge_by_key, out_of_order};
 use crate::slice::Slice;
 use crate::spec::Ratio;
 use crate::task::SessionId;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::load::Load;
-use crate::report::{HotKey, LoadTable, load_within};
+use crate::load_table::LoadTable;
+use crate::report::{HotKey, load_within};
 use crate::slice::Slice;
 use crate::slice_map::{SliceCursor, SliceMap};
 use crate::spec::Ratio;

@@ -1,7 +1,6 @@
-//! Load reports of tasks, and the leader's table of them until the next balancing round.
+//! The load reports of tasks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Add, Deref};
+use std::ops::Deref;
 use std::time::Duration;
 
 use crate::generation::Generation;
@@ -162,7 +161,7 @@ pub(crate) fn load_within(part: Slice, whole: Slice, load: Load, hot: &[HotKey])
 /// leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedReport {
-    report: Report,
+    pub(crate) report: Report,
     /// The number of hot keys that had more load than their slices. They count with the load of their slices.
     pub clamped_keys: usize,
 }
@@ -212,206 +211,6 @@ pub(crate) fn out_of_order(slices: impl Iterator<Item = Slice>) -> Option<Slice>
     None
 }
 
-/// The reports since the last balancing round. Soft state: a new leader starts without any, and has caught up after one
-/// reporting period.
-#[derive(Clone, Debug, Default)]
-pub struct LoadTable {
-    reports: BTreeMap<SessionId, VecDeque<Report>>,
-    /// The corrections that apply to these reports.
-    pub(crate) corrections: LoadCorrections,
-}
-
-/// Corrections to the tasks' reports, based on the load offered by callers. An overloaded task counts only the requests
-/// it took, and a faulty one may report anything.
-#[derive(Clone, Debug, Default)]
-pub struct LoadCorrections {
-    /// The load offered to each replica of a slice, sorted, without overlap.
-    pub offered: Vec<OfferedLoad>,
-    /// Hot keys according to callers, sorted.
-    pub hot: Vec<HotKey>,
-    /// Tasks whose reports count only up to the load offered by callers.
-    pub suspects: BTreeSet<SessionId>,
-    /// Tasks that report in another unit than the rest, each with the scale to apply.
-    pub other_units: BTreeMap<SessionId, UnitScale>,
-    /// Tasks that count nothing at all, such as servers without the library. On their slices only the callers' reports
-    /// count.
-    pub silent: BTreeSet<SessionId>,
-}
-
-/// The conversion of a load in another unit: `of` in the report counts as `counts`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnitScale {
-    /// The converted load.
-    pub counts: Load,
-    /// The reported load.
-    pub of: Load,
-}
-
-impl UnitScale {
-    /// Converts a load.
-    pub fn apply(self, load: Load) -> Load {
-        load.share(self.counts.milli().into(), self.of.milli().max(1).into())
-    }
-}
-
-/// The load offered by callers to a slice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OfferedLoad {
-    /// The slice.
-    pub slice: Slice,
-    /// The total load.
-    pub load: Load,
-    /// The load of each replica.
-    pub per_replica: Load,
-    /// The length of the callers' window.
-    pub window: Duration,
-}
-
-/// How many reports of a task to keep between rounds. A round is about twice as long as a reporting period, so this
-/// many exist only after a failed round.
-const REPORTS_MAX: usize = 16;
-
-impl LoadTable {
-    /// Adds a report.
-    pub fn receive(&mut self, CheckedReport { report, .. }: CheckedReport) {
-        let reports = self.reports.entry(report.session).or_default();
-        reports.push_back(report);
-        reports.drain(..reports.len().saturating_sub(REPORTS_MAX));
-    }
-
-    /// Returns true if a task has reported.
-    pub fn has_report(&self, session: SessionId) -> bool {
-        self.reports.contains_key(&session)
-    }
-
-    /// Returns the newest report of each task.
-    pub fn newest(&self) -> impl Iterator<Item = &Report> {
-        self.reports.values().filter_map(VecDeque::back)
-    }
-
-    /// Returns the load measured by `session` on `slice`, and for how long. Only windows that began after the task got
-    /// the slice, at `since`, count.
-    ///
-    /// The callers' value replaces the task's if it is higher beyond chance. For a suspect task it also replaces a
-    /// higher one.
-    pub fn measured(
-        &self,
-        session: SessionId,
-        since: Generation,
-        slice: Slice,
-    ) -> Option<(Duration, Load)> {
-        let served = self.served(session, since, slice);
-        let suspect = self.corrections.suspects.contains(&session);
-        let silent = self.corrections.silent.contains(&session);
-        let Some(offered) = self.corrections.of(slice) else {
-            return served.filter(|_| !suspect && !silent);
-        };
-        match served {
-            Some((window, load)) if suspect => Some((window, load.min(offered.per_replica))),
-            Some(_) if silent => Some((offered.window, offered.per_replica)),
-            Some((window, load)) if !offered.is_beyond(load, window) => Some((window, load)),
-            // Callers report only their hottest slices. A missing one says nothing.
-            None if offered.per_replica == Load::ZERO => None,
-            Some(_) | None => Some((offered.window, offered.per_replica)),
-        }
-    }
-
-    /// Returns the same without corrections by callers.
-    pub(crate) fn served(
-        &self,
-        session: SessionId,
-        since: Generation,
-        slice: Slice,
-    ) -> Option<(Duration, Load)> {
-        let reports =
-            self.reports.get(&session)?.iter().filter(|report| report.generation >= since);
-        let mut span = 0;
-        let mut area = 0;
-        for report in reports {
-            if let Some(load) = report.load_of(slice) {
-                let millis = report.window.as_millis();
-                span += millis;
-                area += u128::from(load.milli()) * millis;
-            }
-        }
-        let load = Load::from_milli(u64::try_from(area / span.max(1)).unwrap_or(u64::MAX));
-        let load =
-            self.corrections.other_units.get(&session).map_or(load, |scale| scale.apply(load));
-        (span > 0).then(|| (Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
-    }
-
-    /// Returns the longest time that any task has measured since the table was cleared.
-    pub fn window(&self) -> Duration {
-        let spans = self.reports.values();
-        spans
-            .map(|reports| reports.iter().map(|report| report.window).sum())
-            .max()
-            .unwrap_or_default()
-    }
-
-    /// Returns the hot keys, sorted. The load of a key is the sum over all tasks, or the callers' value if it is
-    /// higher. A report without the key counts as zero, so a key that moved half-way through the round counts half on
-    /// each task.
-    pub fn hot_keys(&self) -> Vec<HotKey> {
-        let mut seen = Vec::new();
-        let trusted = |session: &SessionId| {
-            !self.corrections.suspects.contains(session)
-                && !self.corrections.other_units.contains_key(session)
-        };
-        for (_, reports) in self.reports.iter().filter(|(session, _)| trusted(session)) {
-            let span: u128 = reports.iter().map(|report| report.window.as_millis()).sum();
-            for report in reports {
-                let window = report.window.as_millis();
-                seen.extend(report.hot.iter().map(|hot| {
-                    let share = u128::from(hot.load.milli()) * window / span;
-                    let load = Load::from_milli(u64::try_from(share).expect("no more than it was"));
-                    HotKey { load, ..*hot }
-                }));
-            }
-        }
-        let mut sum = Vec::new();
-        merge_by_key(&mut sum, &seen, Load::add);
-        merge_by_key(&mut sum, &self.corrections.hot, Load::max);
-        sum
-    }
-
-    /// Returns true if any application has reported sizes.
-    pub fn has_sizes(&self) -> bool {
-        self.reports.values().flatten().any(|report| !report.sizes.is_empty())
-    }
-
-    /// Returns the newest size that `session` has reported for `slice`.
-    pub fn sizes_of(&self, session: SessionId, slice: Slice) -> Option<&Size> {
-        self.reports.get(&session)?.iter().rev().find_map(|report| {
-            let at = report.sizes.binary_search_by_key(&slice, |size| size.slice).ok()?;
-            report.sizes.get(at)
-        })
-    }
-}
-
-impl LoadCorrections {
-    fn of(&self, slice: Slice) -> Option<&OfferedLoad> {
-        let at = self.offered.binary_search_by_key(&slice, |offered| offered.slice).ok()?;
-        self.offered.get(at)
-    }
-}
-
-/// Callers must exceed a task by this many standard deviations of counting noise to override it. Below that, the larger
-/// of the two values would only be the luckier one.
-const BEYOND_SIGMAS: u128 = 3;
-
-impl OfferedLoad {
-    /// Returns true if each replica was offered more than it `served`, beyond chance. Counts one unit as one request.
-    fn is_beyond(&self, served: Load, window: Duration) -> bool {
-        let window = self.window.min(window).as_millis();
-        let count = |load: Load| u128::from(load.milli()) * window / 1_000_000;
-        let (offered, served) = (count(self.per_replica), count(served));
-        let more = offered.saturating_sub(served);
-        // The variance of a difference of counts is their sum.
-        more * more > BEYOND_SIGMAS * BEYOND_SIGMAS * (offered + served).max(1)
-    }
-}
-
 /// Adds hot keys to a sorted list. `both` combines the loads of a key that is in both.
 pub(crate) fn merge_by_key(into: &mut Vec<HotKey>, more: &[HotKey], both: fn(Load, Load) -> Load) {
     if more.is_empty() {
@@ -429,27 +228,20 @@ pub(crate) fn merge_by_key(into: &mut Vec<HotKey>, more: &[HotKey], both: fn(Loa
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    impl LoadTable {
-        /// Returns the load offered by callers to a slice, if known.
-        pub(crate) fn offered(&self, slice: Slice) -> Option<Load> {
-            self.corrections.of(slice).map(|offered| offered.load)
-        }
-    }
+    pub(crate) const FIVE: Duration = Duration::from_secs(5);
 
-    const FIVE: Duration = Duration::from_secs(5);
-
-    fn slice(first: u64, last: u64) -> Slice {
+    pub(crate) fn slice(first: u64, last: u64) -> Slice {
         Slice::new(SliceKey(first), SliceKey(last)).unwrap()
     }
 
-    fn report(slices: Vec<(Slice, Load)>) -> Report {
+    pub(crate) fn report(slices: Vec<(Slice, Load)>) -> Report {
         Report::new(SessionId(1), Generation::ZERO, FIVE, slices)
     }
 
-    fn hot(key: u64, milli: u64) -> HotKey {
+    pub(crate) fn hot(key: u64, milli: u64) -> HotKey {
         HotKey { key: SliceKey(key), load: Load::from_milli(milli) }
     }
 
@@ -490,33 +282,6 @@ mod tests {
     }
 
     #[test]
-    fn hot_keys_add_up_over_tasks_and_average_over_windows() {
-        let mut table = LoadTable::default();
-        let slices = vec![(slice(0, 9), Load::from_milli(1_000))];
-        let one = Report { hot: vec![hot(3, 90), hot(7, 30)], ..report(slices) };
-        let later = Report { window: FIVE * 2, hot: vec![hot(3, 30)], ..one.clone() };
-        let other = Report { session: SessionId(2), hot: vec![hot(3, 500)], ..one.clone() };
-        for report in [one, later, other] {
-            table.receive(report.try_into().unwrap());
-        }
-        assert_eq!(table.hot_keys(), [hot(3, 550), hot(7, 10)]);
-    }
-
-    #[test]
-    fn the_newest_size_counts() {
-        let mut table = LoadTable::default();
-        let size = |cost| Size { slice: slice(0, 9), metrics: vec![], move_cost: Some(cost) };
-        for cost in [5, 7] {
-            let report = Report { sizes: vec![size(cost)], ..report(vec![]) };
-            table.receive(report.try_into().unwrap());
-        }
-        table.receive(report(vec![]).try_into().unwrap());
-        assert_eq!(table.sizes_of(SessionId(1), slice(0, 9)), Some(&size(7)));
-        assert_eq!(table.sizes_of(SessionId(1), slice(0, 8)), None);
-        assert_eq!(table.sizes_of(SessionId(2), slice(0, 9)), None);
-    }
-
-    #[test]
     fn a_report_speaks_only_for_slices_that_it_covers() {
         let report = report(vec![
             (slice(0, 9), Load::from_milli(100)),
@@ -536,29 +301,11 @@ mod tests {
     }
 
     #[test]
-    fn reports_since_the_last_round_count_by_their_length() {
-        let mut table = LoadTable::default();
-        table.receive(report(vec![(slice(0, 9), Load::from_milli(70))]).try_into().unwrap());
-        let longer =
-            Report { window: FIVE * 2, ..report(vec![(slice(0, 9), Load::from_milli(10))]) };
-        table.receive(longer.try_into().unwrap());
-        let measured = table.measured(SessionId(1), Generation::ZERO, slice(0, 9));
-        assert_eq!(measured, Some((FIVE * 3, Load::from_milli(30))));
-    }
-
-    #[test]
     fn slices_out_of_order_and_endless_windows_are_refused_by_name() {
         let overlap = report(vec![(slice(0, 9), Load::ZERO), (slice(9, 12), Load::ZERO)]);
         assert_eq!(CheckedReport::try_from(overlap), Err(ReportError::Order(slice(9, 12))));
         let window = Duration::from_secs(4_000);
         let endless = Report { window, ..report(vec![(slice(0, 9), Load::ZERO)]) };
         assert_eq!(CheckedReport::try_from(endless), Err(ReportError::Window(window)));
-    }
-
-    #[test]
-    fn a_window_that_began_before_the_slice_came_says_nothing_of_it() {
-        let mut table = LoadTable::default();
-        table.receive(report(vec![(slice(0, 9), Load::ZERO)]).try_into().unwrap());
-        assert_eq!(table.measured(SessionId(1), Generation::ZERO.next(), slice(0, 9)), None);
     }
 }

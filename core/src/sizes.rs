@@ -7,8 +7,8 @@
 use crate::assignment::{Assignment, SliceAssignment};
 use crate::balance::MetricLoads;
 use crate::load::Load;
+use crate::load_table::LoadTable;
 use crate::plan::SLICES_MAX;
-use crate::report::LoadTable;
 use crate::slice::Slice;
 use crate::slice_map::SliceMap;
 use crate::spec::{METRICS_MAX, Metric};

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::load::Load;
-use crate::report::{Report, UnitScale};
+use crate::load_table::UnitScale;
+use crate::report::Report;
 use crate::task::SessionId;
 
 /// A median slice above this multiple of the others' mean slice is no natural heat.

@@ -3,7 +3,6 @@
 //! A round without problems costs one pass over the slices. Anything else a phase needs (holders by pressure, the parts
 //! of a holder) is computed on first use.
 
-mod session_index;
 mod holders;
 mod slices;
 mod replicas;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::assignment::Assignment;
 use crate::caller_reports::{CallerReport, TELLING};
 use crate::load::Load;
-use crate::report::{LoadTable, OfferedLoad};
+use crate::load_table::{LoadTable, OfferedLoad};
 use crate::task::SessionId;
 
 /// The total load offered by callers, by slice of an assignment.

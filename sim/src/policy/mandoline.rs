@@ -12,8 +12,9 @@ use mandoline_core::balance::{self, BalancePolicy, Round as Planning, Tuning};
 use mandoline_core::forecast::{Forecast, Smoothing};
 use mandoline_core::generation::Generation;
 use mandoline_core::load::Load;
+use mandoline_core::load_table::LoadTable;
 use mandoline_core::plan;
-use mandoline_core::report::{HOT_MAX, HotKey, LoadTable, Report};
+use mandoline_core::report::{HOT_MAX, HotKey, Report};
 use mandoline_core::spec::{Band, JobSpec, Ratio, ReplicaBounds};
 use mandoline_core::task::{Capacity, SessionId, Task, TaskInfo};
 

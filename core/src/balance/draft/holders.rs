@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, Range};
 
-use crate::balance::draft::session_index::SessionIndex;
 use crate::balance::proportion::scale;
 use crate::balance::round::Round;
 use crate::region::REGION;
+use crate::session_index::SessionIndex;
 use crate::task::{SessionId, Task, TaskPhase};
 
 /// A task that can hold parts.

@@ -4,7 +4,7 @@ use crate::task::SessionId;
 
 /// An index of holders by session. Session ids are minted in order, so they usually lie close together and a table
 /// works.
-pub(super) enum SessionIndex {
+pub(crate) enum SessionIndex {
     /// The first session, and the holder of each session from there on.
     Table(u64, Vec<u32>),
     /// The session of each holder.
@@ -13,7 +13,7 @@ pub(super) enum SessionIndex {
 
 impl SessionIndex {
     /// Makes the index from the session of each holder, in order.
-    pub(super) fn new(sessions: Vec<SessionId>) -> Self {
+    pub(crate) fn new(sessions: Vec<SessionId>) -> Self {
         let (first, last) = (sessions.first(), sessions.last());
         let span = last.zip(first).map_or(0, |(last, first)| last.0 - first.0 + 1);
         if span > 64 * sessions.len() as u64 + 1_024 {
@@ -28,7 +28,7 @@ impl SessionIndex {
     }
 
     /// Returns the holder of a session.
-    pub(super) fn find(&self, session: SessionId) -> Option<u32> {
+    pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
         match self {
             Self::Table(first, table) => {
                 let place = usize::try_from(session.0.checked_sub(*first)?).ok()?;
