@@ -1,6 +1,7 @@
 # Every value of the chart. docs/kubernetes.md begins with those that you need first.
 
 image:
+  # Without a tag.
   repository: mandoline
   # Empty: the version of the chart.
   tag: ''
@@ -63,6 +64,8 @@ proxy:
   config:
     routes:
       - {job: kv, key: path:1}
+  # Then Kubernetes kills a proxy that stops. Keep it 20 s above `timeouts.grace` of the file.
+  terminationGracePeriodSeconds: 30
   service:
     # ClusterIP, NodePort or LoadBalancer.
     type: ClusterIP

@@ -53,7 +53,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: {{ int .Values.proxy.terminationGracePeriodSeconds }}
       {{- include "mandoline.pod" (list . .Values.proxy) | nindent 6 }}
       containers:
         - name: proxy
