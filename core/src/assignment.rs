@@ -9,6 +9,7 @@ use crate::hand_off::{HandOffPhase, Transit};
 use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::name::JobName;
+use crate::session_index::PerSession;
 use crate::slice::Slice;
 use crate::slice_map::SliceMap;
 use crate::spec::Ratio;
@@ -216,6 +217,11 @@ impl Assignment {
     /// Returns true if the job is exclusive: each slice has at most one owner.
     pub fn is_exclusive(&self) -> bool {
         self.slices.value_at(0).replicas.is_exclusive()
+    }
+
+    /// Returns an empty value for each task, to be filled in a pass over the slices.
+    pub(crate) fn per_task<T: Default>(&self) -> PerSession<T> {
+        self.tasks.keys().map(|session| (*session, T::default())).collect()
     }
 
     /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its hand-off does not match

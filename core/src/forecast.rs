@@ -1,12 +1,13 @@
 //! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast error.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::{HotKey, load_within};
+use crate::session_index::PerSession;
 use crate::slice::Slice;
 use crate::slice_map::{SliceCursor, SliceMap};
 use crate::spec::Ratio;
@@ -88,9 +89,10 @@ impl Forecast {
 
     /// Takes the measurements since the last round. Returns the load of each slice of `assignment`, in order.
     pub fn update(&mut self, assignment: &Assignment, table: &LoadTable) -> Vec<Load> {
-        let slices = assignment.slices.count();
-        let mut off = TaskErrors::default();
+        let news = self.smoothing.news_above(assignment.slices.count());
+        let mut off = TaskErrors(assignment.per_task());
         let mut known = self.estimate.cursor();
+        let mut served = table.served(assignment).into_iter();
         let estimate = assignment.slices.map(|slice, assigned| {
             let before = self.before(&mut known, slice);
             let old = before.load;
@@ -98,8 +100,8 @@ impl Forecast {
             let each = old.share(1, replicas.len().max(1) as u128);
             let mut sum = Load::ZERO;
             let mut windows = Duration::ZERO;
-            for replica in replicas {
-                let measured = table.measured(replica.session, replica.since, slice);
+            for (replica, served) in replicas.iter().zip(&mut served) {
+                let measured = table.corrected(replica.session, slice, served);
                 off.note(replica.session, each, measured.map_or(each, |(_, load)| load));
                 sum += measured.map_or(each, |(_, load)| load);
                 windows = windows.max(measured.map_or(Duration::ZERO, |(window, _)| window));
@@ -109,7 +111,7 @@ impl Forecast {
                 window => {
                     let sure = at_least(sum, window);
                     let first = Estimate { load: sum, usual: sure, age: 1 };
-                    let blended = self.smoothing.blend(before, sum, window, slices);
+                    let blended = self.smoothing.blend(before, sum, window, news);
                     let usual = self.smoothing.drift(before.usual, sure);
                     if self.measured { Estimate { usual, ..blended } } else { first }
                 }
@@ -153,9 +155,9 @@ impl Forecast {
     /// with a slice of their own are left out, because their slice is measured.
     fn hot_in(&self, estimate: &SliceMap<Estimate>, table: &LoadTable) -> Vec<HotKey> {
         let before = |key| self.hot.binary_search_by_key(&key, |hot| hot.key).ok();
-        let slices = estimate.count();
+        let (news, window) = (self.smoothing.news_above(estimate.count()), table.window());
         // A few requests for a key are chance.
-        let seconds = table.window().as_secs_f64();
+        let seconds = window.as_secs_f64();
         let known = |hot: &HotKey| hot.load.milli() as f64 * seconds >= COUNTS_MIN * 1_000.0;
         let named: Vec<HotKey> = table.hot_keys().into_iter().filter(known).collect();
         let faded =
@@ -165,10 +167,7 @@ impl Forecast {
             Some(at) => {
                 let load = self.hot[at].load;
                 let old = Estimate { load, usual: load, age: u8::MAX };
-                HotKey {
-                    load: self.smoothing.blend(old, hot.load, table.window(), slices).load,
-                    ..*hot
-                }
+                HotKey { load: self.smoothing.blend(old, hot.load, window, news).load, ..*hot }
             }
             None => *hot,
         });
@@ -281,16 +280,20 @@ impl Smoothing {
         f64::from(age.max(1)).min((2.0 - gain) / gain)
     }
 
-    /// Moves an estimate towards a measurement: a little if the difference may be chance, and all the way otherwise.
-    fn blend(self, old: Estimate, new: Load, window: Duration, slices: usize) -> Estimate {
+    /// Returns how many standard deviations a measurement of one of `slices` may be off by chance.
+    fn news_above(self, slices: usize) -> f64 {
+        // Of n slices the unluckiest is sqrt(2 ln n) deviations off.
+        (2.0 * (slices.max(2) as f64).ln()).sqrt() + f64::from(self.news) / 10.0
+    }
+
+    /// Moves an estimate towards a measurement: all the way if it is over `news` deviations off, and else a little.
+    fn blend(self, old: Estimate, new: Load, window: Duration, news: f64) -> Estimate {
         // Counts one unit as one request. Twice the root of a count has a standard deviation of one, whatever the count
         // (Anscombe, 1948). So a few more requests for a cold slice are not significant.
         let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
         let stable = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
         let deviations = (stable(new) - stable(old.load)).abs();
-        // Of n slices the unluckiest is sqrt(2 ln n) deviations off.
-        let unluckiest = (2.0 * (slices.max(2) as f64).ln()).sqrt();
-        if deviations > unluckiest + f64::from(self.news) / 10.0 {
+        if deviations > news {
             return Estimate { load: new, age: 1, ..old };
         }
         let age = old.age.saturating_add(1);
@@ -311,13 +314,13 @@ impl Smoothing {
     }
 }
 
-/// Each task's expected and measured load.
-#[derive(Default)]
-struct TaskErrors(BTreeMap<SessionId, (Load, Load)>);
+/// The expected and the measured load of each task that has slices.
+struct TaskErrors(PerSession<Option<(Load, Load)>>);
 
 impl TaskErrors {
     fn note(&mut self, session: SessionId, expected: Load, measured: Load) {
-        let sums = self.0.entry(session).or_default();
+        let Some(sums) = self.0.get_mut(session) else { return };
+        let sums = sums.get_or_insert_default();
         sums.0 += expected;
         sums.1 += measured;
     }
@@ -328,14 +331,15 @@ impl TaskErrors {
     /// standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n) deviations off by chance; anything
     /// beyond that is a surprise.
     fn sum_up(self) -> (u32, u32) {
-        let total: u64 = self.0.values().map(|(_, measured)| measured.milli()).sum();
-        let count = self.0.len() as u64;
+        let tasks: Vec<(Load, Load)> = self.0.iter().filter_map(|(_, sums)| *sums).collect();
+        let total: u64 = tasks.iter().map(|(_, measured)| measured.milli()).sum();
+        let count = tasks.len() as u64;
         let mean = u128::from((total / count.max(1)).max(1));
         let mut errors: Vec<u64> =
-            self.0.values().map(|(e, m)| e.milli().abs_diff(m.milli())).collect();
+            tasks.iter().map(|(e, m)| e.milli().abs_diff(m.milli())).collect();
         errors.sort_unstable();
         let median = errors.get(errors.len() / 2).copied().unwrap_or(0);
-        let above = self.0.values().map(|(e, m)| m.milli().saturating_sub(e.milli()));
+        let above = tasks.iter().map(|(e, m)| m.milli().saturating_sub(e.milli()));
         let worst = u128::from(above.max().unwrap_or(0)) * 1_000_000 / mean;
         let deviation = u128::from(median) * 1_480_000 / mean;
         // ln n = 0.693 log2 n; the root in thousandths.

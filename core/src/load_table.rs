@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Add;
 use std::time::Duration;
 
+use crate::assignment::Assignment;
 use crate::generation::Generation;
 use crate::load::Load;
 use crate::report::{CheckedReport, HotKey, Report, Size, merge_by_key};
+use crate::session_index::PerSession;
 use crate::slice::Slice;
 use crate::task::SessionId;
 
@@ -65,6 +67,9 @@ pub struct OfferedLoad {
     pub window: Duration,
 }
 
+/// For how long a load was measured, and the load.
+pub(crate) type Measurement = (Duration, Load);
+
 /// How many reports of a task to keep between rounds. A round is about twice as long as a reporting period, so this
 /// many exist only after a failed round.
 const REPORTS_MAX: usize = 16;
@@ -82,23 +87,44 @@ impl LoadTable {
         self.reports.contains_key(&session)
     }
 
-    /// Returns the newest report of each task.
+    /// Returns the newest report of each task, in order of their sessions.
     pub fn newest(&self) -> impl Iterator<Item = &Report> {
         self.reports.values().filter_map(VecDeque::back)
     }
 
-    /// Returns the load measured by `session` on `slice`, and for how long. Only windows that began after the task got
-    /// the slice, at `since`, count.
-    ///
-    /// The callers' value replaces the task's if it is higher beyond chance. For a suspect task it also replaces a
-    /// higher one.
-    pub fn measured(
+    /// Returns what the task of each replica has measured on its slice, in order of the slices and their replicas. Only
+    /// windows that began after the task got the slice count.
+    pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
+        // Task by task: in order of the slices, each step would wait for another report to come from memory.
+        let mut asked: PerSession<Vec<(usize, Slice, Generation)>> =
+            self.reports.keys().map(|session| (*session, Vec::new())).collect();
+        let mut served = Vec::with_capacity(assignment.slices.count());
+        for (slice, assigned) in assignment.slices.iter() {
+            for replica in assigned.replicas.as_slice() {
+                if let Some(asked) = asked.get_mut(replica.session) {
+                    asked.push((served.len(), slice, replica.since));
+                }
+                served.push(None);
+            }
+        }
+        for ((session, asked), reports) in asked.iter().zip(self.reports.values()) {
+            let scale = self.corrections.other_units.get(&session);
+            let scaled = |(window, load)| (window, scale.map_or(load, |scale| scale.apply(load)));
+            for &(place, slice, since) in asked {
+                served[place] = mean_load(reports, since, slice).map(scaled);
+            }
+        }
+        served
+    }
+
+    /// Corrects what `session` has `served` on a slice. The callers' value replaces the task's if it is higher beyond
+    /// chance. For a suspect task it also replaces a higher one.
+    pub(crate) fn corrected(
         &self,
         session: SessionId,
-        since: Generation,
         slice: Slice,
-    ) -> Option<(Duration, Load)> {
-        let served = self.served(session, since, slice);
+        served: Option<Measurement>,
+    ) -> Option<Measurement> {
         let suspect = self.corrections.suspects.contains(&session);
         let silent = self.corrections.silent.contains(&session);
         let Some(offered) = self.corrections.of(slice) else {
@@ -112,30 +138,6 @@ impl LoadTable {
             None if offered.per_replica == Load::ZERO => None,
             Some(_) | None => Some((offered.window, offered.per_replica)),
         }
-    }
-
-    /// Returns the same without corrections by callers.
-    pub(crate) fn served(
-        &self,
-        session: SessionId,
-        since: Generation,
-        slice: Slice,
-    ) -> Option<(Duration, Load)> {
-        let reports =
-            self.reports.get(&session)?.iter().filter(|report| report.generation >= since);
-        let mut span = 0;
-        let mut area = 0;
-        for report in reports {
-            if let Some(load) = report.load_of(slice) {
-                let millis = report.window.as_millis();
-                span += millis;
-                area += u128::from(load.milli()) * millis;
-            }
-        }
-        let load = Load::from_milli(u64::try_from(area / span.max(1)).unwrap_or(u64::MAX));
-        let load =
-            self.corrections.other_units.get(&session).map_or(load, |scale| scale.apply(load));
-        (span > 0).then(|| (Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
     }
 
     /// Returns the longest time that any task has measured since the table was cleared.
@@ -187,6 +189,20 @@ impl LoadTable {
     }
 }
 
+/// Returns the mean load of a slice in the reports that began at `since` or later.
+fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Option<Measurement> {
+    let (mut span, mut area) = (0, 0);
+    for report in reports.iter().filter(|report| report.generation >= since) {
+        if let Some(load) = report.load_of(slice) {
+            let millis = report.window.as_millis();
+            span += millis;
+            area += u128::from(load.milli()) * millis;
+        }
+    }
+    let load = Load::from_milli(u64::try_from(area.checked_div(span)?).unwrap_or(u64::MAX));
+    Some((Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
+}
+
 impl LoadCorrections {
     fn of(&self, slice: Slice) -> Option<&OfferedLoad> {
         let at = self.offered.binary_search_by_key(&slice, |offered| offered.slice).ok()?;
@@ -213,9 +229,32 @@ impl OfferedLoad {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::assignment::{Replica, SliceAssignment};
     use crate::report::tests::{FIVE, hot, report, slice};
 
+    fn holding(slices: &[(Slice, &[Replica])]) -> Assignment {
+        let mut assignment = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
+        for (slice, replicas) in slices {
+            let replicas = replicas.iter().copied().collect();
+            assignment
+                .slices
+                .set(*slice, SliceAssignment { replicas, ..SliceAssignment::default() });
+        }
+        assignment
+    }
+
     impl LoadTable {
+        /// Returns the corrected measurement of a task that has held a slice `since` a generation.
+        pub(crate) fn measured(
+            &self,
+            session: SessionId,
+            since: Generation,
+            slice: Slice,
+        ) -> Option<Measurement> {
+            let served = self.served(&holding(&[(slice, &[Replica { session, since }])]));
+            self.corrected(session, slice, served[0])
+        }
+
         /// Returns the load offered by callers to a slice, if known.
         pub(crate) fn offered(&self, slice: Slice) -> Option<Load> {
             self.corrections.of(slice).map(|offered| offered.load)
@@ -265,5 +304,24 @@ mod tests {
         let mut table = LoadTable::default();
         table.receive(report(vec![(slice(0, 9), Load::ZERO)]).try_into().unwrap());
         assert_eq!(table.measured(SessionId(1), Generation::ZERO.next(), slice(0, 9)), None);
+    }
+
+    #[test]
+    fn each_replica_gets_the_load_that_its_own_task_measured() {
+        let of = |first, last, milli| (slice(first, last), Load::from_milli(milli));
+        let mut table = LoadTable::default();
+        table.receive(report(vec![of(0, 9, 10), of(20, 29, 12)]).try_into().unwrap());
+        let other = Report { session: SessionId(3), ..report(vec![of(0, 9, 30), of(10, 19, 31)]) };
+        table.receive(other.try_into().unwrap());
+        let [one, silent, three] =
+            [1, 2, 3].map(|id| Replica { session: SessionId(id), since: Generation::ZERO });
+        let assignment = holding(&[
+            (slice(0, 9), &[three, silent, one]),
+            (slice(10, 19), &[three]),
+            (slice(25, 29), &[one]),
+        ]);
+        let served = table.served(&assignment);
+        let loads: Vec<_> = served.iter().map(|it| it.map(|(_, load)| load.milli())).collect();
+        assert_eq!(loads, [Some(30), None, Some(10), Some(31), Some(6)]);
     }
 }

@@ -134,6 +134,9 @@ impl Report {
         let mut covered = 0;
         let mut load = Load::ZERO;
         for (part, measured) in &self.slices[from..] {
+            if *part == slice {
+                return Some(*measured);
+            }
             let Some(common) = part.overlap(slice) else { break };
             covered += common.width();
             load += load_within(common, *part, *measured, &self.hot);

@@ -1,21 +1,24 @@
-//! The holder of each session.
+//! Finds what belongs to a session in one step. A round does that for each slice, where a tree would take most of its
+//! time.
 
 use crate::task::SessionId;
 
-/// An index of holders by session. Session ids are minted in order, so they usually lie close together and a table
-/// works.
+/// The place of each session in a sorted list. Session ids are minted in order, so they usually lie close together and
+/// a table works.
+#[derive(Clone, Debug)]
 pub(crate) enum SessionIndex {
-    /// The first session, and the holder of each session from there on.
+    /// The first session, and the place of each session from there on.
     Table(u64, Vec<u32>),
-    /// The session of each holder.
+    /// The list itself.
     Sorted(Vec<SessionId>),
 }
 
 impl SessionIndex {
-    /// Makes the index from the session of each holder, in order.
+    /// Makes the index of a sorted list.
     pub(crate) fn new(sessions: Vec<SessionId>) -> Self {
+        debug_assert!(sessions.is_sorted(), "the sessions are in order");
         let (first, last) = (sessions.first(), sessions.last());
-        let span = last.zip(first).map_or(0, |(last, first)| last.0 - first.0 + 1);
+        let span = last.zip(first).map_or(0, |(last, first)| (last.0 - first.0).saturating_add(1));
         if span > 64 * sessions.len() as u64 + 1_024 {
             return Self::Sorted(sessions);
         }
@@ -27,7 +30,7 @@ impl SessionIndex {
         Self::Table(first, table)
     }
 
-    /// Returns the holder of a session.
+    /// Returns the place of a session.
     pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
         match self {
             Self::Table(first, table) => {
@@ -39,5 +42,53 @@ impl SessionIndex {
     }
 }
 
-/// Marks a session without a task.
+/// Marks a session that is not in the list.
 const ABSENT: u32 = u32::MAX;
+
+/// A value for each of a fixed set of sessions.
+#[derive(Clone, Debug)]
+pub(crate) struct PerSession<T> {
+    index: SessionIndex,
+    values: Vec<(SessionId, T)>,
+}
+
+impl<T> PerSession<T> {
+    /// Returns the value of a session, if the session is in the set.
+    pub(crate) fn get(&self, session: SessionId) -> Option<&T> {
+        Some(&self.values[self.index.find(session)? as usize].1)
+    }
+
+    /// Returns the same for changes.
+    pub(crate) fn get_mut(&mut self, session: SessionId) -> Option<&mut T> {
+        Some(&mut self.values[self.index.find(session)? as usize].1)
+    }
+
+    /// Iterates over all sessions in order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &T)> {
+        self.values.iter().map(|(session, value)| (*session, value))
+    }
+}
+
+/// The sessions must come in order.
+impl<T> FromIterator<(SessionId, T)> for PerSession<T> {
+    fn from_iter<I: IntoIterator<Item = (SessionId, T)>>(values: I) -> Self {
+        let values: Vec<(SessionId, T)> = values.into_iter().collect();
+        let index = SessionIndex::new(values.iter().map(|(session, _)| *session).collect());
+        Self { index, values }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_are_found_whether_they_lie_close_or_far_apart() {
+        for ids in [&[][..], &[7, 8, 11], &[7, 8, 1_000_000], &[0, u64::MAX]] {
+            let values: PerSession<u64> = ids.iter().map(|id| (SessionId(*id), *id)).collect();
+            for id in [0, 6, 7, 8, 9, 11, 12, 1_000_000, u64::MAX] {
+                assert_eq!(values.get(SessionId(id)), ids.contains(&id).then_some(&id), "{ids:?}");
+            }
+        }
+    }
+}

@@ -7,6 +7,7 @@ use crate::assignment::Assignment;
 use crate::caller_reports::{CallerReport, TELLING};
 use crate::load::Load;
 use crate::load_table::{LoadTable, OfferedLoad};
+use crate::session_index::PerSession;
 use crate::task::SessionId;
 
 /// The total load offered by callers, by slice of an assignment.
@@ -73,15 +74,18 @@ impl OfferedSums {
             assignment.slices.count(),
             "the sums are for these slices"
         );
-        let mut tasks: BTreeMap<SessionId, LoadComparison> = BTreeMap::new();
+        let mut tasks: PerSession<Option<LoadComparison>> =
+            table.newest().map(|report| (report.session, None)).collect();
+        let mut served = table.served(assignment).into_iter();
         let millis = u64::try_from(self.window.as_millis()).unwrap_or(u64::MAX);
-        for ((slice, assigned), sum) in assignment.slices.iter().zip(&self.slices) {
+        for ((_, assigned), sum) in assignment.slices.iter().zip(&self.slices) {
             let replicas = assigned.replicas.as_slice();
             let each = sum.load.share(1, replicas.len().max(1) as u128);
-            for replica in replicas {
-                let served = table.served(replica.session, replica.since, slice);
-                let Some((_, served)) = served else { continue };
-                let task = tasks.entry(replica.session).or_default();
+            for (replica, served) in replicas.iter().zip(&mut served) {
+                let Some(((_, served), task)) = served.zip(tasks.get_mut(replica.session)) else {
+                    continue;
+                };
+                let task = task.get_or_insert_default();
                 task.counts |= served > Load::ZERO;
                 if !sum.blurred {
                     task.served += served;
@@ -90,7 +94,9 @@ impl OfferedSums {
                 }
             }
         }
-        LoadComparisons(tasks)
+        LoadComparisons(
+            tasks.iter().filter_map(|(session, task)| Some((session, (*task)?))).collect(),
+        )
     }
 }
 

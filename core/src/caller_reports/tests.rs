@@ -220,11 +220,7 @@ fn tasks_that_callers_avoid_are_named_and_nothing_else_is_done() {
     offers.weigh(Time::ZERO, &assignment, &mut table);
     // The task that has left is not listed.
     assert_eq!(offers.totals.outliers, [(SessionId(2), 2), (SessionId(3), 1)].into());
-    for session in 1..=3 {
-        let of =
-            |table: &LoadTable| table.served(SessionId(session), Generation::ZERO, slice(0, 99));
-        assert_eq!(of(&table), of(&before));
-    }
+    assert_eq!(table.served(&assignment), before.served(&assignment));
     // Callers that do not mention a task any longer do not avoid it.
     offers.weigh(Time::ZERO + FIVE * 3, &assignment, &mut table);
     assert!(offers.totals.outliers.is_empty());

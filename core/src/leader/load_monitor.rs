@@ -1,6 +1,5 @@
 //! The load of a job: the reports of its tasks and callers, and the forecast that rounds are planned with.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use crate::hot_keys::{self, HotKeys, HotRange};
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::CheckedReport;
+use crate::session_index::PerSession;
 use crate::sizes::Sizes;
 use crate::task::SessionId;
 use crate::time::Time;
@@ -31,7 +31,7 @@ pub(super) struct LoadMonitor {
     forecast: Forecast,
     sizes: Sizes,
     /// The load of each task, as of the last round.
-    tasks: BTreeMap<SessionId, Load>,
+    tasks: PerSession<Load>,
     pub(super) next_store: Time,
 }
 
@@ -44,7 +44,7 @@ impl LoadMonitor {
             caller_reports: CallerReports::default(),
             forecast: Forecast::new(assignment),
             sizes: Sizes::default(),
-            tasks: BTreeMap::new(),
+            tasks: assignment.per_task(),
             next_store: now + STORE_EVERY,
         }
     }
@@ -68,15 +68,17 @@ impl LoadMonitor {
     /// Updates the forecast with the reports since the last round.
     pub(super) fn update_forecast(&mut self, now: Time, assignment: &Assignment) {
         self.caller_reports.weigh(now, assignment, &mut self.table);
-        self.forecast.update(assignment, &self.table);
+        let loads = self.forecast.update(assignment, &self.table);
         self.sizes.update(assignment, &self.table);
         self.table = LoadTable::default();
-        self.tasks.clear();
-        for ((_, assigned), load) in assignment.slices.iter().zip(self.forecast.loads(assignment)) {
+        self.tasks = assignment.per_task();
+        for ((_, assigned), load) in assignment.slices.iter().zip(loads) {
             let replicas = assigned.replicas.as_slice();
             let each = load.share(1, replicas.len().max(1) as u128);
             for replica in replicas {
-                *self.tasks.entry(replica.session).or_default() += each;
+                if let Some(task) = self.tasks.get_mut(replica.session) {
+                    *task += each;
+                }
             }
         }
         // Until loads are stored, the assignment shows the job as idle.
@@ -88,7 +90,7 @@ impl LoadMonitor {
 
     /// Returns the load of a task, as of the last round.
     pub(super) fn load_of(&self, session: SessionId) -> Load {
-        self.tasks.get(&session).copied().unwrap_or_default()
+        self.tasks.get(session).copied().unwrap_or_default()
     }
 
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or callers report any, and

@@ -1,7 +1,5 @@
 //! Decides when to plan a job's next balancing round, and follows the plan in progress.
 
-use std::collections::BTreeSet;
-
 use crate::assignment::Assignment;
 use crate::generation::Generation;
 use crate::leader::RETRY_AFTER;
@@ -118,7 +116,7 @@ fn newest_session(assignment: &Assignment) -> Option<SessionId> {
 /// without any.
 pub(super) fn is_urgent(job: &Job) -> bool {
     let (assignment, reserved) = (&job.assignment, job.reserved_slices());
-    let mut busy = BTreeSet::new();
+    let mut busy = assignment.per_task::<bool>();
     for (slice, assigned) in assignment.slices.iter() {
         if assigned.replicas.as_slice().is_empty() && !reserved.contains(&slice) {
             return true;
@@ -126,10 +124,14 @@ pub(super) fn is_urgent(job: &Job) -> bool {
         // Slices in a hand-off are already taken care of.
         let settled = assigned.settled();
         let replicas = settled.as_ref().unwrap_or(&assigned.replicas).as_slice();
-        busy.extend(replicas.iter().map(|replica| replica.session));
+        for replica in replicas {
+            if let Some(is_busy) = busy.get_mut(replica.session) {
+                *is_busy = true;
+            }
+        }
     }
-    assignment.tasks.values().any(|task| match task.phase {
-        TaskPhase::Draining => busy.contains(&task.session),
-        TaskPhase::Serving => !busy.contains(&task.session),
+    assignment.tasks.values().zip(busy.iter()).any(|(task, (_, &is_busy))| match task.phase {
+        TaskPhase::Draining => is_busy,
+        TaskPhase::Serving => !is_busy,
     })
 }
