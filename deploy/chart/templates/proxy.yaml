@@ -53,7 +53,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ int .Values.proxy.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ .Values.proxy.terminationGracePeriodSeconds | default 30 | int }}
       {{- include "mandoline.pod" (list . .Values.proxy) | nindent 6 }}
       containers:
         - name: proxy
