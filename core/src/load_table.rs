@@ -95,7 +95,7 @@ impl LoadTable {
     /// Returns what the task of each replica has measured on its slice, in order of the slices and their replicas. Only
     /// windows that began after the task got the slice count.
     pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
-        // Task by task: in order of the slices, each step would wait for another report to come from memory.
+        // Reads the reports task by task. Neighbouring slices have different tasks, so their order would miss the cache.
         let mut asked: PerSession<Vec<(usize, Slice, Generation)>> =
             self.reports.keys().map(|session| (*session, Vec::new())).collect();
         let mut served = Vec::with_capacity(assignment.slices.count());

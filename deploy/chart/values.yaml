@@ -64,7 +64,7 @@ proxy:
   config:
     routes:
       - {job: kv, key: path:1}
-  # Then Kubernetes kills a proxy that stops. Keep it 20 s above `timeouts.grace` of the file.
+  # How long a proxy may take to stop before Kubernetes kills it. Keep it 20 s above `timeouts.grace` in `config`.
   terminationGracePeriodSeconds: 30
   service:
     # ClusterIP, NodePort or LoadBalancer.
