@@ -39,6 +39,7 @@ use crate::messages::buffer_pool::BufferPool;
 use crate::messages::byte_budget::ByteBudget;
 use crate::messages::date::DateHeader;
 use crate::messages::deadline::DeadlinePool;
+use crate::messages::write_batch::WriteBatch;
 use crate::metrics::counters::{CounterId, Counters, RouteCounters};
 use crate::response_cache::ResponseCache;
 use crate::script::RouteScript;
@@ -267,6 +268,8 @@ pub(crate) struct Worker {
     pub(crate) gateway_log_throttle: LogThrottle,
     /// The buffers for connections that have something to read.
     pub(crate) buffers: Rc<BufferPool>,
+    /// The messages to write at the end of the round.
+    pub(crate) writes: Rc<WriteBatch>,
     /// The deadlines of tasks' responses.
     pub(crate) deadlines: DeadlinePool,
     /// The `Date` header of responses.
@@ -293,9 +296,16 @@ impl Worker {
         let flags = config.services.flags.clone();
         // The standard library's hasher is the one source of randomness that needs no dependency.
         let seed = RandomState::new().hash_one(std::thread::current().id());
+        let buffers = Rc::default();
+        let writes = Rc::new(WriteBatch::new(Rc::clone(&buffers)));
         Self {
             pauses: Rc::new(ActivePauses::new(Rc::clone(&queues), flags)),
-            pool: ConnectionPool::new(config.timeouts, config.limits, Arc::clone(&counters)),
+            pool: ConnectionPool::new(
+                config.timeouts,
+                config.limits,
+                Arc::clone(&counters),
+                Rc::clone(&writes),
+            ),
             replay_budget: Rc::new(ByteBudget::new(config.limits.replay_bytes)),
             key_body_budget: Rc::new(ByteBudget::new(config.limits.key_bytes)),
             long_body_turn: Arc::default(),
@@ -306,7 +316,8 @@ impl Worker {
             stopping: Cell::new(false),
             prng: RefCell::new(SplitMix64::seed_from_u64(seed)),
             gateway_log_throttle: LogThrottle::default(),
-            buffers: Rc::default(),
+            buffers,
+            writes,
             deadlines: DeadlinePool::default(),
             date: DateHeader::default(),
             via: ["1.0", "1.1", "2"].map(via),
@@ -322,6 +333,7 @@ impl Worker {
         self.start_jobs(&self.setup(), None);
         let pauses = Rc::clone(&self.pauses);
         self.pool.spawn(async move { pauses.run().await });
+        self.pool.spawn(Rc::clone(&self.writes).run());
     }
 
     /// Returns the settings in force.

@@ -166,6 +166,11 @@ impl ClientInput {
         !self.received.borrow().is_empty()
     }
 
+    /// Returns true if the latest request has been read to its end.
+    pub(crate) fn is_body_over(&self) -> bool {
+        self.body.borrow().is_over()
+    }
+
     /// Begins the body of a request.
     pub(crate) fn begin_body(self: &Rc<Self>, length: BodyLength) -> Http1Body {
         self.has_body.set(length != BodyLength::Exact(0));
@@ -218,7 +223,7 @@ impl ClientInput {
     /// Waits until the client disconnects. It goes unnoticed while a part of the body or another request waits to be read:
     /// see `Presence`.
     pub(crate) fn poll_disconnect(&self, context: &mut Context<'_>) -> Poll<()> {
-        if !self.body.borrow().is_over() {
+        if !self.is_body_over() {
             // Another task may read the body. Its end wakes the connection.
             self.connection.set(Some(context.waker().clone()));
             return Poll::Pending;
@@ -258,7 +263,7 @@ impl ClientInput {
 
     /// Waits until something comes behind the latest request.
     pub(crate) fn poll_behind(&self, context: &Context<'_>) -> Poll<()> {
-        if self.body.borrow().is_over() && self.is_in_head() {
+        if self.is_body_over() && self.is_in_head() {
             return Poll::Ready(());
         }
         self.behind.set(Some(context.waker().clone()));

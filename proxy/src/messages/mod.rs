@@ -7,6 +7,7 @@ pub(crate) mod http2_bodies;
 pub(crate) mod task_request;
 pub(crate) mod outgoing_message;
 pub(crate) mod buffer_pool;
+pub(crate) mod write_batch;
 pub(crate) mod client_input;
 pub(crate) mod request_body;
 pub(crate) mod deadline;

@@ -57,15 +57,8 @@ const LINES_MAX_BYTES: usize = 8 << 10;
 
 impl<B: Body> Default for OutgoingMessage<B> {
     fn default() -> Self {
-        Self::new(BytesMut::new())
-    }
-}
-
-impl<B: Body> OutgoingMessage<B> {
-    /// Creates no message yet. What is short will be copied to the empty buffer.
-    pub(crate) const fn new(buffer: BytesMut) -> Self {
         Self {
-            lines: buffer,
+            lines: BytesMut::new(),
             piece: Bytes::new(),
             tail: b"",
             body: None,
@@ -76,14 +69,14 @@ impl<B: Body> OutgoingMessage<B> {
             needs_flush: false,
         }
     }
-
-    /// Returns the buffer, which is empty once the message is sent.
-    pub(crate) fn into_buffer(self) -> BytesMut {
-        self.lines
-    }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
+    /// Returns the buffer for the head and for short pieces. It is empty once the message is sent.
+    pub(crate) const fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.lines
+    }
+
     /// Begins a request. Its headers name the length of the body, or it is sent in chunks.
     pub(crate) fn begin_request(&mut self, request: TaskRequest<'_, B>) {
         let TaskRequest { method, target, mut headers, body } = request;
@@ -142,7 +135,13 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         self.has_written = false;
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    /// Takes what has come of the body. Returns true if the whole message is in the buffer.
+    pub(crate) fn gather_all(&mut self, context: &mut Context<'_>) -> bool {
+        let is_gathered = self.poll_gather(context).is_ready() && self.body.is_none();
+        is_gathered && self.failure.is_none() && self.piece.is_empty()
+    }
+
+    fn is_over(&self) -> bool {
         self.body.is_none() && self.failure.is_none() && !self.needs_flush && self.is_written()
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::harness::{Backend, Owners, Setup, Stage, config, text, until, within};
+use super::harness::{Backend, Owners, Setup, Stage, config, status, text, until, within};
 use crate::config::listener::{ListenAddress, ListenerConfig, UNIX_MODE};
 use crate::listeners::sockets::SocketsError;
 use crate::proxy::{Proxy, ProxyStartError};
@@ -67,6 +67,25 @@ async fn a_client_that_takes_nothing_is_given_up_there_too() {
     stream.write_all(b"GET /k/a HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
     until("the client to be given up", || stage.stats().abandoned == 1).await;
     until("its connection to end", || stage.stats().connections == 0).await;
+}
+
+#[tokio::test]
+async fn a_queued_response_that_fills_the_socket_arrives_whole() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("proxy.sock");
+    // Only a head is queued however long it is. A Unix socket holds some 200 KiB.
+    const LONG: usize = 900 << 10;
+    let backend = Backend::serve(|_| async { status(204, &[("long", &"x".repeat(LONG))]) }).await;
+    let _stage = Stage::with(Owners::all(backend.address).await, |config: &mut Setup| {
+        config.listeners.push(at(&path));
+        config.limits.header_bytes = 1 << 20;
+        config.timeouts.client_idle = Duration::from_millis(300);
+    });
+    let mut stream = within("a connection", UnixStream::connect(&path)).await.unwrap();
+    stream.write_all(b"GET /k/a HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+    let mut answer = String::new();
+    within("an answer", stream.read_to_string(&mut answer)).await.unwrap();
+    assert!(answer.len() > LONG && answer.ends_with("\r\n\r\n"), "{} bytes", answer.len());
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! A connection of HTTP/1.1: its requests, one after the other, and the tunnel that the last of them may become. One task
 //! reads the socket, serves the requests and writes the responses.
 
+use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -23,11 +24,11 @@ use crate::config::timeouts::Timeouts;
 use crate::identity::client::ClientInfo;
 use crate::listeners::connection::{ClientConnection, SlowHead, last_request};
 use crate::messages::client_input::{ClientInput, HEAD_READ_BYTES};
-use crate::messages::client_stream::BufferedSocket;
+use crate::messages::client_stream::{BufferedSocket, ClientStream};
 use crate::messages::deadline::Deadline;
 use crate::messages::interim_responses::{InterimQueue, InterimSender};
-use crate::messages::outgoing_message::OutgoingMessage;
 use crate::messages::request_body::RequestBody;
+use crate::messages::write_batch::MessageWriter;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::download::Download;
@@ -41,6 +42,7 @@ struct BusyConnection<'a> {
     worker: &'a Rc<Worker>,
     client: Rc<ClientInfo>,
     input: Rc<ClientInput>,
+    writer: Rc<MessageWriter<Download, ClientStream>>,
     heads: HeadReader,
     limits: HeadLimits,
     timeouts: Timeouts,
@@ -121,6 +123,7 @@ impl<'a> BusyConnection<'a> {
             worker,
             client: Rc::new(ClientInfo::new(peer)),
             input: Rc::new(ClientInput::new(stream, received, &worker.buffers)),
+            writer: MessageWriter::new(stream, &worker.writes),
             heads: HeadReader::default(),
             limits: HeadLimits { bytes: limits.header_bytes, headers: limits.headers },
             timeouts,
@@ -140,7 +143,9 @@ impl<'a> BusyConnection<'a> {
     ) -> Option<Rest> {
         let mut busy = Self::new(connection, received);
         loop {
-            let head = match busy.next(stopped.as_mut()).await? {
+            let next = busy.next(stopped.as_mut()).await;
+            poll_fn(|context| busy.poll_last_response(context)).await?;
+            let head = match next? {
                 Ok(head) => head,
                 Err(NoRequest::Refused(error)) => return busy.refuse(error).await,
                 Err(NoRequest::Quiet(until)) => return Some(Rest::Quiet(until)),
@@ -170,6 +175,9 @@ impl<'a> BusyConnection<'a> {
     ) -> Option<Result<RequestHead, NoRequest>> {
         let mut has_begun = false;
         poll_fn(|context| {
+            if !self.writer.is_queued() && ready!(self.poll_last_response(context)).is_none() {
+                return Poll::Ready(None);
+            }
             let read = self.input.poll_head(context, &mut self.heads, &self.limits);
             if let Poll::Ready(read) = read {
                 return Poll::Ready(read.map(|read| read.map_err(NoRequest::Refused)));
@@ -189,7 +197,7 @@ impl<'a> BusyConnection<'a> {
             ready!(self.deadline.poll(context));
             if has_begun {
                 self.worker.counters.count(CounterId::Malformed);
-                debug!(error = %SlowHead, peer = %self.client.address(), "Client connection broke");
+                self.log_broken(&SlowHead);
                 return Poll::Ready(None);
             }
             let is_quiet = Instant::now() < self.idle_until;
@@ -198,10 +206,20 @@ impl<'a> BusyConnection<'a> {
         .await
     }
 
+    /// Writes what the batch has not written of the last response. Ready with `None` if that fails.
+    fn poll_last_response(&self, context: &mut Context<'_>) -> Poll<Option<()>> {
+        let written = ready!(self.writer.poll(context));
+        Poll::Ready(written.map_err(|error| self.log_broken(&error)).ok())
+    }
+
+    fn log_broken(&self, error: &impl Display) {
+        debug!(%error, peer = %self.client.address(), "Client connection broke");
+    }
+
     /// Refuses a head that cannot be read, and ends the connection.
     async fn refuse(&self, error: HeadError) -> Option<Rest> {
         self.worker.counters.count(CounterId::Malformed);
-        debug!(%error, peer = %self.client.address(), "Client connection broke");
+        self.log_broken(&error);
         // What was left for the request before is for nobody.
         drop(self.interims.take());
         let refusal = match error {
@@ -266,12 +284,15 @@ impl<'a> BusyConnection<'a> {
     async fn send(&self, asked: &Asked, mut response: Response<Download>) -> Option<()> {
         let keeps_alive = self.complete(asked, &mut response);
         let (head, body) = response.into_parts();
-        let mut buffer = self.worker.buffers.take();
-        buffer.extend_from_slice(&self.interims.take());
-        let mut outgoing = OutgoingMessage::new(buffer);
-        outgoing.begin_response(&asked.method, head, body);
-        poll_fn(|context| self.poll_send(context, asked, &mut outgoing)).await?;
-        self.worker.buffers.give_back(outgoing.into_buffer());
+        // Only the wait for the next request looks after a queued response.
+        let may_queue = keeps_alive
+            && head.status != StatusCode::SWITCHING_PROTOCOLS
+            && self.input.is_body_over();
+        self.writer.begin(|message| {
+            message.buffer().extend_from_slice(&self.interims.take());
+            message.begin_response(&asked.method, head, body);
+        });
+        poll_fn(|context| self.poll_send(context, asked, may_queue)).await?;
         let is_body_over = poll_fn(|context| self.input.poll_body_end(context)).await;
         if keeps_alive && is_body_over {
             return Some(());
@@ -317,17 +338,18 @@ impl<'a> BusyConnection<'a> {
         keeps_alive
     }
 
-    /// Writes the response. Ready with `None` if it cannot be written to its end.
+    /// Writes the response, or queues it. Ready with `None` if it cannot be written to its end.
     fn poll_send(
         &self,
         context: &mut Context<'_>,
         asked: &Asked,
-        outgoing: &mut OutgoingMessage<Download>,
+        may_queue: bool,
     ) -> Poll<Option<()>> {
-        match outgoing.poll(context, &self.input.stream) {
+        let writer = &self.writer;
+        match if may_queue { writer.poll_or_queue(context) } else { writer.poll(context) } {
             Poll::Ready(Ok(())) => return Poll::Ready(Some(())),
             Poll::Ready(Err(error)) => {
-                debug!(%error, peer = %self.client.address(), "Client connection broke");
+                self.log_broken(&error);
                 if asked.version == Version::HTTP_10 {
                     // A proper end would say that the response is whole. If this fails, nothing else can tell the client.
                     let stream = self.input.stream.borrow();

@@ -23,19 +23,20 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::limits::ProxyLimits;
 use crate::messages::client_body::state::UploadError;
 use crate::messages::client_body::upload::Upload;
-use crate::messages::outgoing_message::{OutgoingMessage, SendError};
+use crate::messages::outgoing_message::SendError;
 use crate::messages::task_request::TaskRequest;
+use crate::messages::write_batch::{MessageWriter, WriteBatch};
 use crate::upstreams::pool::dial::Io;
 use crate::upstreams::pool::fate::Fate;
 
 /// A connection to a task.
 pub(crate) struct Http1Connection {
-    // Shared with the upload if the task answers before it has the whole body.
     io: Rc<RefCell<Io>>,
     received: BytesMut,
     heads: HeadReader,
     limits: HeadLimits,
-    outgoing: OutgoingMessage<Upload>,
+    // Shared with the upload if the task answers before it has the whole body.
+    writer: Rc<MessageWriter<Upload, Io>>,
     // The rest of a request's body, once its answer has begun.
     upload: Option<AbortOnDropHandle<Result<(), Http1Error>>>,
     keeps_alive: bool,
@@ -92,13 +93,14 @@ impl Http1Error {
 const HEAD_READ_BYTES: usize = 8 << 10;
 
 impl Http1Connection {
-    pub(crate) fn new(io: Io, limits: &ProxyLimits) -> Self {
+    pub(crate) fn new(io: Io, limits: &ProxyLimits, batch: &Rc<WriteBatch>) -> Self {
+        let io = Rc::new(RefCell::new(io));
         Self {
-            io: Rc::new(RefCell::new(io)),
+            writer: MessageWriter::new(&io, batch),
+            io,
             received: BytesMut::new(),
             heads: HeadReader::default(),
             limits: HeadLimits { bytes: limits.header_bytes, headers: limits.headers },
-            outgoing: OutgoingMessage::default(),
             upload: None,
             keeps_alive: true,
         }
@@ -126,7 +128,7 @@ impl Http1Connection {
 
     /// Begins to send a request.
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>) {
-        self.outgoing.begin_request(request);
+        self.writer.begin(|message| message.begin_request(request));
     }
 
     /// Sends the request, which has this method, and waits for the head of the final response. Calls `interim` with each
@@ -142,11 +144,10 @@ impl Http1Connection {
         self.keeps_alive &= length != BodyLength::UntilClose
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && framing::keeps_alive(head.version, &head.headers);
-        if !self.outgoing.is_over() {
+        if !self.writer.is_idle() {
             // A client may send its whole body before it reads the answer, so neither may wait for the other.
-            let (mut outgoing, io) = (std::mem::take(&mut self.outgoing), Rc::clone(&self.io));
-            let upload =
-                poll_fn(move |context| outgoing.poll(context, &io).map_err(Http1Error::from));
+            let writer = Rc::clone(&self.writer);
+            let upload = poll_fn(move |context| writer.poll(context).map_err(Http1Error::from));
             self.upload = Some(AbortOnDropHandle::new(spawn_local(upload)));
         }
         Poll::Ready(Ok(response(head, BodyReader::new(length))))
@@ -157,7 +158,7 @@ impl Http1Connection {
         context: &mut Context<'_>,
         interim: &mut impl FnMut(ResponseHead),
     ) -> Poll<Result<ResponseHead, Http1Error>> {
-        match self.outgoing.poll(context, &self.io) {
+        match self.writer.poll_or_queue(context) {
             // A task may refuse a long body with an answer and close the connection. That answer can still be read.
             Poll::Ready(Err(SendError::Broken(_))) => self.keeps_alive = false,
             Poll::Ready(Ok(())) | Poll::Pending => {}
@@ -247,6 +248,7 @@ impl Http1Connection {
 
     /// Returns the socket after a switch to another protocol, with the bytes that came behind the response.
     pub(crate) fn into_parts(self) -> Option<(Io, Bytes)> {
+        drop(self.writer);
         Some((Rc::into_inner(self.io)?.into_inner(), self.received.freeze()))
     }
 }

@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::limits::ProxyLimits;
 use crate::config::timeouts::Timeouts;
 use crate::config::transport::{Endpoint, UpstreamTransport};
+use crate::messages::write_batch::WriteBatch;
 use crate::metrics::counters::{CounterId, Counters, TaskCounters};
 use crate::upstreams::pool::dial::{ConnectError, HttpVersion, TaskSocket};
 use crate::upstreams::pool::http1::Http1Connection;
@@ -40,6 +41,7 @@ pub(crate) struct ConnectionPool {
     timeouts: Cell<Timeouts>,
     limits: Cell<ProxyLimits>,
     counters: Arc<Counters>,
+    writes: Rc<WriteBatch>,
     drivers: TaskTracker,
 }
 
@@ -61,12 +63,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const UNREAD_MAX_BYTES: usize = 16 << 10;
 
 impl ConnectionPool {
-    pub(crate) fn new(timeouts: Timeouts, limits: ProxyLimits, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(
+        timeouts: Timeouts,
+        limits: ProxyLimits,
+        counters: Arc<Counters>,
+        writes: Rc<WriteBatch>,
+    ) -> Self {
         let drivers = TaskTracker::new();
         let (upstreams, gateways) = Default::default();
         let (timeouts, limits) = (Cell::new(timeouts), Cell::new(limits));
         let plain = Rc::default();
-        Self { upstreams, gateways, plain, timeouts, limits, counters, drivers }
+        Self { upstreams, gateways, plain, timeouts, limits, counters, writes, drivers }
     }
 
     /// Goes by other time-outs and limits, for connections that are opened from now on.
@@ -196,7 +203,7 @@ impl ConnectionPool {
         if version == HttpVersion::Negotiated {
             upstream.chosen.set(Some(HttpVersion::Http1));
         }
-        let connection = Box::new(Http1Connection::new(io, &limits));
+        let connection = Box::new(Http1Connection::new(io, &limits, &self.writes));
         Ok(upstream.checkout(Sender::Http1(connection), false))
     }
 

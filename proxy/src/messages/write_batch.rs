@@ -1,0 +1,304 @@
+//! A worker first handles all sockets that are ready, and then writes the short messages of that round together.
+//!
+//! A write wakes the receiver, on another core or outside the virtual machine. If a message comes only now and then, the
+//! receiver sleeps in between, and each write pays for a wake-up. A batch pays for one.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use http_body::Body;
+use tokio::io::AsyncWrite;
+use tokio::task::coop::unconstrained;
+
+use crate::messages::buffer_pool::BufferPool;
+use crate::messages::outgoing_message::{OutgoingMessage, SendError};
+
+/// The messages that one worker writes at the end of the round.
+pub(crate) struct WriteBatch {
+    // Weak, so that a request that was given up is not sent.
+    writers: RefCell<Vec<Weak<dyn QueuedWrite>>>,
+    // Wakes `run`.
+    waker: Cell<Option<Waker>>,
+    buffers: Rc<BufferPool>,
+}
+
+/// A full batch is written at once, so that the first message does not wait for thousands of requests.
+const BATCH_MAX: usize = 64;
+
+impl WriteBatch {
+    pub(crate) fn new(buffers: Rc<BufferPool>) -> Self {
+        Self { writers: RefCell::default(), waker: Cell::new(None), buffers }
+    }
+
+    /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so this one comes last in
+    /// a round.
+    pub(crate) async fn run(self: Rc<Self>) {
+        unconstrained(poll_fn(|context| {
+            self.write();
+            self.waker.set(Some(context.waker().clone()));
+            Poll::Pending
+        }))
+        .await
+    }
+
+    fn push(&self, writer: Weak<dyn QueuedWrite>) {
+        if self.writers.borrow().len() == BATCH_MAX {
+            self.write();
+        }
+        self.writers.borrow_mut().push(writer);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    fn write(&self) {
+        for writer in self.writers.borrow_mut().drain(..).filter_map(|writer| writer.upgrade()) {
+            writer.write();
+        }
+    }
+}
+
+/// A connection with a message in the batch.
+trait QueuedWrite {
+    /// Writes the message. Wakes the connection's task only if some of the message is left, or the write failed.
+    fn write(&self);
+}
+
+/// The sending side of a connection of HTTP/1.1.
+pub(crate) struct MessageWriter<B: Body, S> {
+    socket: Rc<RefCell<S>>,
+    message: RefCell<OutgoingMessage<B>>,
+    state: RefCell<WriteState<B::Error>>,
+    batch: Rc<WriteBatch>,
+}
+
+enum WriteState<E> {
+    Idle,
+    /// Nobody has polled the message yet.
+    Begun,
+    /// The message is in the batch. The waker is that of the connection's task.
+    Queued(Waker),
+    Writing,
+    /// The batch could not write the message.
+    Failed(SendError<E>),
+}
+
+impl<B, S> MessageWriter<B, S>
+where
+    B: Body<Data = Bytes> + Unpin + 'static,
+    S: AsyncWrite + Unpin + 'static,
+{
+    pub(crate) fn new(socket: &Rc<RefCell<S>>, batch: &Rc<WriteBatch>) -> Rc<Self> {
+        Rc::new(Self {
+            socket: Rc::clone(socket),
+            message: RefCell::default(),
+            state: RefCell::new(WriteState::Idle),
+            batch: Rc::clone(batch),
+        })
+    }
+
+    /// Begins a message. The one before must be over.
+    pub(crate) fn begin(&self, begin: impl FnOnce(&mut OutgoingMessage<B>)) {
+        debug_assert!(self.is_idle(), "a connection sends one message at a time");
+        let message = &mut *self.message.borrow_mut();
+        *message.buffer() = self.batch.buffers.take();
+        begin(message);
+        self.state.replace(WriteState::Begun);
+    }
+
+    /// Returns true if the last message is written, or [`Self::poll`] has reported its failure.
+    pub(crate) fn is_idle(&self) -> bool {
+        matches!(*self.state.borrow(), WriteState::Idle)
+    }
+
+    pub(crate) fn is_queued(&self) -> bool {
+        matches!(*self.state.borrow(), WriteState::Queued(_))
+    }
+
+    /// Like [`Self::poll`], but leaves a new message to the batch if it is short and complete. Ready in that case, too.
+    /// If the batch cannot write all of it, the task is woken and has to call [`Self::poll`].
+    pub(crate) fn poll_or_queue(
+        self: &Rc<Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), SendError<B::Error>>> {
+        let is_new = matches!(*self.state.borrow(), WriteState::Begun);
+        if !is_new || !self.message.borrow_mut().gather_all(context) {
+            return self.poll(context);
+        }
+        self.batch.push(Rc::<Self>::downgrade(self));
+        self.state.replace(WriteState::Queued(context.waker().clone()));
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes what there is, without waiting for the batch. Ready when the message is written to its end, or cannot be.
+    pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<Result<(), SendError<B::Error>>> {
+        if self.is_idle() {
+            return Poll::Ready(Ok(()));
+        }
+        let written = match self.state.replace(WriteState::Writing) {
+            WriteState::Failed(error) => Err(error),
+            _ => ready!(self.message.borrow_mut().poll(context, &self.socket)),
+        };
+        self.state.replace(WriteState::Idle);
+        self.batch.buffers.give_back(std::mem::take(self.message.borrow_mut().buffer()));
+        Poll::Ready(written)
+    }
+}
+
+impl<B, S> QueuedWrite for MessageWriter<B, S>
+where
+    B: Body<Data = Bytes> + Unpin + 'static,
+    S: AsyncWrite + Unpin + 'static,
+{
+    fn write(&self) {
+        // The connection may have written the message itself meanwhile.
+        if !self.is_queued() {
+            return;
+        }
+        let WriteState::Queued(waker) = self.state.replace(WriteState::Writing) else { return };
+        match self.poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(Ok(())) => return,
+            Poll::Ready(Err(error)) => drop(self.state.replace(WriteState::Failed(error))),
+            Poll::Pending => {}
+        }
+        waker.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::Wake;
+
+    use futures_util::FutureExt as _;
+    use http::{Method, Response};
+    use http_body_util::Full;
+    use tokio::io::{AsyncReadExt as _, DuplexStream, duplex};
+
+    use super::*;
+
+    const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+
+    #[test]
+    fn the_batch_writes_short_messages_and_wakes_nobody() {
+        let batch = batch();
+        let (mut run, batch_wakes) = (pin!(Rc::clone(&batch).run()), Arc::<Wakes>::default());
+        let waker = Waker::from(Arc::clone(&batch_wakes));
+        assert!(run.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        let mut connections = [(); 3].map(|()| Connection::answer(&batch, 100, "ok"));
+        assert_eq!(connections.each_mut().map(Connection::received), ["", "", ""]);
+        assert_eq!(batch_wakes.count(), 1);
+        assert!(run.poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!(connections.each_mut().map(Connection::received), [RESPONSE; 3]);
+        assert!(connections.iter().all(|one| one.writer.is_idle() && one.wakes.count() == 0));
+    }
+
+    #[test]
+    fn a_long_message_does_not_wait_for_the_batch() {
+        let body = "x".repeat(5_000);
+        assert!(Connection::answer(&batch(), 10_000, &body).received().ends_with(&body));
+    }
+
+    #[test]
+    fn a_full_batch_is_written_at_once() {
+        let batch = batch();
+        let mut connections = [(); BATCH_MAX + 1].map(|()| Connection::answer(&batch, 100, "ok"));
+        let received = connections.each_mut().map(Connection::received);
+        assert_eq!(received[..BATCH_MAX], [RESPONSE; BATCH_MAX]);
+        assert_eq!(received[BATCH_MAX], "");
+    }
+
+    #[test]
+    fn a_message_that_its_connection_wrote_is_not_written_again() {
+        let batch = batch();
+        let mut connection = Connection::answer(&batch, 100, "ok");
+        assert!(matches!(connection.poll(), Poll::Ready(Ok(()))));
+        assert_eq!(connection.received(), RESPONSE);
+        batch.write();
+        assert_eq!(connection.received(), "");
+    }
+
+    #[test]
+    fn the_connection_writes_what_did_not_fit() {
+        let batch = batch();
+        let mut connection = Connection::answer(&batch, 30, "ok");
+        batch.write();
+        assert_eq!(connection.wakes.count(), 1);
+        let first = connection.received();
+        assert!(matches!(connection.poll(), Poll::Ready(Ok(()))));
+        assert_eq!(first + &connection.received(), RESPONSE);
+    }
+
+    #[test]
+    fn the_connection_learns_that_nothing_was_written() {
+        let batch = batch();
+        let mut connection = Connection::answer(&batch, 100, "ok");
+        connection.peer = duplex(1).0;
+        batch.write();
+        assert_eq!(connection.wakes.count(), 1);
+        assert!(matches!(connection.poll(), Poll::Ready(Err(SendError::Untouched(_)))));
+    }
+
+    #[test]
+    fn a_message_that_was_given_up_is_not_written() {
+        let batch = batch();
+        let Connection { writer, mut peer, .. } = Connection::answer(&batch, 100, "ok");
+        drop(writer);
+        batch.write();
+        assert_eq!(peer.read(&mut [0]).now_or_never().unwrap().unwrap(), 0);
+    }
+
+    fn batch() -> Rc<WriteBatch> {
+        Rc::new(WriteBatch::new(Rc::default()))
+    }
+
+    struct Connection {
+        writer: Rc<MessageWriter<Full<Bytes>, DuplexStream>>,
+        peer: DuplexStream,
+        wakes: Arc<Wakes>,
+    }
+
+    impl Connection {
+        /// Sends a response on a connection that holds `room` bytes.
+        fn answer(batch: &Rc<WriteBatch>, room: usize, body: &str) -> Self {
+            let (socket, peer) = duplex(room);
+            let writer = MessageWriter::new(&Rc::new(RefCell::new(socket)), batch);
+            let (head, body) = Response::new(Full::from(body.to_owned())).into_parts();
+            writer.begin(|message| message.begin_response(&Method::GET, head, body));
+            let wakes = Arc::<Wakes>::default();
+            let sent = writer.poll_or_queue(&mut Context::from_waker(&Arc::clone(&wakes).into()));
+            assert!(matches!(sent, Poll::Ready(Ok(()))));
+            Self { writer, peer, wakes }
+        }
+
+        fn poll(&self) -> Poll<Result<(), SendError<std::convert::Infallible>>> {
+            self.writer.poll(&mut Context::from_waker(Waker::noop()))
+        }
+
+        fn received(&mut self) -> String {
+            let mut bytes = Vec::with_capacity(10_000);
+            drop(self.peer.read_buf(&mut bytes).now_or_never());
+            String::from_utf8(bytes).unwrap()
+        }
+    }
+
+    #[derive(Default)]
+    struct Wakes(AtomicUsize);
+
+    impl Wakes {
+        fn count(&self) -> usize {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
