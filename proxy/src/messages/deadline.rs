@@ -2,8 +2,9 @@
 
 use std::cell::RefCell;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A deadline that moves often.
@@ -36,12 +37,15 @@ impl Deadline {
         if is_set && !timer.is_elapsed() {
             return Poll::Pending;
         }
-        self.waker = Some(context.waker().clone());
-        while timer.deadline() < self.at {
-            ready!(timer.as_mut().poll(context));
+        while timer.as_mut().poll(context).is_ready() {
+            if timer.deadline() >= self.at {
+                return Poll::Ready(());
+            }
             timer.as_mut().reset(self.at);
         }
-        timer.as_mut().poll(context)
+        // If the task has used up its budget, the timer has not taken the waker.
+        self.waker = has_budget_remaining().then(|| context.waker().clone());
+        Poll::Pending
     }
 }
 
@@ -86,6 +90,19 @@ mod tests {
         }
         poll_fn(|context| deadline.poll(context)).await;
         assert_eq!(began.elapsed(), 9 * second);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_expires_though_its_task_had_no_budget_at_first() {
+        let began = Instant::now();
+        let second = Duration::from_secs(1);
+        let mut deadline = Deadline::new(began + second);
+        while has_budget_remaining() {
+            tokio::task::coop::consume_budget().await;
+        }
+        let expired = poll_fn(|context| deadline.poll(context));
+        tokio::time::timeout(10 * second, expired).await.unwrap();
+        assert_eq!(began.elapsed(), second);
     }
 
     #[tokio::test(start_paused = true)]
