@@ -193,13 +193,15 @@ async fn grace(worker: &Worker, handed_over: &CancellationToken) {
         return sleep_until(until).await;
     }
     loop {
-        let now = Instant::now();
-        if worker.holds_requests() {
-            until = now + grace;
-        } else if until <= now {
+        let is_holding = worker.holds_requests();
+        if !is_holding && until <= Instant::now() {
             return;
         }
         sleep(HELD_LOOK_EVERY).await;
+        // The last request may have been released just now.
+        if is_holding {
+            until = Instant::now() + grace;
+        }
     }
 }
 

@@ -735,10 +735,10 @@ async fn a_proxy_that_stops_lets_those_go_on_whose_pause_ends_in_time() {
 async fn a_proxy_that_was_taken_over_from_holds_its_requests_until_their_pause_is_over() {
     let backend = Backend::echo("task").await;
     let owners = Owners::all(backend.address).await;
-    let grace = |config: &mut Setup| config.timeouts.grace = SHORT / 4;
+    let grace = |config: &mut Setup| config.timeouts.grace = 2 * SHORT;
     let (Stage { proxy, owners: _owners }, operator) = paused_stage(owners, grace).await;
     // The pause ends long after the grace period.
-    operator.add(1, order("job=kv", 4 * SHORT));
+    operator.add(1, order("job=kv", 7 * SHORT));
     let (mut wire, tally) = (Wire::connect(proxy.local_addr()).await, proxy.totals());
     until("the pause to be in force", || !tally.stats().pauses.is_empty()).await;
     wire.send(GET).await;
