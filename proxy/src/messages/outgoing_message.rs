@@ -135,7 +135,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         self.has_written = false;
     }
 
-    /// Takes what has come of the body. Returns true if the whole message is in the buffer.
+    /// Buffers the available part of the body. Returns true if the whole message is in the buffer.
     pub(crate) fn gather_all(&mut self, context: &mut Context<'_>) -> bool {
         let is_gathered = self.poll_gather(context).is_ready() && self.body.is_none();
         is_gathered && self.failure.is_none() && self.piece.is_empty()

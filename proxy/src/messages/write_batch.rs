@@ -1,7 +1,7 @@
 //! A worker first handles all sockets that are ready, and then writes the short messages of that round together.
 //!
-//! A write wakes the receiver, on another core or outside the virtual machine. If a message comes only now and then, the
-//! receiver sleeps in between, and each write pays for a wake-up. A batch pays for one.
+//! A write may have to wake the receiver on another core, which is dear in a virtual machine. If messages come one by one,
+//! the receiver sleeps in between, and each write pays for a wake-up. A batch pays for one.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -9,6 +9,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http_body::Body;
 use tokio::io::AsyncWrite;
 use tokio::task::coop::unconstrained;
@@ -18,14 +19,15 @@ use crate::messages::outgoing_message::{OutgoingMessage, SendError};
 
 /// The messages that one worker writes at the end of the round.
 pub(crate) struct WriteBatch {
-    // Weak, so that a request that was given up is not sent.
+    // Weak, so that the batch keeps no socket open.
     writers: RefCell<Vec<Weak<dyn QueuedWrite>>>,
     // Wakes `run`.
     waker: Cell<Option<Waker>>,
     buffers: Rc<BufferPool>,
 }
 
-/// A full batch is written at once, so that the first message does not wait for thousands of requests.
+/// A full batch is written immediately, so that its first message does not wait for thousands of requests. With 64
+/// messages, the wake-up is a small part of the cost.
 const BATCH_MAX: usize = 64;
 
 impl WriteBatch {
@@ -33,14 +35,14 @@ impl WriteBatch {
         Self { writers: RefCell::default(), waker: Cell::new(None), buffers }
     }
 
-    /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so this one comes last in
-    /// a round.
+    /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so this task runs
+    /// after those that were already ready.
     pub(crate) async fn run(self: Rc<Self>) {
-        unconstrained(poll_fn(|context| {
+        poll_fn(|context| {
             self.write();
             self.waker.set(Some(context.waker().clone()));
             Poll::Pending
-        }))
+        })
         .await
     }
 
@@ -55,9 +57,10 @@ impl WriteBatch {
     }
 
     fn write(&self) {
-        for writer in self.writers.borrow_mut().drain(..).filter_map(|writer| writer.upgrade()) {
-            writer.write();
-        }
+        let writers = &mut *self.writers.borrow_mut();
+        let writers = writers.drain(..).filter_map(|writer| writer.upgrade());
+        // These writes are not the work of the running task, so they must not use up its budget.
+        unconstrained(async { writers.for_each(|writer| writer.write()) }).now_or_never();
     }
 }
 
@@ -68,7 +71,7 @@ trait QueuedWrite {
 }
 
 /// The sending side of a connection of HTTP/1.1.
-pub(crate) struct MessageWriter<B: Body, S> {
+pub(crate) struct MessageWriter<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> {
     socket: Rc<RefCell<S>>,
     message: RefCell<OutgoingMessage<B>>,
     state: RefCell<WriteState<B::Error>>,
@@ -86,11 +89,7 @@ enum WriteState<E> {
     Failed(SendError<E>),
 }
 
-impl<B, S> MessageWriter<B, S>
-where
-    B: Body<Data = Bytes> + Unpin + 'static,
-    S: AsyncWrite + Unpin + 'static,
-{
+impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
     pub(crate) fn new(socket: &Rc<RefCell<S>>, batch: &Rc<WriteBatch>) -> Rc<Self> {
         Rc::new(Self {
             socket: Rc::clone(socket),
@@ -118,12 +117,15 @@ where
         matches!(*self.state.borrow(), WriteState::Queued(_))
     }
 
-    /// Like [`Self::poll`], but leaves a new message to the batch if it is short and complete. Ready in that case, too.
-    /// If the batch cannot write all of it, the task is woken and has to call [`Self::poll`].
+    /// Like [`Self::poll`], but queues a new message if it is short and complete, and returns `Ready`. If the batch cannot
+    /// write the whole message, it wakes the task, which has to call [`Self::poll`].
     pub(crate) fn poll_or_queue(
         self: &Rc<Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Result<(), SendError<B::Error>>> {
+    ) -> Poll<Result<(), SendError<B::Error>>>
+    where
+        Self: 'static,
+    {
         let is_new = matches!(*self.state.borrow(), WriteState::Begun);
         if !is_new || !self.message.borrow_mut().gather_all(context) {
             return self.poll(context);
@@ -133,7 +135,7 @@ where
         Poll::Ready(Ok(()))
     }
 
-    /// Writes what there is, without waiting for the batch. Ready when the message is written to its end, or cannot be.
+    /// Writes the message without waiting for the batch. Ready when the message is complete or the write fails.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<Result<(), SendError<B::Error>>> {
         if self.is_idle() {
             return Poll::Ready(Ok(()));
@@ -143,16 +145,20 @@ where
             _ => ready!(self.message.borrow_mut().poll(context, &self.socket)),
         };
         self.state.replace(WriteState::Idle);
-        self.batch.buffers.give_back(std::mem::take(self.message.borrow_mut().buffer()));
+        // The last piece of a body would keep the whole buffer that it was read into.
+        self.batch.buffers.give_back(std::mem::take(self.message.take().buffer()));
         Poll::Ready(written)
     }
 }
 
-impl<B, S> QueuedWrite for MessageWriter<B, S>
-where
-    B: Body<Data = Bytes> + Unpin + 'static,
-    S: AsyncWrite + Unpin + 'static,
-{
+impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> Drop for MessageWriter<B, S> {
+    fn drop(&mut self) {
+        // Some clients send a request and disconnect without waiting. The task should still get it.
+        self.write();
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> QueuedWrite for MessageWriter<B, S> {
     fn write(&self) {
         // The connection may have written the message itself meanwhile.
         if !self.is_queued() {
@@ -175,7 +181,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::Wake;
 
-    use futures_util::FutureExt as _;
     use http::{Method, Response};
     use http_body_util::Full;
     use tokio::io::{AsyncReadExt as _, DuplexStream, duplex};
@@ -199,13 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_does_not_wait_for_the_batch() {
-        let body = "x".repeat(5_000);
-        assert!(Connection::answer(&batch(), 10_000, &body).received().ends_with(&body));
+    fn a_long_message_is_written_immediately_and_its_memory_is_freed() {
+        let body = Bytes::from(vec![b'x'; 5_000]);
+        let mut connection = Connection::answer(&batch(), 10_000, body.clone());
+        assert!(connection.received().as_bytes().ends_with(&body));
+        assert!(body.is_unique());
     }
 
     #[test]
-    fn a_full_batch_is_written_at_once() {
+    fn a_full_batch_is_written_immediately() {
         let batch = batch();
         let mut connections = [(); BATCH_MAX + 1].map(|()| Connection::answer(&batch, 100, "ok"));
         let received = connections.each_mut().map(Connection::received);
@@ -245,12 +252,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_was_given_up_is_not_written() {
+    fn a_connection_writes_its_queued_message_before_it_closes() {
         let batch = batch();
         let Connection { writer, mut peer, .. } = Connection::answer(&batch, 100, "ok");
         drop(writer);
-        batch.write();
-        assert_eq!(peer.read(&mut [0]).now_or_never().unwrap().unwrap(), 0);
+        let mut received = String::new();
+        peer.read_to_string(&mut received).now_or_never().unwrap().unwrap();
+        assert_eq!(received, RESPONSE);
     }
 
     fn batch() -> Rc<WriteBatch> {
@@ -265,10 +273,10 @@ mod tests {
 
     impl Connection {
         /// Sends a response on a connection that holds `room` bytes.
-        fn answer(batch: &Rc<WriteBatch>, room: usize, body: &str) -> Self {
+        fn answer(batch: &Rc<WriteBatch>, room: usize, body: impl Into<Bytes>) -> Self {
             let (socket, peer) = duplex(room);
             let writer = MessageWriter::new(&Rc::new(RefCell::new(socket)), batch);
-            let (head, body) = Response::new(Full::from(body.to_owned())).into_parts();
+            let (head, body) = Response::new(Full::new(body.into())).into_parts();
             writer.begin(|message| message.begin_response(&Method::GET, head, body));
             let wakes = Arc::<Wakes>::default();
             let sent = writer.poll_or_queue(&mut Context::from_waker(&Arc::clone(&wakes).into()));

@@ -164,6 +164,31 @@ async fn a_client_that_leaves_takes_its_request_with_it() {
     assert_eq!(stage.stats().failed, 0);
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_request_reaches_its_task_though_the_client_does_not_wait() {
+    let (tell, mut heads) = mpsc::unbounded_channel();
+    let backend = Backend::raw(move |stream| {
+        let (tell, mut wire) = (tell.clone(), Wire::of(stream));
+        async move {
+            wire.head().await;
+            wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+            tell.send(wire.head().await).unwrap();
+        }
+    })
+    .await;
+    let stage = Stage::new(Owners::all(backend.address).await);
+    let mut client = stage.connect().await;
+    client.send("GET /k/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    client.head().await;
+    // The request and the end of the connection arrive in one segment.
+    socket2::SockRef::from(&client.stream).set_tcp_cork(true).unwrap();
+    client.send("POST /k/a/beacon HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
+    drop(client);
+    let head = within("the request", heads.recv()).await.unwrap();
+    assert!(head.starts_with("POST /k/a/beacon "), "{head}");
+}
+
 #[tokio::test]
 async fn a_client_that_leaves_in_the_middle_of_an_answer_ends_it() {
     let (pieces, answer) = piecewise();

@@ -206,7 +206,7 @@ impl<'a> BusyConnection<'a> {
         .await
     }
 
-    /// Writes what the batch has not written of the last response. Ready with `None` if that fails.
+    /// Writes the rest of the previous response. Ready with `None` if that fails.
     fn poll_last_response(&self, context: &mut Context<'_>) -> Poll<Option<()>> {
         let written = ready!(self.writer.poll(context));
         Poll::Ready(written.map_err(|error| self.log_broken(&error)).ok())
@@ -284,7 +284,7 @@ impl<'a> BusyConnection<'a> {
     async fn send(&self, asked: &Asked, mut response: Response<Download>) -> Option<()> {
         let keeps_alive = self.complete(asked, &mut response);
         let (head, body) = response.into_parts();
-        // Only the wait for the next request looks after a queued response.
+        // Only the wait for the next request finishes a queued response, so queue only if another request may follow.
         let may_queue = keeps_alive
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && self.input.is_body_over();

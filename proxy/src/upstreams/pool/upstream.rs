@@ -274,7 +274,7 @@ impl Checkout {
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>) -> SentRequest {
         match &mut self.sender {
             Sender::Http1(connection) => {
-                connection.send(request);
+                connection.send(request, self.reused);
                 SentRequest::Http1
             }
             Sender::Http2(slot) => SentRequest::Http2(slot.send(request)),
