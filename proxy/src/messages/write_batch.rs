@@ -41,9 +41,9 @@ impl WriteBatch {
         poll_fn(|context| {
             self.write();
             self.waker.set(Some(context.waker().clone()));
-            Poll::Pending
+            Poll::<()>::Pending
         })
-        .await
+        .await;
     }
 
     fn push(&self, writer: Weak<dyn QueuedWrite>) {

@@ -258,6 +258,8 @@ const FIRST_READ_BYTES: usize = 2048;
 mod tests {
     use super::*;
     use crate::identity::client::ClientInfo;
+    use crate::messages::write_batch::MessageWriter;
+    use crate::stages::download::Download;
 
     /// Returns the size of what a function with five arguments returns.
     fn size_of_result<A, B, C, D, E, R>(_: impl Fn(A, B, C, D, E) -> R) -> usize {
@@ -275,9 +277,11 @@ mod tests {
     /// The allocator keeps blocks of one size together, and gives back only pages that are all free. An idle connection keeps blocks of
     /// 256 and 512 bytes. A block of such a size that only a busy connection needs would stay as a hole between them.
     #[test]
-    fn the_client_of_a_busy_connection_leaves_no_hole_between_idle_ones() {
-        // `Rc` adds two counts.
-        let bytes = size_of::<ClientInfo>() + 16;
-        assert!(bytes <= 224 || (257..=448).contains(&bytes), "{bytes} bytes");
+    fn a_busy_connection_leaves_no_hole_between_idle_ones() {
+        for bytes in [size_of::<ClientInfo>(), size_of::<MessageWriter<Download, ClientStream>>()] {
+            // `Rc` adds two counts.
+            let bytes = bytes + 16;
+            assert!(bytes <= 224 || (257..=448).contains(&bytes), "{bytes} bytes");
+        }
     }
 }
