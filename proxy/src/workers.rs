@@ -268,7 +268,7 @@ pub(crate) struct Worker {
     pub(crate) gateway_log_throttle: LogThrottle,
     /// The buffers for connections that have something to read.
     pub(crate) buffers: Rc<BufferPool>,
-    /// The messages to write at the end of the round.
+    /// The short messages that wait to be written together.
     pub(crate) writes: Rc<WriteBatch>,
     /// The deadlines of tasks' responses.
     pub(crate) deadlines: DeadlinePool,

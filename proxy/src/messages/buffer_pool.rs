@@ -41,8 +41,9 @@ impl BufferPool {
         self.0.borrow_mut().pop().unwrap_or_default()
     }
 
-    /// Keeps an empty buffer for the next who needs one.
-    pub(crate) fn give_back(&self, buffer: BytesMut) {
+    /// Empties a buffer, and keeps it for the next connection.
+    pub(crate) fn give_back(&self, mut buffer: BytesMut) {
+        buffer.clear();
         let mut buffers = self.0.borrow_mut();
         if buffers.len() < BUFFERS_MAX {
             buffers.push(buffer);

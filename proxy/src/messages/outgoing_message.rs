@@ -19,7 +19,7 @@ use tokio::io::AsyncWrite;
 
 use crate::messages::task_request::TaskRequest;
 
-/// A message that is sent, or none.
+/// A message that is sent, or none. It is not used for a second message.
 pub(crate) struct OutgoingMessage<B: Body> {
     // The head, the lines between chunks and short pieces of the body. Behind it comes `piece`, and then `tail`.
     lines: BytesMut,
@@ -132,7 +132,6 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         if self.is_chunked && self.body.is_none() {
             self.end(HeaderMap::new());
         }
-        self.has_written = false;
     }
 
     /// Buffers the available part of the body. Returns true if the whole message is in the buffer.
@@ -151,19 +150,6 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
 
     /// Writes what there is. Ready when the message is written to its end, or cannot be.
     pub(crate) fn poll(
-        &mut self,
-        context: &mut Context<'_>,
-        io: &RefCell<impl AsyncWrite + Unpin>,
-    ) -> Poll<Result<(), SendError<B::Error>>> {
-        let polled = self.poll_write(context, io);
-        if let Poll::Ready(Err(_)) = polled {
-            // Nothing more can be sent.
-            *self = Self::default();
-        }
-        polled
-    }
-
-    fn poll_write(
         &mut self,
         context: &mut Context<'_>,
         io: &RefCell<impl AsyncWrite + Unpin>,

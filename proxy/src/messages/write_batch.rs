@@ -1,6 +1,6 @@
-//! A worker first handles all sockets that are ready, and then writes the short messages of that round together.
+//! A worker first handles all sockets that are ready, and then writes their short messages together.
 //!
-//! A write may have to wake the receiver on another core, which is dear in a virtual machine. If messages come one by one,
+//! A write may have to wake the receiver on another core, which is expensive in a virtual machine. If messages come one by one,
 //! the receiver sleeps in between, and each write pays for a wake-up. A batch pays for one.
 
 use std::cell::{Cell, RefCell};
@@ -17,7 +17,7 @@ use tokio::task::coop::unconstrained;
 use crate::messages::buffer_pool::BufferPool;
 use crate::messages::outgoing_message::{OutgoingMessage, SendError};
 
-/// The messages that one worker writes at the end of the round.
+/// The messages that one worker writes once it has handled all ready sockets.
 pub(crate) struct WriteBatch {
     // Weak, so that the batch keeps no socket open.
     writers: RefCell<Vec<Weak<dyn QueuedWrite>>>,
@@ -80,8 +80,8 @@ pub(crate) struct MessageWriter<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + U
 
 enum WriteState<E> {
     Idle,
-    /// Nobody has polled the message yet.
-    Begun,
+    /// The message is new, and may wait for the batch.
+    Queueable,
     /// The message is in the batch. The waker is that of the connection's task.
     Queued(Waker),
     Writing,
@@ -99,13 +99,13 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
         })
     }
 
-    /// Begins a message. The one before must be over.
-    pub(crate) fn begin(&self, begin: impl FnOnce(&mut OutgoingMessage<B>)) {
+    /// Begins a message. The one before must be over. Without `may_queue`, the message never waits for the batch.
+    pub(crate) fn begin(&self, may_queue: bool, begin: impl FnOnce(&mut OutgoingMessage<B>)) {
         debug_assert!(self.is_idle(), "a connection sends one message at a time");
         let message = &mut *self.message.borrow_mut();
         *message.buffer() = self.batch.buffers.take();
         begin(message);
-        self.state.replace(WriteState::Begun);
+        self.state.replace(if may_queue { WriteState::Queueable } else { WriteState::Writing });
     }
 
     /// Returns true if the last message is written, or [`Self::poll`] has reported its failure.
@@ -126,8 +126,8 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
     where
         Self: 'static,
     {
-        let is_new = matches!(*self.state.borrow(), WriteState::Begun);
-        if !is_new || !self.message.borrow_mut().gather_all(context) {
+        let may_queue = matches!(*self.state.borrow(), WriteState::Queueable);
+        if !may_queue || !self.message.borrow_mut().gather_all(context) {
             return self.poll(context);
         }
         self.batch.push(Rc::<Self>::downgrade(self));
@@ -252,6 +252,17 @@ mod tests {
     }
 
     #[test]
+    fn the_next_connection_gets_no_bytes_of_a_failed_message() {
+        let batch = batch();
+        let mut failed = Connection::answer(&batch, 100, "secret");
+        failed.peer = duplex(1).0;
+        batch.write();
+        let mut next = Connection::answer(&batch, 100, "ok");
+        batch.write();
+        assert_eq!(next.received(), RESPONSE);
+    }
+
+    #[test]
     fn a_connection_writes_its_queued_message_before_it_closes() {
         let batch = batch();
         let Connection { writer, mut peer, .. } = Connection::answer(&batch, 100, "ok");
@@ -277,7 +288,7 @@ mod tests {
             let (socket, peer) = duplex(room);
             let writer = MessageWriter::new(&Rc::new(RefCell::new(socket)), batch);
             let (head, body) = Response::new(Full::new(body.into())).into_parts();
-            writer.begin(|message| message.begin_response(&Method::GET, head, body));
+            writer.begin(true, |message| message.begin_response(&Method::GET, head, body));
             let wakes = Arc::<Wakes>::default();
             let sent = writer.poll_or_queue(&mut Context::from_waker(&Arc::clone(&wakes).into()));
             assert!(matches!(sent, Poll::Ready(Ok(()))));

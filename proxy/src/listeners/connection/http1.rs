@@ -288,11 +288,11 @@ impl<'a> BusyConnection<'a> {
         let may_queue = keeps_alive
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && self.input.is_body_over();
-        self.writer.begin(|message| {
+        self.writer.begin(may_queue, |message| {
             message.buffer().extend_from_slice(&self.interims.take());
             message.begin_response(&asked.method, head, body);
         });
-        poll_fn(|context| self.poll_send(context, asked, may_queue)).await?;
+        poll_fn(|context| self.poll_send(context, asked)).await?;
         let is_body_over = poll_fn(|context| self.input.poll_body_end(context)).await;
         if keeps_alive && is_body_over {
             return Some(());
@@ -339,14 +339,8 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Writes the response, or queues it. Ready with `None` if it cannot be written to its end.
-    fn poll_send(
-        &self,
-        context: &mut Context<'_>,
-        asked: &Asked,
-        may_queue: bool,
-    ) -> Poll<Option<()>> {
-        let writer = &self.writer;
-        match if may_queue { writer.poll_or_queue(context) } else { writer.poll(context) } {
+    fn poll_send(&self, context: &mut Context<'_>, asked: &Asked) -> Poll<Option<()>> {
+        match self.writer.poll_or_queue(context) {
             Poll::Ready(Ok(())) => return Poll::Ready(Some(())),
             Poll::Ready(Err(error)) => {
                 self.log_broken(&error);

@@ -40,7 +40,6 @@ pub(crate) struct Http1Connection {
     // The rest of a request's body, once its answer has begun.
     upload: Option<AbortOnDropHandle<Result<(), Http1Error>>>,
     keeps_alive: bool,
-    may_queue: bool,
 }
 
 /// The reasons why a request got no answer, or only a part of one.
@@ -104,7 +103,6 @@ impl Http1Connection {
             limits: HeadLimits { bytes: limits.header_bytes, headers: limits.headers },
             upload: None,
             keeps_alive: true,
-            may_queue: false,
         }
     }
 
@@ -131,8 +129,7 @@ impl Http1Connection {
     /// Begins to send a request. `is_checked` says that [`Self::is_open`] has just found nothing to read. Only then may the
     /// request wait for the batch. Otherwise a read could come before the write, and hide that nothing was sent.
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>, is_checked: bool) {
-        self.may_queue = is_checked;
-        self.writer.begin(|message| message.begin_request(request));
+        self.writer.begin(is_checked, |message| message.begin_request(request));
     }
 
     /// Sends the request, which has this method, and waits for the head of the final response. Calls `interim` with each
@@ -162,8 +159,7 @@ impl Http1Connection {
         context: &mut Context<'_>,
         interim: &mut impl FnMut(ResponseHead),
     ) -> Poll<Result<ResponseHead, Http1Error>> {
-        let writer = &self.writer;
-        match if self.may_queue { writer.poll_or_queue(context) } else { writer.poll(context) } {
+        match self.writer.poll_or_queue(context) {
             // A task may refuse a long body with an answer and close the connection. That answer can still be read.
             Poll::Ready(Err(SendError::Broken(_))) => self.keeps_alive = false,
             Poll::Ready(Ok(())) | Poll::Pending => {}
