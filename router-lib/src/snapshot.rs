@@ -53,6 +53,8 @@ pub struct Snapshot {
     assignment: Arc<Assignment>,
     /// The load cap above which keys spill, relative to the mean, if the job allows spill.
     pub(crate) spill: Option<Ratio>,
+    /// True if any slice is being released. If false, a lookup need not read the key's slice.
+    is_any_releasing: bool,
     /// The first key and the replicas of each slice, in order. One extra entry at the end gives each slice a next one.
     entries: Box<[SliceEntry]>,
     /// The task for all keys of a bucket, as an index into `tasks`, or [`SEARCH_SLICES`].
@@ -91,8 +93,9 @@ impl Snapshot {
             let place = tasks.binary_search_by_key(&session, |task| task.session);
             place.expect("replicas name tasks of the assignment") as u32
         };
-        let mut many = Vec::new();
+        let (mut many, mut is_any_releasing) = (Vec::new(), false);
         let mut entry = |(slice, assigned): (Slice, &SliceAssignment)| {
+            is_any_releasing |= assigned.is_releasing();
             let replicas = assigned.replicas.as_slice();
             let at = match replicas {
                 [] => 0,
@@ -108,11 +111,19 @@ impl Snapshot {
         let mut entries: Vec<SliceEntry> = assignment.slices.iter().map(&mut entry).collect();
         let (table, starts, shift) = table(&entries);
         entries.push(SliceEntry { first: u64::MAX, at: 0, replicas: 0 });
-        let spill = assignment.spill;
-        let sessions = tasks.iter().map(|task| task.session).collect();
-        let (entries, many) = (entries.into(), many.into());
-        let gauges = Box::default();
-        Self { assignment, spill, entries, table, starts, shift, tasks, sessions, gauges, many }
+        Self {
+            spill: assignment.spill,
+            is_any_releasing,
+            entries: entries.into(),
+            table,
+            starts,
+            shift,
+            sessions: tasks.iter().map(|task| task.session).collect(),
+            tasks,
+            gauges: Box::default(),
+            many: many.into(),
+            assignment,
+        }
     }
 
     /// Prepares an assignment for a clerk, with its counts for each task.
@@ -332,6 +343,11 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
     /// Returns the slice's entry in the assignment.
     pub fn assigned(&self) -> &SliceAssignment {
         self.held.assignment.slices.value_at(self.held.index_of(self.key))
+    }
+
+    /// Returns true if the owner is releasing the slice. No task accepts new work on it then.
+    pub fn is_releasing(&self) -> bool {
+        self.held.is_any_releasing && self.assigned().is_releasing()
     }
 
     /// Returns all replicas of the slice. They include this task, unless the request is spilled.

@@ -192,7 +192,7 @@ impl OwnerLookup {
                     sent: found.sent().filter(|_| is_it),
                     call: RefCell::new(is_it.then(|| found.begin())),
                     is_spilled: is_it && found.is_spilled(),
-                    is_releasing: found.assigned().is_releasing(),
+                    is_releasing: found.is_releasing(),
                 }
             }
             RegionRoute::Gateway(region) => RequestTarget {
