@@ -12,7 +12,7 @@ use crate::conditional::has_validator;
 use crate::directives::Directives;
 use crate::freshness::{Freshness, Usability};
 use crate::groups::{CACHE_GROUPS, groups};
-use crate::vary::{CookieNames, Selection};
+use crate::vary::{CookieNames, Selection, copy};
 
 /// The head of a stored response, and the requests that it answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,5 +163,6 @@ fn storable(response: &HeaderMap) -> HeaderMap {
     for name in NOT_STORED {
         headers.remove(*name);
     }
+    headers.values_mut().for_each(|value| *value = copy(value));
     headers
 }

@@ -238,3 +238,14 @@ fn a_client_gets_the_part_that_it_asks_for() {
         assert_eq!(requested_part(&headers(request), &stored, 10), expected, "{request}");
     }
 }
+
+#[test]
+fn a_stored_head_shares_no_memory_with_its_response() {
+    let response = headers("cache-control: max-age=60");
+    let stored =
+        StoredHead::new(&HeaderMap::new(), false, None, StatusCode::OK, &response, arrival(0));
+    let stored = stored.unwrap().for_client(Duration::ZERO);
+    let [stored, received] = [&stored, &response].map(|head| head["cache-control"].as_bytes());
+    assert_eq!(stored, received);
+    assert_ne!(stored.as_ptr(), received.as_ptr());
+}

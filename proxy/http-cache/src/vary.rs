@@ -97,7 +97,7 @@ impl Selection {
             // `*` is not a name, and neither is nonsense.
             let name = HeaderName::from_bytes(name).ok().filter(|name| name.as_str() != "*")?;
             if name != COOKIE || cookies.is_none() {
-                let values = values(request, &name);
+                let values = request.get_all(&name).iter().map(copy).collect();
                 selection.push((name, Chosen::Lines(values)));
             }
         }
@@ -116,7 +116,7 @@ impl Selection {
     /// Returns true if the response answers a request with these headers.
     pub fn matches(&self, request: &HeaderMap) -> bool {
         self.0.iter().all(|(name, chosen)| match chosen {
-            Chosen::Lines(lines) => *lines == values(request, name),
+            Chosen::Lines(lines) => lines.iter().eq(request.get_all(name)),
             Chosen::Cookies(cookies) => {
                 cookies.iter().all(|(name, values)| *values == cookie(request, name))
             }
@@ -124,8 +124,11 @@ impl Selection {
     }
 }
 
-fn values(headers: &HeaderMap, name: &HeaderName) -> Vec<HeaderValue> {
-    headers.get_all(name).iter().cloned().collect()
+/// Copies a value for the cache. A clone would keep the whole buffer that its message was read into.
+pub(crate) fn copy(value: &HeaderValue) -> HeaderValue {
+    let mut copy = HeaderValue::from_bytes(value.as_bytes()).expect("a header's value is valid");
+    copy.set_sensitive(value.is_sensitive());
+    copy
 }
 
 /// Returns the values of a cookie. A client can send several with the same name.
