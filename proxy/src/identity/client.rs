@@ -171,7 +171,8 @@ pub(crate) struct Host(pub(crate) HeaderValue);
 
 impl Host {
     pub(crate) fn as_str(&self) -> Option<&str> {
-        self.0.to_str().ok().filter(|host| !host.is_empty())
+        // `is_host` admits only ASCII, and `from_utf8` is faster than `to_str`.
+        str::from_utf8(self.0.as_bytes()).ok().filter(|host| !host.is_empty())
     }
 }
 

@@ -22,8 +22,10 @@ impl Deadline {
     }
 
     pub(crate) fn set(&mut self, at: Instant) {
-        self.at = at;
-        if let Some(timer) = self.timer.as_mut().filter(|timer| at < timer.deadline()) {
+        // Most deadlines move later and skip the timer, which saves a cache miss.
+        let is_earlier = at < std::mem::replace(&mut self.at, at);
+        if let Some(timer) = self.timer.as_mut().filter(|timer| is_earlier && at < timer.deadline())
+        {
             timer.as_mut().reset(at);
             self.waker = None;
         }
