@@ -266,7 +266,7 @@ pub(crate) struct Worker {
     pub(crate) pseudonym: String,
     /// Limits the log lines about gateways that reject requests.
     pub(crate) gateway_log_throttle: LogThrottle,
-    /// The buffers for connections that have something to read.
+    /// The buffers for clients' connections that have something to read.
     pub(crate) buffers: Rc<BufferPool>,
     /// The short messages that wait to be written together.
     pub(crate) writes: Rc<WriteBatch>,
@@ -296,8 +296,7 @@ impl Worker {
         let flags = config.services.flags.clone();
         // The standard library's hasher is the one source of randomness that needs no dependency.
         let seed = RandomState::new().hash_one(std::thread::current().id());
-        let buffers = Rc::default();
-        let writes = Rc::new(WriteBatch::new(Rc::clone(&buffers)));
+        let writes = Rc::default();
         Self {
             pauses: Rc::new(ActivePauses::new(Rc::clone(&queues), flags)),
             pool: ConnectionPool::new(
@@ -316,7 +315,7 @@ impl Worker {
             stopping: Cell::new(false),
             prng: RefCell::new(SplitMix64::seed_from_u64(seed)),
             gateway_log_throttle: LogThrottle::default(),
-            buffers,
+            buffers: Rc::default(),
             writes,
             deadlines: DeadlinePool::default(),
             date: DateHeader::default(),

@@ -100,12 +100,13 @@ impl HeadReader {
         })
     }
 
-    /// Takes the head of a request off the front of the buffer. Returns `None` if its end has not come.
+    /// Takes the head of a request off the front of the buffer. Returns `None` if its end has not come. The head
+    /// is boxed, since each caller on its way would copy it.
     pub fn request(
         &mut self,
         buffer: &mut BytesMut,
         limits: &HeadLimits,
-    ) -> Result<Option<RequestHead>, HeadError> {
+    ) -> Result<Option<Box<RequestHead>>, HeadError> {
         let Some(head) = self.next(buffer, limits)? else {
             // Another protocol, such as TLS, may never send what ends a head.
             let is_text = |first: &u8| first.is_ascii_graphic() || b"\r\n".contains(first);
@@ -167,7 +168,7 @@ const TWO_LENGTHS: &str =
 const FRAGMENT: &str = "the request target has a fragment: remove # and everything after it";
 
 /// Parses the head of a request.
-fn request(head: &Bytes, limits: &HeadLimits) -> Result<RequestHead, HeadError> {
+fn request(head: &Bytes, limits: &HeadLimits) -> Result<Box<RequestHead>, HeadError> {
     with_lines(limits.headers, |lines| {
         let mut parsed = httparse::Request::new(&mut []);
         check(ParserConfig::default().parse_request_with_uninit_headers(&mut parsed, head, lines))?;
@@ -189,7 +190,7 @@ fn request(head: &Bytes, limits: &HeadLimits) -> Result<RequestHead, HeadError> 
             memchr(b'#', target.as_bytes()).map(|_| FRAGMENT)
         };
         let uri = Uri::from_maybe_shared(head.slice_ref(target.as_bytes()));
-        Ok(RequestHead {
+        Ok(Box::new(RequestHead {
             method: Method::from_bytes(method.as_bytes()).map_err(|_| HeadError::Malformed)?,
             target: uri.map_err(|_| HeadError::Malformed)?,
             version,
@@ -197,7 +198,7 @@ fn request(head: &Bytes, limits: &HeadLimits) -> Result<RequestHead, HeadError> 
             length,
             keeps_alive,
             ambiguity,
-        })
+        }))
     })
 }
 
@@ -424,7 +425,7 @@ mod tests {
 
     /// Feeds text in pieces of each length, and returns the request.
     #[track_caller]
-    fn read_request(text: &[u8]) -> Result<Option<RequestHead>, HeadError> {
+    fn read_request(text: &[u8]) -> Result<Option<Box<RequestHead>>, HeadError> {
         let mut first = None;
         for length in 1..=text.len() {
             let (mut reader, mut buffer) = (HeadReader::default(), BytesMut::new());

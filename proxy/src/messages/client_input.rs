@@ -149,7 +149,7 @@ impl ClientInput {
         context: &mut Context<'_>,
         heads: &mut HeadReader,
         limits: &HeadLimits,
-    ) -> Poll<Option<Result<RequestHead, HeadError>>> {
+    ) -> Poll<Option<Result<Box<RequestHead>, HeadError>>> {
         loop {
             let head = heads.request(&mut self.received.borrow_mut(), limits).transpose();
             if head.is_some() {

@@ -256,6 +256,11 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
 
     fn advance(&mut self, mut written: usize) {
         (self.has_written, self.needs_flush) = (true, true);
+        if written >= self.lines.len() {
+            // `clear` keeps the whole capacity for the next message. `Buf::advance` does not.
+            written -= self.lines.len();
+            self.lines.clear();
+        }
         for part in [&mut self.lines as &mut dyn Buf, &mut self.piece, &mut self.tail] {
             let here = written.min(part.remaining());
             part.advance(here);

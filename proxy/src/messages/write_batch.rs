@@ -18,12 +18,14 @@ use crate::messages::buffer_pool::BufferPool;
 use crate::messages::outgoing_message::{OutgoingMessage, SendError};
 
 /// The messages that one worker writes once it has handled all ready sockets.
+#[derive(Default)]
 pub(crate) struct WriteBatch {
     // Weak, so that the batch keeps no socket open.
     writers: RefCell<Vec<Weak<dyn QueuedWrite>>>,
     // Wakes `run`.
     waker: Cell<Option<Waker>>,
-    buffers: Rc<BufferPool>,
+    // Separate from the read buffers, so that a write buffer stays as small as its message.
+    buffers: BufferPool,
 }
 
 /// A full batch is written immediately, so that its first message does not wait for thousands of requests. With 64
@@ -31,10 +33,6 @@ pub(crate) struct WriteBatch {
 const BATCH_MAX: usize = 64;
 
 impl WriteBatch {
-    pub(crate) fn new(buffers: Rc<BufferPool>) -> Self {
-        Self { writers: RefCell::default(), waker: Cell::new(None), buffers }
-    }
-
     /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so this task runs
     /// after those that were already ready.
     pub(crate) async fn run(self: Rc<Self>) {
@@ -273,7 +271,7 @@ mod tests {
     }
 
     fn batch() -> Rc<WriteBatch> {
-        Rc::new(WriteBatch::new(Rc::default()))
+        Rc::default()
     }
 
     struct Connection {

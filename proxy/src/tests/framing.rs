@@ -1,6 +1,10 @@
 //! The boundaries between requests, in cases that the corpus cannot express: sequences of several exchanges, and
 //! clients with other HTTP versions.
 
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
 use super::harness::{Backend, Owners, Stage, Wire, show, status, text};
 
 #[tokio::test]
@@ -216,4 +220,34 @@ async fn a_request_for_options_goes_as_far_as_it_says() {
         let heard = stage.talk(&request).await;
         assert!(heard.starts_with("HTTP/1.1 200 ") && heard.contains(wanted), "{heard}");
     }
+}
+
+#[tokio::test]
+async fn half_a_head_survives_the_responses_of_other_connections() {
+    let go_on = Arc::new(Notify::new());
+    let waits = Arc::clone(&go_on);
+    let backend = Backend::raw(move |stream| {
+        let go_on = Arc::clone(&waits);
+        async move {
+            let mut wire = Wire::of(stream);
+            while !wire.head().await.contains("/slow") {
+                wire.send("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nquick").await;
+            }
+            wire.send("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 201 Created\r\nx-half: on").await;
+            go_on.notified().await;
+            wire.send("ly\r\ncontent-length: 4\r\n\r\nslow").await;
+        }
+    })
+    .await;
+    let stage = Stage::new(Owners::all(backend.address).await);
+    let (mut slow, mut quick) = (stage.connect().await, stage.connect().await);
+    slow.send("GET /kv/slow HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert!(slow.head().await.starts_with("HTTP/1.1 103"));
+    for _ in 0..3 {
+        quick.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        assert!(quick.read_to("quick").await.starts_with("HTTP/1.1 200"));
+    }
+    go_on.notify_one();
+    let answer = slow.read_to("slow").await;
+    assert!(answer.starts_with("HTTP/1.1 201 Created\r\nx-half: only\r\n"), "{answer}");
 }

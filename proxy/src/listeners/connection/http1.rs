@@ -150,12 +150,12 @@ impl<'a> BusyConnection<'a> {
                 Err(NoRequest::Refused(error)) => return busy.refuse(error).await,
                 Err(NoRequest::Quiet(until)) => return Some(Rest::Quiet(until)),
             };
-            let RequestHead { version, keeps_alive, .. } = head;
+            let RequestHead { version, keeps_alive, .. } = *head;
             let asked = Asked { method: head.method.clone(), version, keeps_alive };
             let switch =
                 head.headers.contains_key(header::UPGRADE).then(ProtocolSwitch::connection);
             let response = {
-                let served = pin!(busy.serve(head, switch.clone()));
+                let served = pin!(busy.serve(*head, switch.clone()));
                 busy.response(served).await?
             };
             busy.send(&asked, response).await?;
@@ -172,7 +172,7 @@ impl<'a> BusyConnection<'a> {
     async fn next(
         &mut self,
         mut stopped: Pin<&mut impl Future<Output = ()>>,
-    ) -> Option<Result<RequestHead, NoRequest>> {
+    ) -> Option<Result<Box<RequestHead>, NoRequest>> {
         let mut has_begun = false;
         poll_fn(|context| {
             if !self.writer.is_queued() && ready!(self.poll_last_response(context)).is_none() {

@@ -32,7 +32,9 @@ use crate::stages::observe::Exchange;
 use crate::trace::TraceContext;
 use crate::upstreams::pool::dial::{ConnectError, HttpVersion};
 use crate::upstreams::pool::fate::Fate;
-use crate::upstreams::pool::upstream::{Checkout, ExchangeError, ResponseBody, Upstream};
+use crate::upstreams::pool::upstream::{
+    Checkout, ExchangeError, ResponseBody, TaskResponse, Upstream,
+};
 use crate::upstreams::target::{NextHop, RequestTarget};
 
 /// How often a connection may turn out of no use before the task counts as not reached: one that lets each request go by GOAWAY or
@@ -125,7 +127,7 @@ async fn send(
     trace: Option<TraceContext>,
     checkout: &mut Checkout,
     limit: Duration,
-) -> Result<Result<Response<ResponseBody>, (Fate, ExchangeError)>, AttemptError> {
+) -> Result<Result<TaskResponse, (Fate, ExchangeError)>, AttemptError> {
     let ForwardedRequest { worker, head, body, .. } = forwarded;
     if let Err(closed) = poll_fn(|context| checkout.poll_room(context)).await {
         return Ok(Err(closed));
@@ -150,9 +152,9 @@ async fn send(
 /// Waits until the body of a model's answer begins. Servers send the head while the request is still in their queue. As
 /// long as the client has not got the head, another server can answer.
 async fn first_token(
-    response: Response<ResponseBody>,
+    response: TaskResponse,
     checkout: &mut Checkout,
-) -> Result<Response<ResponseBody>, (Fate, ExchangeError)> {
+) -> Result<TaskResponse, (Fate, ExchangeError)> {
     if response.status() == StatusCode::OK && !response.body().is_over() {
         let begun =
             poll_fn(|context| checkout.poll_body(context, response.body(), has_no_token)).await;

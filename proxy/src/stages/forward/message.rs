@@ -27,12 +27,12 @@ use crate::stages::forward::retry::AttemptError;
 use crate::stages::incoming_request::Admitted;
 use crate::stages::upgrade::task_accepts;
 use crate::trace::TraceContext;
-use crate::upstreams::pool::upstream::{Checkout, ResponseBody};
+use crate::upstreams::pool::upstream::{Checkout, ResponseBody, TaskResponse};
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::{Worker, WorkerSetup};
 
 /// A task's answer and the connection it comes on.
-pub(crate) type Answer = (Response<ResponseBody>, Box<Checkout>);
+pub(crate) type Answer = (TaskResponse, Box<Checkout>);
 
 /// A request on its way to a task, a server of a pool, or a gateway. It is the same for every try.
 pub(crate) struct ForwardedRequest<'a> {
@@ -143,7 +143,7 @@ pub(crate) fn refused(response: &Response<ResponseBody>, is_grpc: bool) -> Optio
 
 /// Takes an answer over: what belongs to this hop ends here.
 pub(crate) fn accept(
-    mut response: Response<ResponseBody>,
+    mut response: TaskResponse,
     checkout: Box<Checkout>,
     upgrade: Option<&HeaderValue>,
 ) -> Result<Answer, AttemptError> {

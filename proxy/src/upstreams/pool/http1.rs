@@ -21,6 +21,7 @@ use tokio_util::io::poll_read_buf;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::limits::ProxyLimits;
+use crate::messages::buffer_pool::BufferPool;
 use crate::messages::client_body::state::UploadError;
 use crate::messages::client_body::upload::Upload;
 use crate::messages::outgoing_message::SendError;
@@ -33,6 +34,8 @@ use crate::upstreams::pool::fate::Fate;
 pub(crate) struct Http1Connection {
     io: Rc<RefCell<Io>>,
     received: BytesMut,
+    // Lends the buffer until a response needs a second read. From then on the buffer grows, and the connection keeps it.
+    buffers: Option<Rc<BufferPool>>,
     heads: HeadReader,
     limits: HeadLimits,
     // Shared with the upload if the task answers before it has the whole body.
@@ -93,12 +96,18 @@ impl Http1Error {
 const HEAD_READ_BYTES: usize = 8 << 10;
 
 impl Http1Connection {
-    pub(crate) fn new(io: Io, limits: &ProxyLimits, batch: &Rc<WriteBatch>) -> Self {
+    pub(crate) fn new(
+        io: Io,
+        limits: &ProxyLimits,
+        batch: &Rc<WriteBatch>,
+        buffers: &Rc<BufferPool>,
+    ) -> Self {
         let io = Rc::new(RefCell::new(io));
         Self {
             writer: MessageWriter::new(&io, batch),
             io,
             received: BytesMut::new(),
+            buffers: Some(Rc::clone(buffers)),
             heads: HeadReader::default(),
             limits: HeadLimits { bytes: limits.header_bytes, headers: limits.headers },
             upload: None,
@@ -110,6 +119,14 @@ impl Http1Connection {
     pub(crate) fn is_reusable(&self) -> bool {
         // An idle connection has nothing to read.
         self.keeps_alive && self.received.is_empty()
+    }
+
+    /// Gives back the borrowed buffer of an idle connection.
+    pub(crate) fn release_buffer(&mut self) {
+        debug_assert!(self.received.is_empty(), "an idle connection has nothing to read");
+        if let Some(buffers) = self.buffers.as_ref().filter(|_| self.received.capacity() > 0) {
+            buffers.give_back(std::mem::take(&mut self.received));
+        }
     }
 
     /// Returns true if the task has not closed the idle connection, as far as is known here.
@@ -169,7 +186,7 @@ impl Http1Connection {
             match self.heads.response(&mut self.received, &self.limits)? {
                 Some(head) if is_interim(head.status) => interim(head),
                 Some(head) => return Poll::Ready(Ok(head)),
-                None if ready!(self.poll_read(context, HEAD_READ_BYTES))? == 0 => {
+                None if ready!(self.poll_read_head(context))? == 0 => {
                     return Poll::Ready(Err(Http1Error::Closed));
                 }
                 None => {}
@@ -228,11 +245,21 @@ impl Http1Connection {
         }
     }
 
+    fn poll_read_head(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, Http1Error>> {
+        let Some(buffers) = self.buffers.as_ref().filter(|_| self.received.is_empty()) else {
+            return self.poll_read(context, HEAD_READ_BYTES);
+        };
+        let io = &mut *self.io.borrow_mut();
+        let read = buffers.poll_read(context, io, &mut self.received, HEAD_READ_BYTES);
+        read.map_err(Http1Error::Broken)
+    }
+
     fn poll_read(
         &mut self,
         context: &mut Context<'_>,
         bytes: usize,
     ) -> Poll<Result<usize, Http1Error>> {
+        self.buffers = None;
         self.received.reserve(bytes);
         let mut io = self.io.borrow_mut();
         poll_read_buf(Pin::new(&mut *io), context, &mut self.received).map_err(Http1Error::Broken)

@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::limits::ProxyLimits;
 use crate::config::timeouts::Timeouts;
 use crate::config::transport::{Endpoint, UpstreamTransport};
+use crate::messages::buffer_pool::BufferPool;
 use crate::messages::write_batch::WriteBatch;
 use crate::metrics::counters::{CounterId, Counters, TaskCounters};
 use crate::upstreams::pool::dial::{ConnectError, HttpVersion, TaskSocket};
@@ -42,6 +43,8 @@ pub(crate) struct ConnectionPool {
     limits: Cell<ProxyLimits>,
     counters: Arc<Counters>,
     writes: Rc<WriteBatch>,
+    // Read buffers. Short responses all reuse one buffer, which stays in the processor's cache.
+    buffers: Rc<BufferPool>,
     drivers: TaskTracker,
 }
 
@@ -72,8 +75,8 @@ impl ConnectionPool {
         let drivers = TaskTracker::new();
         let (upstreams, gateways) = Default::default();
         let (timeouts, limits) = (Cell::new(timeouts), Cell::new(limits));
-        let plain = Rc::default();
-        Self { upstreams, gateways, plain, timeouts, limits, counters, writes, drivers }
+        let (plain, buffers) = Default::default();
+        Self { upstreams, gateways, plain, timeouts, limits, counters, writes, buffers, drivers }
     }
 
     /// Goes by other time-outs and limits, for connections that are opened from now on.
@@ -203,7 +206,7 @@ impl ConnectionPool {
         if version == HttpVersion::Negotiated {
             upstream.chosen.set(Some(HttpVersion::Http1));
         }
-        let connection = Box::new(Http1Connection::new(io, &limits, &self.writes));
+        let connection = Box::new(Http1Connection::new(io, &limits, &self.writes, &self.buffers));
         Ok(upstream.checkout(Sender::Http1(connection), false))
     }
 

@@ -85,6 +85,9 @@ pub(crate) enum SentRequest {
     Http2(Http2Request),
 }
 
+/// A task's response, boxed so that the dozen futures on its way do not copy it.
+pub(crate) type TaskResponse = Box<Response<ResponseBody>>;
+
 /// The body of a task's response. [`Checkout::poll_frame`] reads it.
 pub(crate) enum ResponseBody {
     Http1(BodyReader),
@@ -202,10 +205,11 @@ impl Upstream {
     }
 
     /// Keeps a connection for the next request, or closes it if there can be none.
-    pub(crate) fn keep(&self, connection: Box<Http1Connection>) {
+    pub(crate) fn keep(&self, mut connection: Box<Http1Connection>) {
         if !connection.is_reusable() {
             return;
         }
+        connection.release_buffer();
         let since = self.swept.get();
         self.used.set(since);
         let mut idle = self.idle.borrow_mut();
@@ -289,17 +293,17 @@ impl Checkout {
         sent: &mut SentRequest,
         method: &Method,
         interim: &mut impl FnMut(ResponseHead),
-    ) -> Poll<Result<Response<ResponseBody>, (Fate, ExchangeError)>> {
+    ) -> Poll<Result<TaskResponse, (Fate, ExchangeError)>> {
         Poll::Ready(match (&mut self.sender, sent) {
             (Sender::Http1(connection), SentRequest::Http1) => {
                 match ready!(connection.poll_response(context, method, interim)) {
-                    Ok(response) => Ok(response.map(ResponseBody::Http1)),
+                    Ok(response) => Ok(Box::new(response.map(ResponseBody::Http1))),
                     Err(error) => Err((error.fate(), error.into())),
                 }
             }
             (Sender::Http2(slot), SentRequest::Http2(request)) => {
                 match ready!(slot.poll_response(context, request)) {
-                    Ok(response) => Ok(response.map(ResponseBody::Http2)),
+                    Ok(response) => Ok(Box::new(response.map(ResponseBody::Http2))),
                     Err(error) => Err((error.fate(), error.into())),
                 }
             }
