@@ -9,12 +9,12 @@ from queue import Empty, Queue
 
 
 class Mock(ThreadingHTTPServer):
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, full: bytes) -> None:
         super().__init__(("127.0.0.1", port), Handler)
         self.connections = 0
         self.watches: list[Queue[bytes]] = []
         # Each watch begins with this event.
-        self.full = b""
+        self.full = full
 
     def verify_request(self, *_: object) -> bool:
         self.connections += 1
@@ -57,8 +57,8 @@ def event(name: str, data: object) -> bytes:
 
 
 @contextmanager
-def mock(port: int = 0) -> Iterator[Mock]:
-    with Mock(port) as server:
+def mock(port: int = 0, full: bytes = b"") -> Iterator[Mock]:
+    with Mock(port, full) as server:
         threading.Thread(target=server.serve_forever, args=[0.05]).start()
         try:
             yield server
