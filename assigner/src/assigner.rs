@@ -2,6 +2,7 @@
 //! of the shutdown.
 
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use mandoline_distributor::server::guard::AccessGuard;
 use mandoline_distributor::server::job_access::{HubSource, JobAccess};
 use mandoline_distributor::server::load_relay::LoadRelay;
 use mandoline_distributor::server::port::{PortSecurity, ServeError, job_routes, serve};
+use mandoline_distributor::server::process_metrics::with_process_metrics;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -195,6 +197,7 @@ impl Assigner {
             guard: entrance.guard(),
             metrics,
             alarms,
+            database: config.data.join(raft::disk::FILE),
         });
         let calls = Routes::new(tasks)
             .add_service(admin.clone().server())
@@ -365,6 +368,8 @@ struct NodePages {
     guard: AccessGuard,
     metrics: AssignerMetrics,
     alarms: AlarmBoard,
+    /// The file with the log and the snapshot.
+    database: PathBuf,
 }
 
 impl StatusPages for NodePages {
@@ -411,6 +416,7 @@ impl StatusPages for NodePages {
             last_log: status.last_log.unwrap_or_default(),
             applied: status.applied.unwrap_or_default(),
             members: status.members.len(),
+            disk_bytes: std::fs::metadata(&self.database).map_or(0, |file| file.len()),
             watchers: self.hub.watchers(),
             lagging_watchers: self.hub.lagging_watchers().len(),
             sessions: self.sessions.count(),
@@ -429,7 +435,7 @@ impl StatusPages for NodePages {
             }),
             callers: callers.remove(name).unwrap_or_default(),
         });
-        self.metrics.page(&node, jobs, &self.alarms.alarms())
+        with_process_metrics(&self.metrics.page(&node, jobs, &self.alarms.alarms()))
     }
 }
 

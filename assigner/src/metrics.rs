@@ -36,6 +36,8 @@ pub struct NodeReading {
     pub applied: u64,
     /// The number of members.
     pub members: usize,
+    /// The size of the file with the log and the snapshot.
+    pub disk_bytes: u64,
     /// The open streams of watchers.
     pub watchers: usize,
     /// The watchers without the newest assignment of their job.
@@ -135,7 +137,7 @@ const ADMIN_CALLS: &str = "mandoline_assigner_admin_calls";
 const ADMIN_FORWARDED: &str = "mandoline_assigner_admin_forwarded";
 
 /// The node.
-const NODE: [MetricRow<NodeReading>; 11] = [
+const NODE: [MetricRow<NodeReading>; 12] = [
     MetricRow::gauge("mandoline_assigner_leading", "1 while this node is the leader.", |node| {
         node.leading as i64
     }),
@@ -158,6 +160,11 @@ const NODE: [MetricRow<NodeReading>; 11] = [
     MetricRow::gauge("mandoline_assigner_members", "Members of the cluster.", |node| {
         node.members as i64
     }),
+    MetricRow::gauge(
+        "mandoline_assigner_disk_bytes",
+        "Size of the file with the log and the snapshot.",
+        |node| node.disk_bytes as i64,
+    ),
     MetricRow::gauge(
         "mandoline_assigner_watchers",
         "Open streams of watchers on this node.",
@@ -356,6 +363,7 @@ mod tests {
             last_log: 101,
             applied: 100,
             members: 3,
+            disk_bytes: 4_096,
             watchers: 12,
             lagging_watchers: 2,
             sessions: 11,

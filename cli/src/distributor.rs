@@ -26,6 +26,7 @@ use mandoline_distributor::server::access::connector;
 use mandoline_distributor::server::metric_table::{MetricRow, record};
 use mandoline_distributor::server::open_metrics::{self, OpenMetricsRecorder};
 use mandoline_distributor::server::port::FollowerPort;
+use mandoline_distributor::server::process_metrics::with_process_metrics;
 use mandoline_input::overlay;
 use mandoline_input::text::{self, Text};
 use mandoline_input::units::HumanDuration;
@@ -222,7 +223,7 @@ impl FollowedJobs {
             (labels!("job" => clerk.job().to_string()), (clerk.assignment(), clerk.state()))
         };
         let jobs: Vec<_> = self.jobs.iter().map(reading).collect();
-        let page = metrics_page(self.hub.watchers(), &jobs);
+        let page = with_process_metrics(&metrics_page(self.hub.watchers(), &jobs));
         ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], page).into_response()
     }
 }

@@ -17,6 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mandoline_distributor::cross_site::{CrossSiteError, KnownHosts, check_origin};
 use mandoline_distributor::server::connections::{ConnectionSlot, PortConnections};
 use mandoline_distributor::server::open_metrics;
+use mandoline_distributor::server::process_metrics::with_process_metrics;
 use serde_json::Value;
 #[cfg(target_os = "linux")]
 use socket2::SockRef;
@@ -61,7 +62,9 @@ impl AdminServer {
         }
         let reads = matches!(*request.method(), Method::GET | Method::HEAD);
         match (request.uri().path(), reads) {
-            ("/metrics", true) => typed(open_metrics::CONTENT_TYPE, self.tally.page()),
+            ("/metrics", true) => {
+                typed(open_metrics::CONTENT_TYPE, with_process_metrics(&self.tally.page()))
+            }
             ("/livez", true) => text(StatusCode::OK, "ok\n"),
             ("/readyz", true) => self.ready(),
             ("/", true) => html(status_page::html(&self.state())),

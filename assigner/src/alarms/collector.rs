@@ -8,6 +8,7 @@ use mandoline_core::feature::Feature;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::server::certificates::ServerTls;
 use mandoline_distributor::server::guard::AccessGuard;
+use mandoline_distributor::server::process_metrics::open_files;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -92,6 +93,5 @@ fn disk_space(dir: &std::path::Path) -> Option<(u64, u64)> {
 
 /// Returns the used and the allowed file descriptors of this process.
 fn descriptors() -> Option<(u64, u64)> {
-    let used = std::fs::read_dir("/proc/self/fd").ok()?.count() as u64;
-    Some((used, getrlimit(Resource::Nofile).current?))
+    Some((open_files()?, getrlimit(Resource::Nofile).current?))
 }

@@ -9,6 +9,7 @@ use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use mandoline_distributor::server::open_metrics;
+use mandoline_distributor::server::process_metrics::with_process_metrics;
 use mandoline_proto::external::envoy_ext_proc::external_processor_server::SERVICE_NAME;
 use mandoline_proto::external::grpc_health::health_server::{Health, HealthServer};
 use mandoline_proto::external::grpc_health::{
@@ -57,7 +58,7 @@ async fn metrics_page(State(picker): State<Arc<Picker>>) -> impl IntoResponse {
         held_bytes: picker.rules.budget.used_bytes(),
         generation: picker.endpoints.clerk.assignment().map_or(0, |known| known.generation.number),
     });
-    ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], page)
+    ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], with_process_metrics(&page))
 }
 
 /// A picker without endpoints is ready: its 503 says more than the gateway's 500 would.

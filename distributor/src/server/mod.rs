@@ -17,4 +17,5 @@ pub mod load_call;
 pub mod autosharding;
 pub mod open_metrics;
 pub mod metric_table;
+pub mod process_metrics;
 pub mod port;
