@@ -13,7 +13,7 @@ use std::time::Duration;
 use criterion::{BatchSize, Bencher, Criterion, criterion_group, criterion_main};
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::balance::{BalancePolicy, Round, plan};
-use mandoline_core::command::Command;
+use mandoline_core::command::{Command, EndReason};
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
@@ -201,6 +201,11 @@ fn leader(c: &mut Criterion) {
     group.bench_function("a round", |b| b.iter_custom(|times| (0..times).map(|_| round()).sum()));
     group.bench_function("a command was applied", |b| {
         time_cpu(b, || handle(&mut leader, LeaderEvent::Applied { job: kv() }));
+    });
+    group.bench_function("apply the end of a session", |b| {
+        let end = Command::EndSession { job: kv(), session: SessionId(1), reason: EndReason::Lost };
+        // As in an assigner, the hub keeps the old assignment meanwhile.
+        time_cpu(b, || drop(state.clone().apply(end.clone()).expect("the session exists")));
     });
     group.finish();
 }

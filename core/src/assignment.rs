@@ -9,7 +9,7 @@ use crate::hand_off::{HandOffPhase, Transit};
 use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::name::JobName;
-use crate::session_index::PerSession;
+use crate::session_index::{PerSession, SessionIndex};
 use crate::slice::Slice;
 use crate::slice_map::SliceMap;
 use crate::spec::Ratio;
@@ -224,14 +224,20 @@ impl Assignment {
         self.tasks.keys().map(|session| (*session, T::default())).collect()
     }
 
+    /// Returns a function that finds the position of a session in `tasks`. It pays off in a pass over all slices.
+    pub fn task_positions(&self) -> impl Fn(SessionId) -> Option<u32> + use<> {
+        let index = SessionIndex::new(self.tasks.keys().copied().collect());
+        move |session| index.find(session)
+    }
+
     /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its hand-off does not match
     /// its replicas, or its kind differs from that of the other slices.
     pub fn broken_slice(&self) -> Option<Slice> {
-        let exclusive = self.is_exclusive();
+        let (exclusive, position) = (self.is_exclusive(), self.task_positions());
         let broken = |slice: Slice, assigned: &SliceAssignment| {
             let replicas = assigned.replicas.as_slice();
             let unfit = |transit: &Transit| {
-                !self.tasks.contains_key(&transit.to)
+                position(transit.to).is_none()
                     || assigned.settled().is_none()
                     || transit.id.first != slice.first()
                     || (transit.step == HandOffPhase::Releasing && !exclusive)
@@ -242,7 +248,7 @@ impl Assignment {
                 return true;
             }
             replicas.iter().enumerate().any(|(index, replica)| {
-                !self.tasks.contains_key(&replica.session)
+                position(replica.session).is_none()
                     || replicas[..index].iter().any(|other| other.session == replica.session)
             })
         };

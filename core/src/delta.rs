@@ -101,16 +101,15 @@ impl Delta {
         if let Some(at) = out_of_order(self.slices.iter().map(|(slice, _)| *slice)) {
             return Err(DeltaError::Order(at));
         }
-        let mut new = old.clone();
+        let mut tasks = old.tasks.clone();
         for change in &self.tasks {
             match change {
-                TaskChange::Set(task) => new.tasks.insert(task.session, Arc::clone(task)),
-                TaskChange::Gone(session) => new.tasks.remove(session),
+                TaskChange::Set(task) => tasks.insert(task.session, Arc::clone(task)),
+                TaskChange::Gone(session) => tasks.remove(session),
             };
         }
-        new.slices.set_all(&self.slices);
-        new.spill = self.spill;
-        new.generation = self.to;
+        let (job, slices) = (old.job.clone(), old.slices.patched(&self.slices));
+        let new = Assignment { job, generation: self.to, tasks, slices, spill: self.spill };
         // Any slice may name a task that is gone. Otherwise only changed slices can be broken.
         match new.broken_slice() {
             Some(slice) => Err(DeltaError::Broken(slice)),

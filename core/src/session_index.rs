@@ -31,6 +31,7 @@ impl SessionIndex {
     }
 
     /// Returns the place of a session.
+    #[inline]
     pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
         match self {
             Self::Table(first, table) => {

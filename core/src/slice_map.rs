@@ -145,10 +145,6 @@ impl<V: Clone> SliceMap<V> {
 
     /// Replaces several slices in a single pass. `patches` must be sorted and must not overlap.
     pub fn set_all(&mut self, patches: &[(Slice, V)]) {
-        debug_assert!(
-            patches.windows(2).all(|pair| pair[0].0.last() < pair[1].0.first()),
-            "patches are sorted"
-        );
         // A splice moves the tail. For more than a few patches it is cheaper to copy the list once.
         if patches.len() <= 4 {
             for (slice, value) in patches {
@@ -156,6 +152,16 @@ impl<V: Clone> SliceMap<V> {
             }
             return;
         }
+        *self = self.patched(patches);
+    }
+
+    /// Returns a copy with several slices replaced. `patches` must be sorted and must not overlap.
+    #[must_use]
+    pub fn patched(&self, patches: &[(Slice, V)]) -> Self {
+        debug_assert!(
+            patches.windows(2).all(|pair| pair[0].0.last() < pair[1].0.first()),
+            "patches are sorted"
+        );
         let mut runs = Vec::with_capacity(self.runs.len() + 2 * patches.len());
         let mut old = 0;
         for (index, (patch, value)) in patches.iter().enumerate() {
@@ -176,7 +182,7 @@ impl<V: Clone> SliceMap<V> {
             }
         }
         runs.extend_from_slice(&self.runs[old..]);
-        self.runs = runs;
+        Self { runs }
     }
 }
 
