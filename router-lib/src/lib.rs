@@ -69,6 +69,7 @@ pub mod replica_choice;
 pub mod choice {
     pub use crate::replica_choice::*;
 }
+mod buckets;
 pub mod snapshot;
 mod startup_warning;
 mod disk_cache;

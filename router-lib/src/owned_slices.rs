@@ -16,7 +16,6 @@ use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
 use tokio::sync::Notify;
 
-use crate::hot::HotKeyFinder;
 use crate::owned_slices::current_view::CurrentView;
 use crate::owned_slices::holdings::Holdings;
 use crate::owned_slices::key_ranges::{difference, intersection};
@@ -30,6 +29,7 @@ use crate::sync::lock;
 pub(crate) mod lease_end;
 mod holdings;
 mod key_ranges;
+mod counted_slices;
 pub(crate) mod view;
 mod current_view;
 pub(crate) mod pending_holdings;
@@ -71,7 +71,7 @@ pub(crate) struct OwnedSlices {
 impl OwnedSlices {
     /// Starts without slices.
     pub(crate) fn new(start: Assignment, added: SlicesCallback, removed: SlicesCallback) -> Self {
-        let first = OwnershipView::new(None, Arc::new(start), Arc::new(HotKeyFinder::new()));
+        let first = OwnershipView::new(Arc::new(start));
         Self {
             view: CurrentView::new(first),
             added,
@@ -108,25 +108,25 @@ impl OwnedSlices {
         assignment: Arc<Assignment>,
         transfer: impl Fn(TransferStep<'_>),
     ) {
-        let mut old = self.view.load_full();
-        let new = Arc::new(OwnershipView::new(session, assignment, Arc::clone(&old.hot)));
+        let old = self.view.load_full();
+        let new = Arc::new(old.next(session, assignment));
         let staged = lock(&self.pending).settle_arrived(new.assignment().generation, &new.held());
         let change = slice_changes(&old, &new);
+        drop(old);
         // A slice may come back while others fetch its last changes.
         let is_returning = !intersection(&lock(&self.lost), &change.added).is_empty();
         if is_returning || !(change.removed.is_empty() && change.broken.is_empty()) {
             // Their new owners wait for the last changes, and there are none after this.
             let kept = Arc::new(new.without(&change.added));
-            self.publish(old, &kept);
+            self.publish(&kept);
             transfer(TransferStep::Export(&kept));
-            old = kept;
         }
         // A slice that was lost and came back in between is first removed, then added.
         self.announce_removed(&change.broken);
         self.release_returning(&change.added);
         staged.into_iter().for_each(|staged| transfer(TransferStep::Settle(staged)));
         self.announce_added(&change.added);
-        self.publish(old, &new);
+        self.publish(&new);
         transfer(TransferStep::Export(&new));
         let mut lost = lock(&self.lost);
         *lost = union(lost.drain(..).chain(change.removed));
@@ -147,8 +147,8 @@ impl OwnedSlices {
         self.announce_removed(&returning);
     }
 
-    fn publish(&self, old: Arc<OwnershipView>, new: &Arc<OwnershipView>) {
-        self.view.replace(old, new);
+    fn publish(&self, new: &Arc<OwnershipView>) {
+        self.view.replace(new);
         self.changed.notify_waiters();
     }
 
@@ -246,12 +246,11 @@ impl OwnedSlices {
     /// Publishes the holdings as a view. The lock on the holdings keeps the views in order.
     fn publish_holdings(&self, pending: &PendingHoldings, assignment: Arc<Assignment>) {
         let old = self.view.load_full();
-        let hot = Arc::clone(&old.hot);
         let new = Arc::new(match pending.ready_holdings(&old, &assignment) {
-            Some(holdings) => OwnershipView::of_owner(holdings, assignment, hot),
-            None => OwnershipView::new(None, assignment, hot),
+            Some(holdings) => old.next_of_owner(holdings, assignment),
+            None => old.next(None, assignment),
         });
-        self.publish(Arc::clone(&old), &new);
+        self.publish(&new);
         if let Some(holdings) = new.holdings() {
             holdings.apply_gates(old.holdings());
         }

@@ -1,11 +1,9 @@
 //! An assignment prepared for lookups. A table indexed by the top bits of the slice key gives the task, or the slices
 //! to search.
 //!
-//! With eight buckets for each slice, thirteen of fourteen buckets lie within one slice. If that slice has one replica,
-//! the bucket holds the answer: a read of two bytes, instead of 20 ns for a binary search in 10,000 slices. In the
-//! other buckets, the key is nearly always in the first or second slice. Where slices crowd (half of them in a
-//! hundredth of the key space), a binary search takes over. Beyond 10,000 slices there are two buckets for each, so
-//! that the table fits the second-level cache. A snapshot never changes, so any number of threads may read it.
+//! Most buckets of that table lie within one slice. If that slice has one replica, the bucket holds the answer: a read of
+//! two bytes, instead of 20 ns for a binary search in 10,000 slices. A snapshot never changes, so any number of threads
+//! may read it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -19,13 +17,9 @@ use mandoline_core::spec::Ratio;
 use mandoline_core::spill::SentMark;
 use mandoline_core::task::{Address, SessionId, Task};
 
+use crate::buckets::Buckets;
 use crate::error_text::debug_as_text;
 use crate::replica_choice::{Call, TaskHealth, TaskHealthTable};
-
-/// Up to this many slices, the table has eight buckets for each; beyond it, two.
-const DENSE_SLICES_MAX: usize = 10_000;
-/// The most slices for a linear search. With more candidates, the search is binary.
-const SCAN_MAX: usize = 8;
 
 debug_as_text!(NoTask);
 
@@ -59,10 +53,7 @@ pub struct Snapshot {
     entries: Box<[SliceEntry]>,
     /// The task for all keys of a bucket, as an index into `tasks`, or [`SEARCH_SLICES`].
     table: Box<[u16]>,
-    /// The slice with the first key of each bucket, and one extra entry for the end of the last one.
-    starts: Box<[u32]>,
-    /// The right shift from a key to its bucket.
-    shift: u32,
+    buckets: Buckets,
     /// Sorted by session.
     pub(crate) tasks: Box<[Arc<Task>]>,
     /// The tasks' sessions, close together: connections are looked up by them.
@@ -89,10 +80,8 @@ impl Snapshot {
     /// Prepares an assignment.
     pub fn of(assignment: Arc<Assignment>) -> Self {
         let tasks: Box<[Arc<Task>]> = assignment.tasks.values().map(Arc::clone).collect();
-        let place = |session: SessionId| {
-            let place = tasks.binary_search_by_key(&session, |task| task.session);
-            place.expect("replicas name tasks of the assignment") as u32
-        };
+        let position = assignment.task_positions();
+        let place = |session| position(session).expect("replicas name tasks of the assignment");
         let (mut many, mut is_any_releasing) = (Vec::new(), false);
         let mut entry = |(slice, assigned): (Slice, &SliceAssignment)| {
             is_any_releasing |= assigned.is_releasing();
@@ -108,16 +97,16 @@ impl Snapshot {
             };
             SliceEntry { first: slice.first().0, at, replicas: replicas.len() as u32 }
         };
-        let mut entries: Vec<SliceEntry> = assignment.slices.iter().map(&mut entry).collect();
-        let (table, starts, shift) = table(&entries);
+        let mut entries = Vec::with_capacity(assignment.slices.count() + 1);
+        entries.extend(assignment.slices.iter().map(&mut entry));
+        let buckets = Buckets::new(entries.iter().map(|entry| entry.first));
         entries.push(SliceEntry { first: u64::MAX, at: 0, replicas: 0 });
         Self {
             spill: assignment.spill,
             is_any_releasing,
+            table: table(&buckets, &entries),
             entries: entries.into(),
-            table,
-            starts,
-            shift,
+            buckets,
             sessions: tasks.iter().map(|task| task.session).collect(),
             tasks,
             gauges: Box::default(),
@@ -140,23 +129,13 @@ impl Snapshot {
     /// Returns the index of a key's slice.
     #[inline]
     pub fn index_of(&self, key: SliceKey) -> usize {
-        let bucket = (key.0 >> self.shift) as usize;
-        let (low, high) = (self.starts[bucket] as usize, self.starts[bucket + 1] as usize);
-        if high - low > SCAN_MAX {
-            let candidates = &self.entries[low..=high];
-            return low + candidates.partition_point(|entry| entry.first <= key.0) - 1;
-        }
-        let mut slice = low;
-        while slice < high && self.entries[slice + 1].first <= key.0 {
-            slice += 1;
-        }
-        slice
+        self.buckets.find(key, &self.entries, |entry| entry.first)
     }
 
     /// Returns the index of the task for a key. `turn` selects among several replicas.
     #[inline]
     pub(crate) fn find(&self, key: SliceKey, turn: impl FnOnce() -> u32) -> Result<u32, NoTask> {
-        match self.table[(key.0 >> self.shift) as usize] {
+        match self.table[self.buckets.of(key)] {
             SEARCH_SLICES => self.find_in_slices(key, turn),
             task => Ok(u32::from(task)),
         }
@@ -220,33 +199,15 @@ impl Snapshot {
     }
 }
 
-/// Builds the table: eight or two buckets for each slice, rounded up to a power of two. Returns the task and the first
-/// slice of each bucket, and the shift.
-fn table(entries: &[SliceEntry]) -> (Box<[u16]>, Box<[u32]>, u32) {
-    let density = if entries.len() <= DENSE_SLICES_MAX { 8 } else { 2 };
-    let buckets = (entries.len() * density).next_power_of_two();
-    let shift = u64::BITS - buckets.trailing_zeros();
-    let begins_by =
-        |slice: usize, key: u64| entries.get(slice).is_some_and(|entry| entry.first <= key);
-    let (mut table, mut starts) = (Vec::with_capacity(buckets), Vec::with_capacity(buckets + 1));
-    let mut slice = 0;
-    for bucket in 0..buckets as u64 {
-        let first = bucket << shift;
-        let last = first | ((1 << shift) - 1);
-        while begins_by(slice + 1, first) {
-            slice += 1;
-        }
+/// Returns the task of each bucket that lies within a slice with one replica.
+fn table(buckets: &Buckets, entries: &[SliceEntry]) -> Box<[u16]> {
+    let task = |(slice, last): (usize, u64)| {
         let SliceEntry { at, replicas, .. } = entries[slice];
-        let is_whole = !begins_by(slice + 1, last) && replicas == 1;
-        table.push(if is_whole {
-            u16::try_from(at).unwrap_or(SEARCH_SLICES)
-        } else {
-            SEARCH_SLICES
-        });
-        starts.push(slice as u32);
-    }
-    starts.push(entries.len() as u32 - 1);
-    (table.into(), starts.into(), shift)
+        // The extra entry begins at the last key, so the last bucket takes the search.
+        let is_whole = (replicas == 1) & (entries[slice + 1].first > last);
+        if is_whole { u16::try_from(at).unwrap_or(SEARCH_SLICES) } else { SEARCH_SLICES }
+    };
+    buckets.iter().map(task).collect()
 }
 
 /// The task for a key. It keeps its snapshot alive.

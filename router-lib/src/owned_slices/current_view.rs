@@ -6,16 +6,17 @@ use arc_swap::{ArcSwap, Guard};
 use mandoline_core::key_hash::SliceKey;
 
 use crate::counters::redistribute;
+use crate::owned_slices::counted_slices::CountedSlices;
 use crate::owned_slices::view::OwnershipView;
 use crate::sync::lock;
 
 /// The current view. No count gets lost when it is replaced.
 pub(super) struct CurrentView {
     current: ArcSwap<OwnershipView>,
-    // Replaced views in which a thread may still count. Their counts move to the next view. A view is dropped at the
-    // next assignment or report after its last thread has left. A thread uses a view for one lookup only, so there are
+    // Replaced counters that a thread may still add to. Their counts move to the current view. They are dropped at the
+    // next assignment or report after their last thread has left. A thread uses a view for one lookup only, so there are
     // never more of them than threads.
-    retired: Mutex<Vec<Arc<OwnershipView>>>,
+    retired: Mutex<Vec<Arc<CountedSlices>>>,
 }
 
 impl CurrentView {
@@ -34,10 +35,10 @@ impl CurrentView {
         self.current.load_full()
     }
 
-    /// Replaces `old`, the current view.
-    pub(super) fn replace(&self, old: Arc<OwnershipView>, new: &Arc<OwnershipView>) {
+    /// Replaces the current view.
+    pub(super) fn replace(&self, new: &Arc<OwnershipView>) {
         let mut retired = lock(&self.retired);
-        self.current.store(Arc::clone(new));
+        let old = Arc::clone(&self.current.swap(Arc::clone(new)).slices);
         retired.push(old);
         merge_retired(&mut retired, new);
     }
@@ -49,19 +50,20 @@ impl CurrentView {
         merge_retired(&mut retired, &now);
         drop(retired);
         let slices = now.assignment().slices.count();
-        let counted = (0..slices).map(|index| now.counts.take(index)).collect();
+        let counted = (0..slices).map(|index| now.slices.counts.take(index)).collect();
         (now, counted)
     }
 
-    /// Counts the replaced views that are still in use.
+    /// Counts the replaced counters that are still in use.
     #[cfg(test)]
     pub(super) fn retired(&self) -> usize {
         self.retired.lock().unwrap().len()
     }
 }
 
-/// Moves the counts of replaced views into the current one, and drops unused views.
-fn merge_retired(retired: &mut Vec<Arc<OwnershipView>>, now: &OwnershipView) {
+/// Moves the counts of replaced counters into the current view, and drops unused counters.
+fn merge_retired(retired: &mut Vec<Arc<CountedSlices>>, now: &OwnershipView) {
+    retired.retain(|old| !Arc::ptr_eq(old, &now.slices));
     if retired.is_empty() {
         return;
     }
@@ -70,20 +72,16 @@ fn merge_retired(retired: &mut Vec<Arc<OwnershipView>>, now: &OwnershipView) {
     // Read only if a slice was split, mostly around a hot key.
     let mut hot: Option<Vec<(SliceKey, u64)>> = None;
     retired.retain(|old| {
-        // Check this before the counts are taken. No thread can enter an unused view, so it counts nothing afterwards.
+        // Check this before the counts are taken. Without a view, no thread can add to them afterwards.
         let in_use = Arc::strong_count(old) > 1;
-        for (index, (slice, _)) in old.assignment().slices.iter().enumerate() {
-            let late = old.counts.take(index);
-            if late > 0 {
-                let split = slices.index_of(slice.first()) < slices.index_of(slice.last());
-                let hot: &[_] =
-                    if split { hot.get_or_insert_with(|| now.hot.so_far()) } else { &[] };
-                redistribute(late, slice, slices, hot, &mut counted);
-            }
+        for (slice, late) in old.take_counts() {
+            let split = slices.index_of(slice.first()) < slices.index_of(slice.last());
+            let hot: &[_] = if split { hot.get_or_insert_with(|| now.hot.so_far()) } else { &[] };
+            redistribute(late, slice, slices, hot, &mut counted);
         }
         in_use
     });
     for (index, late) in counted.into_iter().enumerate().filter(|(_, late)| *late > 0) {
-        now.counts.add(index, late);
+        now.slices.counts.add(index, late);
     }
 }

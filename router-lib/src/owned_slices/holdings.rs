@@ -33,12 +33,17 @@ impl Holding {
     }
 }
 
-/// All holdings of the task, with one entry for each slice of the assignment.
+/// All holdings of the task.
 #[derive(Debug)]
 pub(crate) struct Holdings {
     pub(crate) lease_end: Arc<LeaseEnd>,
-    by_slice: Box<[Option<Holding>]>,
+    held: Vec<Holding>,
+    /// For each slice of the assignment, its index in `held`, or [`NOT_HELD`].
+    by_slice: Box<[u32]>,
 }
+
+/// Beyond the end of every list of holdings.
+const NOT_HELD: u32 = u32::MAX;
 
 impl Holdings {
     /// Takes over the holdings of an older view, with their guards. They must be held without a break, and be `ready`.
@@ -49,7 +54,8 @@ impl Holdings {
         held: &[HeldSlice],
         ready: &SliceMap<Option<Generation>>,
     ) -> Self {
-        let mut by_slice: Box<[Option<Holding>]> = assignment.slices.iter().map(|_| None).collect();
+        let mut by_slice: Box<[u32]> = vec![NOT_HELD; assignment.slices.count()].into();
+        let mut holdings = Vec::with_capacity(held.len());
         let old = old.filter(|(old, _)| Arc::ptr_eq(&old.lease_end, lease_end));
         for HeldSlice { slice, since, token, release } in held {
             if !ready.touching(*slice).all(|(_, known)| known == &Some(*since)) {
@@ -58,10 +64,10 @@ impl Holdings {
             let gates = old.map(|(old, before)| old.gates_of(*slice, *since, before));
             let gates = gates.unwrap_or_else(Gates::open);
             let release = release.map(|(id, until)| (id, until.as_nanos()));
-            let index = assignment.slices.index_of(slice.first());
-            by_slice[index] = Some(Holding { since: *since, token: *token, gates, release });
+            by_slice[assignment.slices.index_of(slice.first())] = holdings.len() as u32;
+            holdings.push(Holding { since: *since, token: *token, gates, release });
         }
-        Self { lease_end: Arc::clone(lease_end), by_slice }
+        Self { lease_end: Arc::clone(lease_end), held: holdings, by_slice }
     }
 
     /// Returns the gates of a slice, from those of the former slices with its keys.
@@ -81,7 +87,12 @@ impl Holdings {
 
     /// Returns the holding at an index.
     pub(crate) fn at(&self, index: usize) -> Option<&Holding> {
-        self.by_slice[index].as_ref()
+        self.held.get(self.by_slice[index] as usize)
+    }
+
+    /// Returns for each slice of the assignment whether it is held.
+    pub(crate) fn are_held(&self) -> Box<[bool]> {
+        self.by_slice.iter().map(|index| *index != NOT_HELD).collect()
     }
 
     /// Returns true if the slice at an index accepts new work.
@@ -121,6 +132,6 @@ impl Holdings {
     }
 
     fn iter(&self) -> impl Iterator<Item = &Holding> {
-        self.by_slice.iter().flatten()
+        self.held.iter()
     }
 }

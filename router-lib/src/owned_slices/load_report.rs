@@ -286,12 +286,33 @@ mod tests {
         let mut window = ReportPeriod::begin(&owned, Instant::now());
         for generation in 3..50 {
             owned.view().claim(SliceKey(7), 1_000);
-            owned.install(Some(SessionId(1)), assignment(generation, &[(0, 1, 2)]), |_| ());
+            // Every other view has new borders.
+            let runs = [(0, 1, 2), (1 << 63, 1, 2)];
+            let runs = &runs[..if generation % 4 < 2 { 1 } else { 2 }];
+            owned.install(Some(SessionId(1)), assignment(generation, runs), |_| ());
             assert!(owned.view.retired() == 0, "generation {generation}");
         }
         tokio::time::advance(Duration::from_secs(1)).await;
         let report = window.close(&owned, Instant::now()).unwrap();
         assert_eq!(report.slices, [(Slice::FULL, Load::from_milli(47_000))], "nothing is lost");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thread_in_an_old_view_counts_after_its_borders_were_shared_and_replaced() {
+        let (owned, _) = owned();
+        let halves = [(0, 1, 2), (1 << 63, 1, 2)];
+        owned.install(Some(SessionId(1)), assignment(2, &halves), |_| ());
+        let mut window = ReportPeriod::begin(&owned, Instant::now());
+        let late = owned.view();
+        owned.install(Some(SessionId(1)), assignment(3, &halves), |_| ());
+        // As many slices, but another border.
+        owned.install(Some(SessionId(1)), assignment(4, &[(0, 1, 2), (1 << 62, 1, 2)]), |_| ());
+        late.claim(SliceKey(u64::MAX), 1_000);
+        owned.view().claim(SliceKey(1 << 62), 2_000);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let report = window.close(&owned, Instant::now()).unwrap();
+        let loads: Vec<u64> = report.slices.iter().map(|(_, load)| load.milli()).collect();
+        assert_eq!(loads, [0, 3_000]);
     }
 
     #[test]

@@ -42,11 +42,8 @@ pub(super) fn assignment(generation: u64, runs: &[(u64, u64, u64)]) -> Arc<Assig
 }
 
 pub(super) fn view(session: u64, generation: u64, runs: &[(u64, u64, u64)]) -> OwnershipView {
-    OwnershipView::new(
-        Some(SessionId(session)),
-        assignment(generation, runs),
-        Arc::new(HotKeyFinder::new()),
-    )
+    let assignment = assignment(generation, runs);
+    OwnershipView::new(Arc::clone(&assignment)).next(Some(SessionId(session)), assignment)
 }
 
 /// Returns an owner that records its callbacks.

@@ -8,67 +8,63 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::task::{Address, SessionId};
 
-use crate::counters::SliceCounters;
 use crate::hot::HotKeyFinder;
+use crate::owned_slices::counted_slices::CountedSlices;
 use crate::owned_slices::holdings::{Holding, Holdings};
 use crate::owned_slices::key_ranges::{difference, intersection};
 use crate::owned_slices::lease_end::LeaseEnd;
-use crate::snapshot::Snapshot;
 
 /// An assignment from the point of view of one of its tasks.
 pub(crate) struct OwnershipView {
     /// The task's session; none before the registration and after the session's end.
     pub(crate) session: Option<SessionId>,
-    snapshot: Snapshot,
+    assignment: Arc<Assignment>,
     /// True for each slice of the assignment that the task holds.
     pub(super) mine: Box<[bool]>,
     /// The holdings of a task in an exclusive job, with the end of its lease.
     holdings: Option<Holdings>,
-    pub(super) counts: SliceCounters,
+    pub(super) slices: Arc<CountedSlices>,
     /// Shared by all views: hot keys do not depend on the slices' borders.
     pub(super) hot: Arc<HotKeyFinder>,
 }
 
 impl OwnershipView {
-    pub(super) fn new(
-        session: Option<SessionId>,
-        assignment: Arc<Assignment>,
-        hot: Arc<HotKeyFinder>,
-    ) -> Self {
+    /// Makes the first view, without a session.
+    pub(super) fn new(assignment: Arc<Assignment>) -> Self {
+        let mine = vec![false; assignment.slices.count()].into();
+        let (slices, hot) = (CountedSlices::new(&assignment), Arc::new(HotKeyFinder::new()));
+        Self { session: None, assignment, mine, holdings: None, slices, hot }
+    }
+
+    /// Makes the next view of a task without a lease.
+    pub(super) fn next(&self, session: Option<SessionId>, assignment: Arc<Assignment>) -> Self {
         let slices = &assignment.slices;
         let mine =
             |index| session.is_some_and(|own| slices.value_at(index).replicas.of(own).is_some());
         let mine = (0..slices.count()).map(mine).collect();
-        let counts = SliceCounters::new(slices.count());
-        Self { session, snapshot: Snapshot::of(assignment), mine, holdings: None, counts, hot }
+        let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
+        Self { session, assignment, mine, holdings: None, slices, hot }
     }
 
     /// Returns this view of an affinity job before the application is ready for the slices in `added`.
     pub(super) fn without(&self, added: &[Slice]) -> Self {
-        let (assignment, hot) = (Arc::clone(self.assignment()), Arc::clone(&self.hot));
-        let mut view = Self::new(self.session, assignment, hot);
-        for (mine, (slice, _)) in view.mine.iter_mut().zip(self.assignment().slices.iter()) {
+        let mut view = self.next(self.session, Arc::clone(&self.assignment));
+        for (mine, (slice, _)) in view.mine.iter_mut().zip(self.assignment.slices.iter()) {
             *mine = *mine && intersection(&[slice], added).is_empty();
         }
         view
     }
 
-    /// Makes the view of an owner. It owns only its holdings, whatever the assignment says.
-    pub(super) fn of_owner(
-        holdings: Holdings,
-        assignment: Arc<Assignment>,
-        hot: Arc<HotKeyFinder>,
-    ) -> Self {
-        let slices = assignment.slices.count();
-        let mine = (0..slices).map(|index| holdings.at(index).is_some()).collect();
-        let counts = SliceCounters::new(slices);
-        let (session, snapshot) = (Some(holdings.lease_end.session), Snapshot::of(assignment));
-        Self { session, snapshot, mine, holdings: Some(holdings), counts, hot }
+    /// Makes the next view of an owner. It owns only its holdings, whatever the assignment says.
+    pub(super) fn next_of_owner(&self, holdings: Holdings, assignment: Arc<Assignment>) -> Self {
+        let (session, mine) = (Some(holdings.lease_end.session), holdings.are_held());
+        let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
+        Self { session, assignment, mine, holdings: Some(holdings), slices, hot }
     }
 
     /// Returns the index of a key's slice.
     pub(crate) fn index_of(&self, key: SliceKey) -> usize {
-        self.snapshot.index_of(key)
+        self.slices.index_of(key)
     }
 
     /// Returns the holdings, in an exclusive job.
@@ -102,13 +98,13 @@ impl OwnershipView {
 
     /// Counts the cost of a request.
     pub(crate) fn count(&self, index: usize, key: SliceKey, thousandths: u64) {
-        self.counts.add(index, thousandths);
+        self.slices.counts.add(index, thousandths);
         self.hot.note(key, thousandths);
     }
 
     /// Returns the assignment.
-    pub(crate) fn assignment(&self) -> &Arc<Assignment> {
-        self.snapshot.assignment()
+    pub(crate) const fn assignment(&self) -> &Arc<Assignment> {
+        &self.assignment
     }
 
     /// Returns true if the task owns `key`.
@@ -118,8 +114,8 @@ impl OwnershipView {
 
     /// Returns true if the task owns `key`. Counts the cost of the request in either case.
     pub(crate) fn claim(&self, key: SliceKey, thousandths: u64) -> bool {
-        let index = self.snapshot.index_of(key);
-        self.counts.add(index, thousandths);
+        let index = self.slices.index_of(key);
+        self.slices.counts.add(index, thousandths);
         let mine = self.accepts(index);
         if mine {
             // A misrouted request is counted by the right task later.
@@ -130,7 +126,7 @@ impl OwnershipView {
 
     /// Returns true if callers of the job may spill requests.
     pub(crate) fn lets_spill(&self) -> bool {
-        self.snapshot.spill.is_some()
+        self.assignment.spill.is_some()
     }
 
     /// Returns true if the task accepts spilled requests.
