@@ -9,7 +9,8 @@
 //!
 //! The end of a rollout is guessed from the time without any change. That is three rounds if no task is away, and
 //! `STALLED_AFTER` if one is away or revisions differ. An endless rollout, such as one of a crashing revision, holds
-//! load back for `HOLDS_AT_MOST`.
+//! load back for `HOLDS_AT_MOST`. If many tasks are lost meanwhile, as with a zone, it holds nothing back from then on.
+//! These tasks return empty, and a slow rollout would not fill them.
 //!
 //! **Permission to restart.** A task may restart unless more tasks than the spec allows would then be unavailable. A
 //! task is unavailable if it is draining, not back yet or not connected, or if it has permission but is still there.
@@ -37,6 +38,10 @@ const REST_MAX: Duration = Duration::from_secs(60);
 const STALLED_AFTER: Duration = Duration::from_secs(300);
 /// How long a rollout can hold load back in total.
 const HOLDS_AT_MOST: Duration = Duration::from_secs(3_600);
+/// A rollout stops holding load back once one task in this many is lost. The others then have a ninth more load.
+const MANY_LOST_ONE_IN: usize = 10;
+/// Fewer lost tasks can be chance, or a step of a rollout without drains.
+const MANY_LOST_MIN: usize = 4;
 /// How long to wait for a task to come back. After that it counts as removed.
 const AWAY_FOR: Duration = Duration::from_secs(120);
 /// How long a permission to restart is valid. The task is expected to stop soon, because the same script that stops it
@@ -78,6 +83,8 @@ struct KnownTask {
 struct Absence {
     since: Time,
     drained: bool,
+    /// Whether this leader saw the task end without a drain, and without a grace period.
+    is_lost: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +93,7 @@ struct Rollout {
     /// The newest session when the rollout began.
     before: SessionId,
     stepped: Time,
+    has_lost_many: bool,
 }
 
 /// Why a task may not restart now.
@@ -144,7 +152,7 @@ impl Restarts {
         let unknown_until = has_tasks.then_some(now + PERMITTED_FOR);
         let mut restarts = Self { unknown_until, ..Self::default() };
         restarts.sync(now, job);
-        let just_gone = Absence { since: now, drained: false };
+        let just_gone = Absence { since: now, drained: false, is_lost: false };
         restarts.away = job.departed.iter().map(|name| (name.clone(), just_gone)).collect();
         restarts
     }
@@ -181,7 +189,8 @@ impl Restarts {
         }
         for (name, seen) in seen {
             if !self.known_tasks.contains_key(&name) {
-                self.away.insert(name, Absence { since: now, drained: seen.leaves });
+                let is_lost = !seen.leaves && !job.reserved.contains_key(&name);
+                self.away.insert(name, Absence { since: now, drained: seen.leaves, is_lost });
             }
         }
         let tasks = &self.known_tasks;
@@ -205,8 +214,16 @@ impl Restarts {
         let runs = self.in_progress || self.away.values().any(|away| away.drained);
         match &mut self.rollout {
             Some(rollout) => rollout.stepped = now,
-            None if runs => self.rollout = Some(Rollout { began: now, before, stepped: now }),
+            None if runs => {
+                self.rollout =
+                    Some(Rollout { began: now, before, stepped: now, has_lost_many: false })
+            }
             None => {}
+        }
+        if let Some(rollout) = &mut self.rollout {
+            let lost = self.away.values().filter(|away| away.is_lost).count();
+            let all = self.known_tasks.len() + self.away.len();
+            rollout.has_lost_many |= lost >= MANY_LOST_MIN.max(all / MANY_LOST_ONE_IN);
         }
     }
 
@@ -233,7 +250,8 @@ impl Restarts {
     /// Returns true if a rollout is in progress, so that load must not be evened out.
     pub fn holds_load(&mut self, now: Time) -> bool {
         self.expire(now);
-        self.rollout.is_some_and(|rollout| now < rollout.began + HOLDS_AT_MOST)
+        self.rollout
+            .is_some_and(|rollout| !rollout.has_lost_many && now < rollout.began + HOLDS_AT_MOST)
     }
 
     /// Returns the newest session from before the current rollout. Tasks with later sessions have restarted.
