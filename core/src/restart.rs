@@ -216,7 +216,7 @@ impl Restarts {
             Some(rollout) => rollout.stepped = now,
             None if runs => {
                 self.rollout =
-                    Some(Rollout { began: now, before, stepped: now, has_lost_many: false })
+                    Some(Rollout { began: now, before, stepped: now, has_lost_many: false });
             }
             None => {}
         }

@@ -46,7 +46,7 @@ impl Buckets {
         (key.0 >> self.shift) as usize
     }
 
-    /// Iterates over the buckets: the slice with its first key, and its last key.
+    /// Iterates over the buckets. Each item has the bucket's first slice and the bucket's last key.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (usize, u64)> {
         let (starts, shift) = (&self.starts[..self.starts.len() - 1], self.shift);
         let last = move |bucket: usize| (bucket as u64) << shift | ((1 << shift) - 1);

@@ -1,4 +1,4 @@
-//! What this process uses of its machine, under the names that all clients of Prometheus give it.
+//! The processor time, memory, threads and files of this process, under the names that all clients of Prometheus give it.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -49,7 +49,8 @@ fn field(status: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

@@ -42,7 +42,7 @@ pub(crate) struct Holdings {
     by_slice: Box<[u32]>,
 }
 
-/// Beyond the end of every list of holdings.
+/// Marks a slice that is not held. No list of holdings has this index.
 const NOT_HELD: u32 = u32::MAX;
 
 impl Holdings {
