@@ -31,3 +31,4 @@ pub mod llm;
 pub mod chaos;
 pub mod check;
 pub mod cluster;
+pub mod outage;

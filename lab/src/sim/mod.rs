@@ -13,6 +13,7 @@ mod sensitivity;
 mod advise;
 mod llm;
 mod cluster;
+mod fleet;
 
 use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
@@ -37,6 +38,7 @@ enum SimCommand {
     Advise(advise::AdviseArgs),
     Llm(llm::LlmArgs),
     Cluster(cluster::ClusterArgs),
+    Fleet(fleet::FleetArgs),
 }
 
 /// Runs a simulation.
@@ -54,6 +56,7 @@ async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
         SimCommand::Advise(args) => advise::run(&args),
         SimCommand::Llm(args) => llm::run(&args),
         SimCommand::Cluster(args) => cluster::run(&args),
+        SimCommand::Fleet(args) => fleet::run(&args),
     });
     tokio::select! {
         done = &mut work => done.expect("the simulator does not panic"),
