@@ -6,11 +6,15 @@ use crate::callers::my_turn_blocking;
 use crate::harness::{run, text};
 
 fn bench(flags: &str) -> Value {
+    try_bench(flags).unwrap_or_else(|error| panic!("{error}"))
+}
+
+fn try_bench(flags: &str) -> Result<Value, String> {
     let _turn = my_turn_blocking();
     let line = format!("bench fleet --json {flags}");
     let output = run(&line.split(' ').collect::<Vec<_>>());
     serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)))
+        .map_err(|error| format!("{error}: {}", text(&output.stderr)))
 }
 
 #[test]
@@ -36,4 +40,17 @@ fn watchers_get_all_changes_beside_one_that_does_not_read() {
 fn more_than_a_thousand_watchers_get_server_sent_events() {
     let found = bench("--only sse --watchers 1100 --changes 1");
     assert_eq!(found["sse"][0]["watchers"], 1_100, "{found}");
+}
+
+#[test]
+fn a_whole_cluster_shows_what_each_process_uses() {
+    let flags = "--only sizes --tasks 20 --watchers 20 --seconds 2 --changes 1";
+    // On a busy machine the three assigners may elect another leader, and the bench's tasks do not follow.
+    let found = (0..3).find_map(|_| try_bench(flags).ok()).unwrap_or_else(|| bench(flags));
+    let usage = &found["sizes"][0];
+    for process in ["leader", "follower", "distributor", "proxy"] {
+        assert!(usage[process]["core_percent"].as_f64() > Some(0.0), "{found}");
+        assert!(usage[process]["memory_mib"].as_f64() > Some(1.0), "{found}");
+    }
+    assert!(usage["received_kib_per_second"].as_f64() > Some(0.0), "{found}");
 }

@@ -4,6 +4,7 @@
 mod processes;
 mod raw_client;
 mod interruptible;
+mod metrics_page;
 mod failover;
 mod handoff;
 mod moving_slices;
@@ -20,6 +21,7 @@ mod flood;
 mod limits;
 mod overload;
 mod fleet;
+mod soak;
 
 use std::process::ExitCode;
 
@@ -54,6 +56,7 @@ enum BenchCommand {
     Limits(limits::LimitsArgs),
     Overload(overload::OverloadArgs),
     Fleet(fleet::FleetArgs),
+    Soak(soak::SoakArgs),
     #[command(hide = true)]
     Echo(echo::EchoArgs),
 }
@@ -82,6 +85,7 @@ async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
         BenchCommand::Limits(args) => limits::run(args).await,
         BenchCommand::Overload(args) => overload::run(args).await,
         BenchCommand::Fleet(args) => fleet::run(args).await,
+        BenchCommand::Soak(args) => soak::run(args).await,
         BenchCommand::Echo(args) => echo::run(args).await,
     }
 }

@@ -74,9 +74,11 @@ pub(crate) async fn run(args: RollingArgs) -> Result<ExitCode, UserError> {
 async fn measure(args: &RollingArgs, consistency: Consistency) -> anyhow::Result<RollingResults> {
     let mut cache = WarmCache::start(args, consistency).await?;
     let from = cache.driver.totals();
-    let restarts = restart_all(&cache.cluster, &mut cache.tasks);
+    let restarts = restart_all(&cache.cluster, &mut cache.tasks, &cache.driver);
     let (restarts, hits_lowest) = with_lowest_hit_rate(&cache.driver, restarts).await;
     let restarts = restarts?;
+    let slow_during = restarts.totals.latency.count_above(SLOW) - from.latency.count_above(SLOW);
+    let requests_during = restarts.totals.requests - from.requests;
     cache.stop.cancel();
     let (totals, _) = cache.driver.finished().await;
     Ok(RollingResults {
@@ -94,6 +96,7 @@ async fn measure(args: &RollingArgs, consistency: Consistency) -> anyhow::Result
         hits_lowest,
         p99: totals.latency.quantile(0.99),
         longest: totals.latency.max(),
+        slow: slow_during as f64 / requests_during.max(1) as f64,
     })
 }
 
@@ -141,6 +144,8 @@ impl WarmCache {
 /// The restarts of all tasks.
 struct Restarts {
     lasted: Duration,
+    /// The requests until the last task was back.
+    totals: RunTotals,
     /// Total load of the tasks when each was stopped.
     must_move: f64,
     /// True if the last task had its part again within `FILL_WITHIN`.
@@ -150,16 +155,26 @@ struct Restarts {
 }
 
 /// Restarts the tasks one after another, and waits until the last one has its part again.
-async fn restart_all(cluster: &Cluster, tasks: &mut [TaskProcess]) -> anyhow::Result<Restarts> {
+async fn restart_all(
+    cluster: &Cluster,
+    tasks: &mut [TaskProcess],
+    driver: &Driver,
+) -> anyhow::Result<Restarts> {
     let (began, count, mut must_move) = (Instant::now(), tasks.len(), 0.0);
     for task in tasks {
         must_move += restart(cluster, task, count).await?;
     }
-    let lasted = began.elapsed();
+    let (lasted, totals) = (began.elapsed(), driver.totals());
     // The moves of balancing count for this run. If they take too long, the other results are still valid.
     let job = timeout(FILL_WITHIN, until_all_carry(cluster, count)).await;
     let filled = job.is_ok_and(|job| job.is_ok());
-    Ok(Restarts { lasted, must_move, filled, job: cluster.served("kv", count, WITHIN).await? })
+    Ok(Restarts {
+        lasted,
+        totals,
+        must_move,
+        filled,
+        job: cluster.served("kv", count, WITHIN).await?,
+    })
 }
 
 /// Waits for the end of `work`. Also returns the lowest hit rate in any window meanwhile.
@@ -277,6 +292,8 @@ struct RollingResults {
     hits_lowest: f64,
     p99: Duration,
     longest: Duration,
+    /// The share of the requests during the restarts that took over `SLOW`.
+    slow: f64,
 }
 
 impl RollingResults {
@@ -298,18 +315,20 @@ impl RollingResults {
                 "lowest_second": self.hits_lowest,
                 "dip_points": (self.hits_before - self.hits_lowest) * 100.0,
             },
+            "over_100_ms": self.slow,
             "latency_ms": { "p99": self.p99.as_secs_f64() * 1e3, "max": self.longest.as_secs_f64() * 1e3 },
         })
     }
 
     fn text(&self) -> String {
         let mut text = format!(
-            "{} tasks restarted within {:.0} s: {} of {} requests failed; {:.2} of all load moved, {:.2} of what had to; \
-             hits {:.2} % before, {:.2} % in the worst second",
+            "{} tasks restarted within {:.0} s: {} of {} requests failed, {:.2} % took over 100 ms; \
+             {:.2} of all load moved, {:.2} of what had to; hits {:.2} % before, {:.2} % in the worst second",
             self.tasks,
             self.restarted.as_secs_f64(),
             self.failed,
             self.requests,
+            self.slow * 100.0,
             self.moved,
             self.moved / self.must_move,
             self.hits_before * 100.0,
@@ -322,6 +341,8 @@ impl RollingResults {
     }
 }
 
+/// People notice this delay.
+const SLOW: Duration = Duration::from_millis(100);
 /// Least hit rate before the first restart.
 const WARM: f64 = 0.99;
 /// Window of that hit rate.

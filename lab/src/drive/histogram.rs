@@ -55,6 +55,11 @@ impl Histogram {
         bucket.map_or(Duration::ZERO, |bucket| Duration::from_micros(end_of(bucket)).min(self.max))
     }
 
+    /// Returns the number of latencies above a limit, with all in the limit's own bucket.
+    pub(crate) fn count_above(&self, limit: Duration) -> u64 {
+        self.counts[bucket_of(limit.as_micros() as u64)..].iter().sum()
+    }
+
     /// Returns the longest latency.
     pub(crate) const fn max(&self) -> Duration {
         self.max

@@ -1,7 +1,7 @@
 //! The cases with watchers: changes that go to all of them, slow ones among them, and many that connect at once.
 
 use std::fmt;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use mandoline_proto::pb;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::fleet::server::{JOB, Server};
+use crate::bench::fleet::server::{JOB, JobSize, Server};
 use crate::bench::fleet::sessions::{Session, Traffic};
 use crate::bench::fleet::streams::{
     EventStream, GrpcStream, WINDOW_MAX_BYTES, connect, framed, scratch,
 };
-use crate::bench::processes::START_WITHIN;
+use crate::bench::metrics_page::MetricsPage;
+use crate::bench::processes::{Cluster, START_WITHIN, page};
 
 /// The protocol of a watcher.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -59,25 +60,15 @@ pub(super) async fn changes(
     (watchers, stalled): (usize, usize),
     changes: usize,
 ) -> anyhow::Result<FanOutCost> {
-    let server = Server::start(program, TASKS).await?;
+    let server = Server::start(program, JobSize::of(TASKS)).await?;
     let (memory_before, mut all) = (server.memory_kib("VmRSS:")?, Watchers::default());
-    while all.reading.len() < watchers {
-        for _ in 0..AT_ONCE.min(watchers - all.reading.len()) {
-            let socket = connect(server.address).await?;
-            all.reading.push(Watcher::open(
-                socket,
-                kind,
-                Some(server.generation),
-                WINDOW_MAX_BYTES,
-            )?);
-        }
-        all.wait_until_counted(&server).await?;
-    }
+    let port = WatchPort { address: server.address, metric: "mandoline_assigner_watchers" };
+    all.connect(&port, kind, server.generation, watchers).await?;
     for _ in 0..stalled {
         let socket = connect(server.address).await?;
         all.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
     }
-    all.wait_until_counted(&server).await?;
+    all.wait_until_counted(&port).await?;
     let (used_before, mut times, mut session) = (server.processor_time()?, Vec::new(), 1);
     for change in 1..=changes {
         let began = Instant::now();
@@ -87,6 +78,12 @@ pub(super) async fn changes(
     }
     let used = server.processor_time()? - used_before;
     times.sort_unstable();
+    // The session of the last change reads nothing either, until the assigner has noticed its end.
+    let has_no_session = async |_: &Cluster| {
+        let metrics = server.metrics().await.ok()?;
+        (metrics.value("mandoline_assigner_sessions") == Some(0.0)).then_some(metrics)
+    };
+    let metrics = server.cluster.until("all sessions to end", START_WITHIN, has_no_session).await?;
     let memory = server.memory_kib("VmRSS:")?.saturating_sub(memory_before);
     Ok(FanOutCost {
         kind,
@@ -96,13 +93,13 @@ pub(super) async fn changes(
         us_per_watcher_and_change: used.as_secs_f64() * 1e6 / (watchers * changes) as f64,
         kib_per_watcher: memory as f64 / watchers as f64,
         reach_all_ms: times[times.len() / 2].as_secs_f64() * 1e3,
-        lagging: server.metrics().await?.value("watchers_lagging"),
+        lagging: metrics.value("mandoline_assigner_watchers_lagging"),
     })
 }
 
 /// Replaces the session of the first task, and returns the new one. That is one delta with the task's slices.
 async fn restart_task(server: &Server, stopped: u64) -> anyhow::Result<u64> {
-    let mut session = Session::register(connect(server.address).await?, 1, stopped);
+    let mut session = Session::register(connect(server.address).await?, 1, stopped, None);
     let (mut scratch, end) = (scratch(), Instant::now() + START_WITHIN);
     loop {
         session.exchange(&mut scratch, &mut Traffic::default())?;
@@ -149,7 +146,7 @@ pub(super) async fn connects(
     kind: WatchKind,
     watchers: usize,
 ) -> anyhow::Result<ConnectCost> {
-    let server = Server::start(program, TASKS).await?;
+    let server = Server::start(program, JobSize::of(TASKS)).await?;
     let (used_before, began) = (server.processor_time()?, Instant::now());
     let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
     let connected = began.elapsed();
@@ -179,28 +176,62 @@ impl fmt::Display for ConnectCost {
     }
 }
 
+/// A server, and the metric that counts its watchers.
+pub(super) struct WatchPort {
+    pub(super) address: SocketAddr,
+    pub(super) metric: &'static str,
+}
+
+/// The watchers of one server.
 #[derive(Default)]
-struct Watchers {
+pub(super) struct Watchers {
     reading: Vec<Watcher>,
     stalled: Vec<Watcher>,
     all_read_at: Option<Instant>,
 }
 
 impl Watchers {
-    /// Waits until the assigner's metrics count all watchers.
-    async fn wait_until_counted(&mut self, server: &Server) -> anyhow::Result<()> {
+    /// Adds watchers that have the assignment `known`, a few at a time.
+    pub(super) async fn connect(
+        &mut self,
+        port: &WatchPort,
+        kind: WatchKind,
+        known: Generation,
+        count: usize,
+    ) -> anyhow::Result<()> {
+        while self.reading.len() < count {
+            for _ in 0..AT_ONCE.min(count - self.reading.len()) {
+                let socket = connect(port.address).await?;
+                self.reading.push(Watcher::open(socket, kind, Some(known), WINDOW_MAX_BYTES)?);
+            }
+            self.wait_until_counted(port).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets all watchers read, often enough to answer pings.
+    pub(super) fn read_now_and_then(&mut self) -> anyhow::Result<()> {
+        if self.all_read_at.is_some_and(|at| at.elapsed() < READ_ALL_EVERY) {
+            return Ok(());
+        }
+        let mut scratch = scratch();
+        self.all_read_at = Some(Instant::now());
+        self.reading.iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))
+    }
+
+    /// Waits until the server's metrics count all watchers.
+    async fn wait_until_counted(&mut self, port: &WatchPort) -> anyhow::Result<()> {
         let (count, mut scratch) = (self.reading.len() + self.stalled.len(), scratch());
         let end = Instant::now() + START_WITHIN;
         loop {
-            let mut from = self.reading.len().saturating_sub(AT_ONCE);
-            if self.all_read_at.is_none_or(|at| at.elapsed() > READ_ALL_EVERY) {
-                (from, self.all_read_at) = (0, Some(Instant::now()));
-            }
-            self.reading[from..].iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
-            if server.metrics().await?.value("watchers") >= Some(count as f64) {
+            self.read_now_and_then()?;
+            let newest = self.reading.len().saturating_sub(AT_ONCE);
+            self.reading[newest..].iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
+            let metrics = MetricsPage(page(port.address, "/metrics").await.unwrap_or_default());
+            if metrics.value(port.metric) >= Some(count as f64) {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "the assigner does not accept {count} watchers");
+            ensure!(Instant::now() < end, "{} does not accept {count} watchers", port.address);
             sleep(VISIT_EVERY).await;
         }
     }

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::fleet::server::{SLICES_EACH, Server, default_spec};
+use crate::bench::fleet::server::{JobSize, Server, default_spec};
 use crate::bench::fleet::sessions::{Fleet, Session, report};
 use crate::bench::fleet::streams::connect;
 use crate::bench::processes::START_WITHIN;
@@ -36,14 +36,14 @@ pub(super) struct LeaderCost {
 /// Measures a leader whose tasks send heartbeats and reports. With `huge_report`, one task reports 100,000 slices.
 pub(super) async fn at_rest(
     program: &Path,
-    tasks: u64,
+    size: JobSize,
     window: Duration,
     huge_report: bool,
 ) -> anyhow::Result<LeaderCost> {
-    let server = Server::start(program, tasks).await?;
-    let mut fleet = attach(&server, tasks).await?;
+    let server = Server::start(program, size).await?;
+    let mut fleet = attach(&server, size).await?;
     if huge_report {
-        let load = SLICE_LOAD * (tasks * SLICES_EACH) as f64 / HUGE_SLICES as f64;
+        let load = SLICE_LOAD * size.slices() as f64 / HUGE_SLICES as f64;
         fleet.sessions[0].report = report(server.generation, 0..HUGE_SLICES, HUGE_SLICES, load);
     }
     // By then each task has sent a heartbeat, so the shorter interval loses none.
@@ -57,15 +57,17 @@ pub(super) async fn at_rest(
     while let Some(left) = window.checked_sub(began.elapsed()) {
         fleet.during(pause(left.min(default_spec().balance_every))).await?;
         let metrics = fleet.during(server.metrics()).await?;
-        rounds.extend(metrics.value("job_round_seconds").filter(|seconds| *seconds > 0.0));
-        largest_report_slices = metrics.value("job_largest_report_slices");
+        rounds.extend(
+            metrics.value("mandoline_assigner_job_round_seconds").filter(|seconds| *seconds > 0.0),
+        );
+        largest_report_slices = metrics.value("mandoline_assigner_job_largest_report_slices");
     }
     let (used, after) = (server.processor_time()? - used_before, fleet.traffic);
     let heartbeats = after.heartbeats - before.heartbeats;
     rounds.sort_by(f64::total_cmp);
     Ok(LeaderCost {
-        tasks,
-        slices: tasks * SLICES_EACH,
+        tasks: size.tasks,
+        slices: size.slices(),
         core_percent: used.div_duration_f64(began.elapsed()) * 100.0,
         us_per_heartbeat: used.as_secs_f64() * 1e6 / heartbeats.max(1) as f64,
         peak_mib: server.memory_kib("VmHWM:")? >> 10,
@@ -79,12 +81,13 @@ pub(super) async fn at_rest(
 }
 
 /// Attaches the tasks of the snapshot, a few at a time.
-async fn attach(server: &Server, tasks: u64) -> anyhow::Result<Fleet> {
+pub(super) async fn attach(server: &Server, size: JobSize) -> anyhow::Result<Fleet> {
+    let tasks = size.tasks;
     let (mut fleet, end) = (Fleet::new(tasks as usize), Instant::now() + START_WITHIN);
     for task in 1..=tasks {
         let mut session = Session::attach(connect(server.address).await?, task, server.generation);
-        let own = (0..SLICES_EACH).map(|nth| nth * tasks + task - 1);
-        session.report = report(server.generation, own, tasks * SLICES_EACH, SLICE_LOAD);
+        let own = (0..size.slices_each).map(|nth| nth * tasks + task - 1);
+        session.report = report(server.generation, own, size.slices(), SLICE_LOAD);
         fleet.sessions.push(session);
         while (task.is_multiple_of(AT_ONCE) || task == tasks) && fleet.traffic.attached < task {
             ensure!(Instant::now() < end, "only {task} tasks attached within {START_WITHIN:?}");
@@ -126,12 +129,12 @@ pub(super) struct RegistrationCost {
 
 /// Measures a new job from the registrations until its assignment is at rest.
 pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<RegistrationCost> {
-    let server = Server::start(program, 0).await?;
+    let server = Server::start(program, JobSize::of(0)).await?;
     server.use_defaults().await?;
     let mut fleet = Fleet::new(tasks as usize);
     let (used_before, began) = (server.processor_time()?, Instant::now());
     let sockets = try_join_all((0..tasks).map(|_| connect(server.address))).await?;
-    let register = |(socket, task)| Session::register(socket, task, 0);
+    let register = |(socket, task)| Session::register(socket, task, 0, None);
     fleet.sessions.extend(sockets.into_iter().zip(1..).map(register));
     let (mut updates, mut last_update, mut used) = (0, began, used_before);
     while fleet.traffic.attached < tasks || last_update.elapsed() < QUIET {
@@ -164,7 +167,7 @@ impl fmt::Display for RegistrationCost {
     }
 }
 
-async fn pause(time: Duration) -> anyhow::Result<()> {
+pub(super) async fn pause(time: Duration) -> anyhow::Result<()> {
     sleep(time).await;
     Ok(())
 }

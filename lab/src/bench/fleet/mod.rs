@@ -8,6 +8,7 @@ mod server;
 mod sessions;
 mod leader;
 mod fan_out;
+mod sizes;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -23,11 +24,13 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::bench::fleet::fan_out::WatchKind;
+use crate::bench::fleet::server::{JobSize, SLICES_EACH};
+use crate::bench::fleet::sizes::ClusterSize;
 use crate::bench::interruptible::{STOPPED, until_stopped};
 
 /// Measures the processor time and memory that thousands of tasks and watchers cost an assigner
 ///
-/// Each case starts one assigner on loopback, with data in a temporary directory. It stops with this
+/// Each case starts its assigners on loopback, with data in a temporary directory. They stop with this
 /// command. All cases together take some minutes, and need Linux. The figures hold for this machine at
 /// this moment, so they do not change the exit code.
 ///
@@ -35,23 +38,27 @@ use crate::bench::interruptible::{STOPPED, until_stopped};
 ///   mandoline bench fleet --json
 ///   mandoline bench fleet --only leader --tasks 2000
 ///   mandoline bench fleet --only grpc,sse --watchers 2000,8000,16000
+///   mandoline bench fleet --only sizes --tasks 1000 --watchers 5000 --changes 60
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct FleetArgs {
     /// Measure only these cases
     #[arg(long, value_enum, value_delimiter = ',', value_name = "CASE,..")]
     only: Vec<FleetCase>,
-    /// The tasks of the leader, with 32 slices each
+    /// The tasks of the leader
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(1..=TASKS_MAX as i64))]
     tasks: u16,
+    /// The slices of each of these tasks
+    #[arg(long, default_value_t = SLICES_EACH, value_parser = value_parser!(u64).range(SLICES_EACH..=2 * SLICES_EACH))]
+    slices_each: u64,
     /// How long to measure the leader, in seconds. It plans every 10 s, and stores loads every 60 s
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u16).range(1..=3_600))]
     seconds: u16,
     /// The numbers of watchers to measure
     #[arg(long, default_value = "2000", value_delimiter = ',', value_name = "N,..", value_parser = value_parser!(u16).range(1..WATCHERS_MAX as i64))]
     watchers: Vec<u16>,
-    /// How many changes the watchers get
-    #[arg(long, default_value_t = 40, value_parser = value_parser!(u16).range(1..=100))]
+    /// How many changes the watchers get; in the case `sizes`, over --seconds
+    #[arg(long, default_value_t = 40, value_parser = value_parser!(u16).range(1..=1_000))]
     changes: u16,
     /// How many tasks register, or watchers connect, at the same moment
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=TASKS_MAX as i64))]
@@ -80,11 +87,18 @@ enum FleetCase {
     SlowWatchers,
     /// Watchers of each kind connect at the same moment
     Connects,
+    /// Three assigners, a distributor with the watchers, and a proxy; only if --only names it
+    Sizes,
 }
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: FleetArgs) -> Result<ExitCode, UserError> {
     check_open_files(&args)?;
+    if args.only.contains(&FleetCase::Sizes) && usize::from(args.tasks) == TASKS_MAX {
+        let error =
+            UserError::new("the case `sizes` replaces tasks, and a full job takes no new one");
+        return Err(error.try_this(format!("give --tasks below {TASKS_MAX}")));
+    }
     let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
@@ -97,7 +111,9 @@ pub(crate) async fn run(args: FleetArgs) -> Result<ExitCode, UserError> {
 impl FleetArgs {
     fn cases(&self) -> impl Iterator<Item = FleetCase> {
         let all = FleetCase::value_variants().iter().copied();
-        all.filter(|case| self.only.is_empty() || self.only.contains(case))
+        all.filter(|case| {
+            self.only.contains(case) || self.only.is_empty() && *case != FleetCase::Sizes
+        })
     }
 
     fn connections(&self, case: FleetCase) -> u64 {
@@ -107,6 +123,7 @@ impl FleetArgs {
             FleetCase::Registrations | FleetCase::Connects => self.at_once.into(),
             FleetCase::Grpc | FleetCase::Sse => watchers,
             FleetCase::SlowWatchers => watchers + watchers.div_ceil(100),
+            FleetCase::Sizes => watchers + u64::from(self.tasks),
         }
     }
 }
@@ -128,6 +145,8 @@ fn check_open_files(args: &FleetArgs) -> Result<(), UserError> {
 async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
     let program = &args.program.clone().map_or_else(std::env::current_exe, Ok)?;
     let mut results = Map::new();
+    let job = JobSize { tasks: args.tasks.into(), slices_each: args.slices_each };
+    let window = Duration::from_secs(args.seconds.into());
     for case in args.cases() {
         let value = case.to_possible_value().expect("no case is hidden");
         let (name, mut rows) = (value.get_name(), Vec::new());
@@ -146,9 +165,8 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
         };
         match case {
             FleetCase::Leader | FleetCase::HugeReport => {
-                let window = Duration::from_secs(args.seconds.into());
                 let is_huge = case == FleetCase::HugeReport;
-                show(row(&leader::at_rest(program, args.tasks.into(), window, is_huge).await?));
+                show(row(&leader::at_rest(program, job, window, is_huge).await?));
             }
             FleetCase::Registrations => {
                 show(row(&leader::registrations(program, args.at_once.into()).await?));
@@ -161,6 +179,13 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
                         let changes = args.changes.into();
                         show(row(&fan_out::changes(program, *kind, counts, changes).await?));
                     }
+                }
+            }
+            FleetCase::Sizes => {
+                for callers in args.watchers.iter().copied().map(usize::from) {
+                    let changes_per_second = f64::from(args.changes) / window.as_secs_f64();
+                    let size = ClusterSize { job, callers, changes_per_second };
+                    show(row(&sizes::measure(program, size, window).await?));
                 }
             }
             FleetCase::Connects => {

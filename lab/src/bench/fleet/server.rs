@@ -15,9 +15,13 @@ use mandoline_core::spec::JobSpec;
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_proto::pb;
+use serde::Serialize;
 use tonic_prost::prost::Message as _;
 
-use crate::bench::processes::{Cluster, Process, START_WITHIN, memory_kib, page};
+use crate::bench::metrics_page::MetricsPage;
+use crate::bench::processes::{
+    Cluster, Process, START_WITHIN, free_port, is_ready, memory_kib, page,
+};
 use crate::bench::proxy::cpu;
 
 /// The name of the job.
@@ -25,9 +29,27 @@ pub(super) const JOB: &str = "kv";
 /// The balancer cuts slices until each task has this many.
 pub(super) const SLICES_EACH: u64 = 32;
 
+/// The size of the job.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct JobSize {
+    pub(super) tasks: u64,
+    pub(super) slices_each: u64,
+}
+
+impl JobSize {
+    /// Returns the size of a job with the fewest slices.
+    pub(super) const fn of(tasks: u64) -> Self {
+        Self { tasks, slices_each: SLICES_EACH }
+    }
+
+    pub(super) const fn slices(self) -> u64 {
+        self.tasks * self.slices_each
+    }
+}
+
 /// An assigner that leads a cluster of one.
 pub(super) struct Server {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     process: u32,
     pub(super) address: SocketAddr,
     /// The generation of the job at the start.
@@ -36,9 +58,9 @@ pub(super) struct Server {
 
 impl Server {
     /// Starts an assigner whose job has these tasks already. Task `n` has session `n`, counted from 1.
-    pub(super) async fn start(program: &Path, tasks: u64) -> anyhow::Result<Self> {
+    pub(super) async fn start(program: &Path, size: JobSize) -> anyhow::Result<Self> {
         let cluster = Cluster::describe(program, 1)?;
-        restore(&cluster, &state(tasks)?).await?;
+        restore(&cluster, &state(size)?).await?;
         let cluster = cluster.start_nodes().await?;
         let find_job = async |cluster: &Cluster| cluster.status(0).await.ok()?.jobs.pop();
         let job = cluster.until("the job of the snapshot", START_WITHIN, find_job).await?;
@@ -46,6 +68,36 @@ impl Server {
         let node = &cluster.nodes[0];
         let process = node.process.as_ref().context("the assigner has ended")?.id();
         Ok(Self { address: node.client, process, generation, cluster })
+    }
+
+    /// Lets another assigner join, and returns it with its address.
+    pub(super) async fn add_follower(&self, number: u8) -> anyhow::Result<(SocketAddr, Process)> {
+        let (name, leader) = (format!("node-{number}"), self.cluster.nodes[0].peer);
+        let data = self.cluster.dir().join(&name).display().to_string();
+        let (leader, peer) = (leader.to_string(), free_port()?.to_string());
+        let args = ["assigner", "--join", &leader, "--peer-listen", &peer, "--data-dir", &data];
+        self.start_beside(&name, &args).await
+    }
+
+    /// Starts a distributor for the job, and returns it with its address.
+    pub(super) async fn start_distributor(&self) -> anyhow::Result<(SocketAddr, Process)> {
+        let args = ["distributor", "--job", JOB, "--upstream", &self.address.to_string()];
+        self.start_beside("distributor", &args).await
+    }
+
+    async fn start_beside(
+        &self,
+        name: &str,
+        args: &[&str],
+    ) -> anyhow::Result<(SocketAddr, Process)> {
+        let address = free_port()?;
+        let listen = ["--listen".to_owned(), address.to_string()];
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).chain(listen).collect();
+        let process = Process::start(&self.cluster.program, name, &args, self.cluster.dir())?;
+        let ready = async |_: &Cluster| is_ready(address).await.then_some(());
+        let started = self.cluster.until(name, START_WITHIN, ready).await;
+        started.with_context(|| process.log_tail())?;
+        Ok((address, process))
     }
 
     /// Gives the job the default settings: its tasks must send heartbeats, and rounds begin.
@@ -71,22 +123,12 @@ impl Server {
     }
 }
 
-/// The metrics of an assigner at one moment.
-pub(super) struct MetricsPage(String);
-
-impl MetricsPage {
-    /// Returns the value of `mandoline_assigner_NAME`. Older programs lack some metrics.
-    pub(super) fn value(&self, name: &str) -> Option<f64> {
-        self.0.lines().find_map(|line| {
-            let rest = line.strip_prefix("mandoline_assigner_")?.strip_prefix(name)?;
-            rest.starts_with([' ', '{']).then(|| rest.rsplit(' ').next()?.parse().ok())?
-        })
-    }
-}
-
-/// Returns the job with the default settings.
+/// Returns the job with the default settings, but a task that restarts keeps its slices.
 pub(super) fn default_spec() -> JobSpec {
-    JobSpec::new(JOB.parse().expect("the name is valid"))
+    JobSpec {
+        grace: Duration::from_secs(60),
+        ..JobSpec::new(JOB.parse().expect("the name is valid"))
+    }
 }
 
 /// Describes a task. Nothing connects to its address.
@@ -124,12 +166,12 @@ fn snapshot_file(state: &ClusterState) -> Vec<u8> {
 }
 
 /// Returns a state in which the tasks have the slices in turns.
-fn state(tasks: u64) -> anyhow::Result<ClusterState> {
-    // Tasks have minutes to attach, no round moves slices, and a task that restarts keeps its slices.
+fn state(size: JobSize) -> anyhow::Result<ClusterState> {
+    let tasks = size.tasks;
+    // Tasks have minutes to attach, and no round moves slices.
     let spec = JobSpec {
         heartbeat: Duration::from_secs(60),
         balance_every: Duration::from_secs(3_600),
-        grace: Duration::from_secs(60),
         ..default_spec()
     };
     let mut state = ClusterState { last_session: tasks, ..ClusterState::default() };
@@ -139,7 +181,7 @@ fn state(tasks: u64) -> anyhow::Result<ClusterState> {
     for session in (1..=tasks).map(SessionId) {
         assignment.tasks.insert(session, Arc::new(Task::new(session, task_info(session.0))));
     }
-    let (slices, since) = (tasks * SLICES_EACH, assignment.generation);
+    let (slices, since) = (size.slices(), assignment.generation);
     let run = |slice| {
         let replicas = Replicas::One(Replica { session: SessionId(1 + slice % tasks), since });
         (first_key(slice, slices), SliceAssignment { replicas, ..SliceAssignment::default() })

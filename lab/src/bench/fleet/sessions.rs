@@ -48,9 +48,16 @@ impl Session {
     }
 
     /// Registers a task. `stopped` is its previous session, or 0.
-    pub(super) fn register(socket: TcpStream, task: u64, stopped: u64) -> Self {
+    pub(super) fn register(
+        socket: TcpStream,
+        task: u64,
+        stopped: u64,
+        known: Option<Generation>,
+    ) -> Self {
         let (job, info) = (JOB.to_owned(), Some((&task_info(task)).into()));
-        Self::open(socket, Request::Register(pb::Register { job, info, stopped, ..<_>::default() }))
+        let register =
+            pb::Register { job, info, stopped, known: known.map(Into::into), ..<_>::default() };
+        Self::open(socket, Request::Register(register))
     }
 
     fn open(socket: TcpStream, first: Request) -> Self {
@@ -139,6 +146,21 @@ impl Fleet {
         Ok(())
     }
 
+    /// Gives a task that has the assignment `known` a new session with the same slices.
+    pub(super) fn renew(
+        &mut self,
+        index: usize,
+        socket: TcpStream,
+        known: Generation,
+    ) -> anyhow::Result<()> {
+        let old = &mut self.sessions[index];
+        old.exchange(&mut self.scratch, &mut self.traffic)?;
+        let stopped = old.id.context("a task's last change is not done: lower --changes")?;
+        let new = Session::register(socket, index as u64 + 1, stopped, Some(known));
+        *old = Session { report: std::mem::take(&mut old.report), ..new };
+        old.stream.flush()
+    }
+
     /// Sends the heartbeats and reports that are due.
     fn send_due(&mut self) -> anyhow::Result<()> {
         let spec = &self.spec;
@@ -183,16 +205,19 @@ pub(super) fn report(
     slices: u64,
     load: f64,
 ) -> Vec<u8> {
-    let one = |index: u64| {
-        let last = if index + 1 == slices { u64::MAX } else { first_key(index + 1, slices).0 - 1 };
-        pb::SliceLoad { slice: Some(pb::Slice { first: first_key(index, slices).0, last }), load }
-    };
+    let one = |index| pb::SliceLoad { slice: Some(nth_slice(index, slices)), load };
     encode(Request::Report(pb::Report {
         generation: Some(generation.into()),
         window_ms: millis(default_spec().report_every),
         slices: indices.map(one).collect(),
         ..pb::Report::default()
     }))
+}
+
+/// Returns one of `slices` equal slices.
+pub(super) fn nth_slice(index: u64, slices: u64) -> pb::Slice {
+    let last = if index + 1 == slices { u64::MAX } else { first_key(index + 1, slices).0 - 1 };
+    pb::Slice { first: first_key(index, slices).0, last }
 }
 
 fn encode(request: Request) -> Vec<u8> {

@@ -5,6 +5,8 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context as _, bail, ensure};
 use mandoline_core::generation::Generation;
@@ -16,6 +18,20 @@ pub(super) async fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
     let socket = socket.with_context(|| format!("cannot connect to the assigner at {address}"))?;
     socket.set_nodelay(true)?;
     Ok(socket.into_std()?)
+}
+
+/// The bytes of all streams of this process.
+pub(super) struct WireBytes {
+    pub(super) sent: u64,
+    pub(super) received: u64,
+}
+
+static SENT: AtomicU64 = AtomicU64::new(0);
+static RECEIVED: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the bytes so far.
+pub(super) fn wire_bytes() -> WireBytes {
+    WireBytes { sent: SENT.load(Relaxed), received: RECEIVED.load(Relaxed) }
 }
 
 /// One gRPC call over HTTP/2.
@@ -145,7 +161,10 @@ impl GrpcStream {
         }
         if !self.unsent.is_empty() {
             match self.socket.write(&self.unsent) {
-                Ok(written) => consume(&mut self.unsent, written),
+                Ok(written) => {
+                    SENT.fetch_add(written as u64, Relaxed);
+                    consume(&mut self.unsent, written);
+                }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error).context("cannot write to the assigner"),
             }
@@ -226,6 +245,7 @@ fn read_available(
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(error) => return Err(error).context("cannot read from the assigner"),
         };
+        RECEIVED.fetch_add(read as u64, Relaxed);
         into.extend_from_slice(&scratch[..read]);
         if read < scratch.len() {
             return Ok(());
