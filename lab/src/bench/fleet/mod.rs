@@ -30,9 +30,9 @@ use crate::bench::interruptible::{STOPPED, until_stopped};
 
 /// Measures the processor time and memory that thousands of tasks and watchers cost an assigner
 ///
-/// Each case starts its assigners on loopback, with data in a temporary directory. They stop with this
-/// command. All cases together take some minutes, and need Linux. The figures hold for this machine at
-/// this moment, so they do not change the exit code.
+/// Each case starts its assigners on loopback, with data in a temporary directory. They stop with
+/// this command. All cases together take some minutes, and need Linux. The figures hold for this
+/// machine at this moment, so they do not change the exit code.
 ///
 /// Examples:
 ///   mandoline bench fleet --json

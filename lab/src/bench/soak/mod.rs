@@ -28,15 +28,15 @@ use crate::drive::{Driver, DriverLoad, RunLimits};
 
 /// Plays a busy day in an hour, and checks that memory, files, threads and disk stop growing
 ///
-/// Tasks, callers, jobs, routes, pauses and purges come and go, while requests pass a proxy. The command
-/// starts a distributor and that proxy, and three assigners unless you name yours. It compares the end of
-/// the run with its middle. After an hour or more, it exits with 1 if something grew by over 5 %, or if
-/// the run cannot tell.
+/// Tasks, callers, jobs, routes, pauses and purges come and go, while requests pass a proxy. The
+/// command starts a distributor and that proxy, and three assigners unless you name yours. It
+/// compares the end of the run with its middle. After an hour or more, it exits with 1 if something
+/// grew by over 5 %, or if the run cannot tell.
 ///
-/// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit` and
-/// out of the list of purges, and each proxy with a cache searches it once a second. The run removes its
-/// jobs and its document at its end, and after Ctrl-C; their names begin with `soak-`. With TLS, it
-/// starts no distributor.
+/// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit`
+/// and out of the list of purges, and each proxy with a cache searches it once a second. The run
+/// removes its jobs and its document at its end, and after Ctrl-C; their names begin with `soak-`.
+/// With TLS, it starts no distributor.
 ///
 /// Examples:
 ///   mandoline bench soak
