@@ -4,7 +4,7 @@
 
 mod usage;
 mod servers;
-mod churn;
+mod busy_day;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::bench::interruptible::{STOPPED, failed};
-use crate::bench::soak::churn::{Churn, EventCounts};
+use crate::bench::soak::busy_day::{BusyDay, EventCounts};
 use crate::bench::soak::servers::Servers;
 use crate::bench::soak::usage::{GROWTH_MAX_PERCENT, UsageLog};
 use crate::drive::run_stats::RunTotals;
@@ -32,6 +32,7 @@ use crate::drive::{Driver, DriverLoad, RunLimits};
 /// command starts a distributor and that proxy, and three assigners unless you name yours. It
 /// compares the end of the run with its middle. After an hour or more, it exits with 1 if something
 /// grew by over 5 %, or if the run cannot tell.
+/// It allows two more files or threads, and 128 MiB more on disk.
 ///
 /// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit`
 /// and out of the list of purges, and each proxy with a cache searches it once a second. The run
@@ -66,12 +67,12 @@ pub(crate) async fn run(args: SoakArgs) -> Result<ExitCode, UserError> {
     }
     let stop = shutdown_signal::on_signal()?;
     let servers = Servers::connect(&args.assigners, &args.access).await?;
-    let mut churn = Churn::new(&servers).await?;
-    let measured = stop.run_until_cancelled(Box::pin(measure(length, &servers, &mut churn)));
+    let mut day = BusyDay::new(&servers).await?;
+    let measured = stop.run_until_cancelled(Box::pin(measure(length, &servers, &mut day)));
     let measured = measured.await;
-    let counts = churn.counts.clone();
+    let counts = day.counts.clone();
     // The cluster may be the user's, so this also follows a signal or an error.
-    let cleaned = churn.clean_up(&servers).await;
+    let cleaned = day.clean_up(&servers).await;
     let code = match measured.transpose()? {
         Some((log, requests)) => report(&args, &log, &requests, &counts),
         None => ExitCode::from(STOPPED),
@@ -115,9 +116,9 @@ fn report(args: &SoakArgs, log: &UsageLog, requests: &RunTotals, counts: &EventC
 async fn measure(
     length: Duration,
     servers: &Servers,
-    churn: &mut Churn,
+    day: &mut BusyDay,
 ) -> Result<(UsageLog, RunTotals), UserError> {
-    let edge = servers.start_edge(&churn.job).await.map_err(failed)?;
+    let edge = servers.start_edge(&day.job).await.map_err(failed)?;
     let load = DriverLoad::Made {
         workload: WORKLOAD.parse().expect("the workload is valid"),
         seed: 1,
@@ -133,7 +134,7 @@ async fn measure(
     let sample_every = (length.as_secs() / SAMPLES).max(1);
     for second in (0..).take_while(|_| began.elapsed() < length) {
         seconds.tick().await;
-        churn.step(second, servers, &edge).await?;
+        day.step(second, servers, &edge).await?;
         if second.is_multiple_of(sample_every) {
             for (process, page) in servers.metrics(&edge).await {
                 log.add(began.elapsed(), &process, &page);
@@ -154,5 +155,5 @@ const JUDGED_FROM: Duration = Duration::from_secs(3_600);
 /// The samples of each process. In an hour, that is one in ten seconds.
 const SAMPLES: u64 = 360;
 const WORKLOAD: &str = "zipf:0.99,keys=10000";
-/// In requests a second: enough to balance by, and little work beside the churn.
+/// In requests a second: enough to balance by, and little work beside the changes.
 const RATE: &str = "100";

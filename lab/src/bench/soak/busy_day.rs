@@ -22,7 +22,7 @@ use crate::bench::soak::servers::{Edge, Servers};
 use crate::demo_task::{DemoTask, DemoTaskConfig};
 
 /// The tasks and callers of a run.
-pub(super) struct Churn {
+pub(super) struct BusyDay {
     /// The job that gets the requests. The document has the same name.
     pub(super) job: JobName,
     pub(super) counts: EventCounts,
@@ -48,7 +48,7 @@ pub(super) struct EventCounts {
     failed_changes: u64,
 }
 
-impl Churn {
+impl BusyDay {
     /// Creates the job.
     pub(super) async fn new(servers: &Servers) -> Result<Self, UserError> {
         let job = format!("soak-{}", std::process::id()).parse().expect("the name is valid");
