@@ -140,22 +140,31 @@ impl LlmRouter {
         }
         let loads: Vec<f64> = order.iter().map(|task| self.load(now, task)).collect();
         let mean = loads.iter().sum::<f64>() / loads.len() as f64;
+        let may_wait =
+            |slack: u64, worth: u64| cap * mean + (slack + worth.min(WORTH_MAX_TOKENS)) as f64;
+        if !self.is_alone() {
+            let stays =
+                loads[0] <= may_wait(SHARED_SLACK_TOKENS, prompt.tokens * MAYBE_CACHED_WORTH);
+            let next = loads.iter().position(|load| stays || *load <= mean);
+            return Some(order[next.unwrap_or(0)]);
+        }
+        let short = loads.iter().copied().fold(mean, f64::min) + SHORT_QUEUE_TOKENS;
         let placed = placement.and_then(|placement| {
             let place = order.iter().position(|task| task.session == placement.server)?;
             Some((place, placement.tokens.min(prompt.tokens)))
         });
-        let (home, slack, cached, enough) = if self.is_alone() {
-            let (home, cached) = placed.unwrap_or_default();
-            let least = loads.iter().copied().fold(mean, f64::min);
-            (home, ALONE_SLACK_TOKENS, cached * CACHED_WORTH, least)
-        } else {
-            (0, SHARED_SLACK_TOKENS, prompt.tokens * MAYBE_CACHED_WORTH, mean)
+        let (home, limit) = match placed {
+            Some((home, cached)) => (home, may_wait(ALONE_SLACK_TOKENS, cached * CACHED_WORTH)),
+            None if prompt.tokens > LONG_TOKENS => (0, short),
+            None => (0, may_wait(ALONE_SLACK_TOKENS, 0)),
         };
-        let worth = cached.min(WORTH_MAX_TOKENS);
-        if loads[home] <= cap * mean + (slack + worth) as f64 {
+        if loads[home] <= limit.max(short) {
             return Some(order[home]);
         }
-        Some(order[loads.iter().position(|load| *load <= enough).unwrap_or(home)])
+        // The prompt will push others out of a cache, and sessions with several turns are the likeliest to come back. With
+        // more than two choices, all prompts that are being uploaded at one moment would go to the same server.
+        let free = order.iter().zip(loads).filter(|(_, load)| *load <= short).take(2);
+        free.map(|(task, _)| *task).min_by_key(|task| self.server(task.session).later_turn_tokens)
     }
 
     /// Records that a request is sent to a server.
@@ -167,6 +176,9 @@ impl LlmRouter {
         self.mean_prompt = self.mean_prompt - self.mean_prompt / 16 + prompt.tokens / 16;
         let state = self.servers.entry(server).or_default();
         state.begin(queued_tokens, new_tokens);
+        if self.placements.find(prompt.key).is_some() {
+            state.note_later_turn(prompt.tokens);
+        }
         let (owner, tokens) = (owner(assignment, prompt.key), prompt.tokens);
         self.placements.note(prompt.key, Placement { server, owner, tokens, filled: state.filled });
         LlmCall { server, queued_tokens, new_tokens }
@@ -273,8 +285,12 @@ const UNIT_TOKENS: f64 = 10_000.0;
 const ALONE_SLACK_TOKENS: u64 = 4_000;
 /// The same among other routers, whose requests are known only late and only by their number.
 const SHARED_SLACK_TOKENS: u64 = 16_000;
+/// A queue counts as short up to this length above the shortest one. In `sim llm`, a wider margin delays first tokens.
+const SHORT_QUEUE_TOKENS: f64 = 6_000.0;
+/// A longer new prompt needs seconds by itself. So it stays with its owner only if the queue there is short.
+const LONG_TOKENS: u64 = 30_000;
 /// The tokens that may wait for each cached one. With less, `sim llm` shows fewer hits and hardly faster answers.
-const CACHED_WORTH: u64 = 16;
+const CACHED_WORTH: u64 = 64;
 /// The same for a token that may be cached or not.
 const MAYBE_CACHED_WORTH: u64 = 8;
 /// Half a minute of a usual server's work. In a longer queue, other prompts may push the session out of the cache anyway.

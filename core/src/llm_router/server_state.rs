@@ -33,6 +33,8 @@ pub(super) struct ServerState {
     queued_tokens: u64,
     /// The tokens that this router has put into the cache so far.
     pub(super) filled: u64,
+    /// The recent prompts of sessions that have had a turn before, up to the cache's size. The sum fades as the cache fills.
+    pub(super) later_turn_tokens: u64,
     cache_tokens: Option<u64>,
     /// The requests of other routers at the last report.
     others_waiting: u64,
@@ -45,11 +47,17 @@ pub(super) struct ServerState {
 }
 
 impl ServerState {
-    pub(super) const fn begin(&mut self, queued_tokens: u64, new_tokens: u64) {
+    pub(super) fn begin(&mut self, queued_tokens: u64, new_tokens: u64) {
         self.in_flight += 1;
         self.queued += 1;
         self.queued_tokens += queued_tokens;
         self.filled += new_tokens;
+        let kept = (1.0 - new_tokens as f64 / self.cache_tokens() as f64).max(0.0);
+        self.later_turn_tokens = (self.later_turn_tokens as f64 * kept) as u64;
+    }
+
+    pub(super) fn note_later_turn(&mut self, tokens: u64) {
+        self.later_turn_tokens = (self.later_turn_tokens + tokens).min(self.cache_tokens());
     }
 
     /// Takes a request out of the queue. Zero tokens mean that it has left already.

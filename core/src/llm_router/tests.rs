@@ -1,5 +1,6 @@
 //! Tests of the choice of a model server. Server 1 owns every key, and three others have none.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
@@ -116,6 +117,38 @@ fn alone_a_new_session_avoids_a_queue_and_a_cached_one_waits() {
     assert_eq!(job.choose(2, 11_000), OWNER, "the first token ends the wait");
     let _long = job.queue(OWNER, 400_000);
     assert_eq!(job.choose(1, 11_000), job.second_in_order(1));
+}
+
+#[test]
+fn alone_a_long_new_prompt_avoids_a_queue_even_below_the_cap() {
+    let mut job = Job::alone();
+    assert_eq!([job.turn(1, 40_000), job.turn(1, 40_000)], [OWNER; 2]);
+    let _short = job.queue(OWNER, 5_000);
+    assert_eq!(job.choose(2, 40_000), OWNER, "a short queue is no reason to leave");
+    let _calls = [(1, 14_000), (2, 20_001), (3, 20_002), (4, 1)]
+        .map(|(server, tokens)| job.queue(SessionId(server), tokens));
+    assert_eq!(job.choose(2, 10_000), OWNER);
+    assert_eq!(job.choose(2, 40_000), SessionId(4));
+    assert_eq!(job.choose(1, 41_000), OWNER, "this one is cached");
+}
+
+#[test]
+fn alone_a_spilled_prompt_spares_the_cache_of_conversations_until_they_have_faded() {
+    let mut job = Job::alone();
+    let _call = job.queue(OWNER, 30_000);
+    let next = job.second_in_order(7);
+    let send = |job: &mut Job, key, tokens| {
+        let call = job.router.begin(&job.assignment, prompt(key, tokens), next);
+        job.router.end(call, None);
+    };
+    send(&mut job, 1, 10_000);
+    assert_eq!(job.choose(7, 10_000), next, "most first turns are also the last");
+    send(&mut job, 1, 11_000);
+    assert_eq!(job.choose(7, 10_000), key_order(&job.assignment, SliceKey(7))[2].session);
+    let spilled: BTreeSet<SessionId> = (10..60).map(|key| job.choose(key, 10_000)).collect();
+    assert_eq!(spilled.len(), 2, "prompts that arrive together are still spread by their keys");
+    send(&mut job, 2, CACHE_TOKENS);
+    assert_eq!(job.choose(7, 10_000), next);
 }
 
 #[test]
