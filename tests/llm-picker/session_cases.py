@@ -70,10 +70,15 @@ def a6(c: Cluster) -> str:
         metadata = json.dumps({"session_id": f"session-root-{number}"})
         return session(f"grandchild-{number}") | {"x-codex-turn-metadata": metadata}
 
-    assert places(c, child) == places(c, codex) == places(c, lambda number: session(f"root-{number}"), "b")
-    grandchildren = places(c, lambda number: {"x-parent-session-id": f"session-child-{number}"})
-    assert grandchildren == places(c, lambda number: session(f"child-{number}"))
-    return "partly: children and all of Codex's agents join the root; other grandchildren go by their parent's id"
+    def grandchild(number: int) -> Headers:
+        return session(f"grandchild-{number}") | {"x-parent-session-id": f"session-child-{number}"}
+
+    roots = places(c, lambda number: session(f"root-{number}"), "b")
+    assert places(c, child) == places(c, codex) == roots
+    parents = places(c, lambda number: session(f"child-{number}"))
+    assert places(c, grandchild) == parents == places(c, grandchild, "options") != roots
+    assert places(c, child, "options") == places(c, grandchild, "options") == roots
+    return "children and all of Codex's agents join the root; with --follow-parents so do other grandchildren"
 
 
 def a7(c: Cluster) -> str:

@@ -179,7 +179,8 @@ mod tests {
 
     fn rules() -> RequestRules {
         let budget = BodyBudget::new(ByteSize(40), ByteSize(40));
-        RequestRules { key: "llm-session".parse().unwrap(), budget, model_rewrite: true }
+        let key = "llm-session".parse().unwrap();
+        RequestRules { key, budget, model_rewrite: true, parents: None }
     }
 
     fn head(fields: &[(&str, &str)], end_of_stream: bool) -> Request {

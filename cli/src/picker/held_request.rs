@@ -13,6 +13,7 @@ use mandoline_proxy::llm::request::is_upload;
 
 use crate::picker::held_body::{BodyBudget, HeldBody};
 use crate::picker::messages::{DESTINATION, set_header};
+use crate::picker::parents::Parents;
 use crate::picker::refusal::Refusal;
 
 /// How the picker reads requests.
@@ -22,6 +23,8 @@ pub(super) struct RequestRules {
     pub(super) budget: Arc<BodyBudget>,
     /// Whether a header may replace the model.
     pub(super) model_rewrite: bool,
+    /// With `--follow-parents`.
+    pub(super) parents: Option<Parents>,
 }
 
 /// A request, as far as it has arrived.
@@ -80,7 +83,8 @@ impl HeldRequest {
             let token = key.bytes_in(&input).map_err(Refusal::BadKey)?;
             LlmSession { key: SliceKey::of(&token), token: Some(token.into()) }
         } else {
-            LlmSession { key: key.find_in(&input).map_err(Refusal::BadKey)?, token: None }
+            let key = key.find_in(&input).map_err(Refusal::BadKey)?;
+            LlmSession { key: self.root_of(key, rules), token: None }
         };
         if let Some(name) = self.new_model.as_ref().filter(|_| has_body) {
             self.body.replace_model(name)?;
@@ -88,6 +92,24 @@ impl HeldRequest {
             self.changes.set_headers.push(set_header(CONTENT_LENGTH.as_str(), length));
         }
         Ok(session)
+    }
+
+    /// Returns the root of a sub-agent, and remembers its parent. If a request names a parent, `key` is the parent's key.
+    fn root_of(&mut self, key: SliceKey, rules: &RequestRules) -> SliceKey {
+        let Some(parents) = &rules.parents else { return key };
+        if self.head.headers.remove(PARENT).is_none() {
+            return key;
+        }
+        // This header names the root, so it would hide the request's own id.
+        self.head.headers.remove("x-codex-turn-metadata");
+        let input = self.key_input();
+        if !rules.key.needs_body(&input)
+            && let Ok(child) = rules.key.find_in(&input)
+            && child != key
+        {
+            parents.note(child, key);
+        }
+        parents.root(key)
     }
 
     /// Returns the length of the whole body, if it is known.
@@ -113,4 +135,36 @@ fn is_reserved(name: &str) -> bool {
     name.starts_with(DESTINATION) || name == MODEL_REWRITE || names_a_server
 }
 
+const PARENT: &str = "x-parent-session-id";
 const MODEL_REWRITE: &str = "x-gateway-model-name-rewrite";
+
+#[cfg(test)]
+mod tests {
+    use mandoline_input::units::ByteSize;
+
+    use super::*;
+
+    /// Sends requests as `(session, parent, root)`. Each must get the key of its root.
+    #[track_caller]
+    fn check(parents: Option<Parents>, requests: &[(&str, &str, &str)]) {
+        let (key, budget) = ("llm-session".parse(), BodyBudget::new(ByteSize(1), ByteSize(1)));
+        let rules = RequestRules { key: key.unwrap(), budget, model_rewrite: false, parents };
+        let key_of = |session: &str, parent: &str| {
+            let head = http::Request::get("/").header("x-session-id", session);
+            let (head, ()) = head.header(PARENT, parent).body(()).unwrap().into_parts();
+            HeldRequest::new(head, &rules).prepare(&rules).unwrap().key
+        };
+        for (session, parent, root) in requests {
+            let head = http::Request::get("/").header("x-session-id", *root).body(()).unwrap();
+            let root = rules.key.find(&head.into_parts().0).unwrap();
+            assert_eq!(key_of(session, parent), root, "{session} below {parent}");
+        }
+    }
+
+    #[test]
+    fn sub_agents_of_any_depth_join_their_root_if_the_picker_follows_parents() {
+        check(None, &[("b", "a", "a"), ("c", "b", "b")]);
+        check(Some(Parents::new()), &[("b", "a", "a"), ("c", "b", "a"), ("d", "c", "a")]);
+        check(Some(Parents::new()), &[("c", "b", "b"), ("b", "a", "a"), ("c", "b", "a")]);
+    }
+}

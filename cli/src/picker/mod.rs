@@ -6,6 +6,7 @@
 mod messages;
 mod refusal;
 mod held_body;
+mod parents;
 mod held_request;
 mod exchange;
 mod metrics;
@@ -45,6 +46,7 @@ use crate::picker::endpoints::{Endpoints, warn_of_host_names};
 use crate::picker::held_body::BodyBudget;
 use crate::picker::held_request::RequestRules;
 use crate::picker::metrics::Counters;
+use crate::picker::parents::Parents;
 use crate::picker::service::{Picker, PickerService};
 
 /// Tells a gateway which model server gets each request of an LLM session
@@ -99,6 +101,9 @@ pub(crate) struct PickerArgs {
     /// Let the header x-gateway-model-name-rewrite replace the model; the gateway must remove it from clients' requests
     #[arg(long, env = "MANDOLINE_MODEL_REWRITE")]
     model_rewrite: bool,
+    /// Remember the parents that headers name, so that sub-agents of any depth join their root; for a single picker
+    #[arg(long, env = "MANDOLINE_FOLLOW_PARENTS")]
+    follow_parents: bool,
     /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness check
     // Two health checks at a usual interval.
     #[arg(long, env = "MANDOLINE_LINGER", value_name = "DURATION", default_value = "5s")]
@@ -168,6 +173,7 @@ fn start_picker(args: &PickerArgs, clerk: Clerk) -> Picker {
         key: args.key.clone(),
         budget: BodyBudget::new(args.max_body, args.body_memory),
         model_rewrite: args.model_rewrite,
+        parents: args.follow_parents.then(Parents::new),
     };
     let endpoints = Endpoints {
         clerk,
