@@ -119,6 +119,33 @@ async fn a_bad_body_gets_an_error_and_a_request_without_a_prompt_passes() {
         );
     }
     until("the refusals are counted", || stage.stats().refused == 4).await;
+    until("the estimates are counted", || stage.stats().llm_requests_without_usage == 4).await;
+}
+
+#[tokio::test]
+async fn a_body_ends_at_its_declared_length() {
+    let server = model("a").await;
+    let stage = stage(Owners::all(server.address).await, |_| {});
+    let request = post("", "{}").replace("connection: close\r\n", "") + "{\"more\": 1}\r\n\r\n";
+    let answers = stage.talk(&request).await;
+    assert!(answers.contains("a got 2") && answers.contains("HTTP/1.1 400 "), "{answers}");
+    until("the rest is counted", || stage.stats().malformed == 1).await;
+}
+
+#[tokio::test]
+async fn a_thousand_sessions_that_begin_alike_are_spread() {
+    let (one, other, owners) = (model("one").await, model("other").await, Owners::none());
+    owners.give_with_spill(1, &[(0, 1, one.address), (1 << 63, 2, other.address)]).await;
+    let stage = stage(owners, |_| {});
+    let same = "Be brief. ".repeat(500);
+    let mut at_one = 0;
+    for number in 0..1_000 {
+        let body = format!(
+            r#"{{"system": "{same}", "messages": [{{"role": "user", "content": "{same}{number}"}}]}}"#
+        );
+        at_one += u32::from(stage.talk(&post("", &body)).await.contains("one got"));
+    }
+    assert!((400..600).contains(&at_one), "{at_one}");
 }
 
 #[tokio::test]
