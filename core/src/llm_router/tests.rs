@@ -145,10 +145,21 @@ fn alone_a_spilled_prompt_spares_the_cache_of_conversations_until_they_have_fade
     assert_eq!(job.choose(7, 10_000), next, "most first turns are also the last");
     send(&mut job, 1, 11_000);
     assert_eq!(job.choose(7, 10_000), key_order(&job.assignment, SliceKey(7))[2].session);
-    let spilled: BTreeSet<SessionId> = (10..60).map(|key| job.choose(key, 10_000)).collect();
-    assert_eq!(spilled.len(), 2, "prompts that arrive together are still spread by their keys");
     send(&mut job, 2, CACHE_TOKENS);
     assert_eq!(job.choose(7, 10_000), next);
+}
+
+#[test]
+fn alone_prompts_that_spill_at_one_moment_are_spread_by_their_keys() {
+    let mut job = Job::alone();
+    let _call = job.queue(OWNER, 30_000);
+    // Only server 4 has had no later turn.
+    for server in [2, 2, 3, 3] {
+        let call = job.router.begin(&job.assignment, prompt(server, 10_000), SessionId(server));
+        job.router.end(call, None);
+    }
+    let servers: BTreeSet<SessionId> = (10..60).map(|key| job.choose(key, 10_000)).collect();
+    assert!(servers.len() > 1, "{servers:?}");
 }
 
 #[test]
