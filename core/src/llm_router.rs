@@ -8,8 +8,8 @@
 //! the only router:
 //!
 //! * *Among others*, it takes each prompt for cached at the owner, and remembers nothing. So all routers agree.
-//! * *Alone*, it knows all turns. A new session has nothing to lose, so it avoids even a short queue. The session then
-//!   stays with its server, until the cache there has forgotten it or its slice moves.
+//! * *Alone*, it knows all turns. A new session has nothing to lose, so it leaves its owner sooner, and a long one
+//!   even below the cap. The session then stays with its server, until the cache there has forgotten it or its slice moves.
 
 mod server_state;
 mod placements;
@@ -119,7 +119,13 @@ impl LlmRouter {
                     order.retain(|task| !is_avoided(task));
                 }
                 let cap = f64::from(cap.millionths()) / 1e6;
-                self.below_cap(now, cap, &order, prompt, self.placement(assignment, prompt.key))?
+                self.stay_or_spill(
+                    now,
+                    cap,
+                    &order,
+                    prompt,
+                    self.placement(assignment, prompt.key),
+                )?
             }
         };
         let is_spilled = assignment.slices.get(prompt.key).1.replicas.of(task.session).is_none();
@@ -127,7 +133,7 @@ impl LlmRouter {
     }
 
     /// Returns the session's server, or another one if that is worth the loss of the cache.
-    fn below_cap<'a>(
+    fn stay_or_spill<'a>(
         &self,
         now: Time,
         cap: f64,
