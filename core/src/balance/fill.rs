@@ -13,9 +13,10 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
         return;
     }
     draft.replicas.list_parts(|_| true);
-    let order = draft.meters[LOAD].order().iter();
+    draft.meters[LOAD].sort();
+    let order = draft.meters[LOAD].ordered();
     let cold: Vec<u32> =
-        order.take_while(|(pressure, _)| *pressure < limits.floor).map(|(_, cold)| *cold).collect();
+        order.take_while(|(pressure, _)| *pressure < limits.floor).map(|(_, cold)| cold).collect();
     for taker in cold {
         for _ in 0..draft.slices.count() {
             let Some((part, from)) = next(draft, taker) else { break };
@@ -27,8 +28,7 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
 /// Finds the best part for the most loaded task to give to this one, such that both stay on their side of the mean.
 fn next(draft: &mut Draft<'_>, taker: u32) -> Option<(u32, u32)> {
     let limits = draft.meters[LOAD].limits;
-    let from =
-        draft.meters[LOAD].order().last().map(|(_, from)| *from).filter(|from| *from != taker)?;
+    let (_, from) = draft.meters[LOAD].ordered().next_back().filter(|(_, from)| *from != taker)?;
     let room = draft.meters[LOAD].room(taker, limits.fill_to);
     let wanted = room.min(draft.budget.fill_left(taker));
     let spare = draft.meters[LOAD].above(from, limits.fill_to);

@@ -104,7 +104,7 @@ fn emptiest(draft: &Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
 
 /// Finds the least loaded task that may have a part.
 fn least_pressed(draft: &mut Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
-    draft.meters[LOAD].order();
+    draft.meters[LOAD].sort();
     let draft = &*draft;
     let coldest = || draft.meters[LOAD].ordered().map(|(_, holder)| holder);
     // With a reservation, load is assumed on all keys, so the holder with the fewest keys has the most room.

@@ -88,7 +88,7 @@ pub(super) fn grow(draft: &mut Draft<'_>, part: u32, wanted: usize) {
 
 /// Returns the least loaded holders that may have a part and lack it.
 fn takers(draft: &mut Draft<'_>, part: u32, count: usize) -> Vec<u32> {
-    draft.meters[LOAD].order();
+    draft.meters[LOAD].sort();
     let coldest = draft.meters[LOAD].ordered().map(|(_, holder)| holder);
     let fits = |holder: &u32| draft.may_take(part, *holder, None);
     coldest.filter(fits).take(count).collect()

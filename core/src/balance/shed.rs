@@ -7,7 +7,7 @@ use crate::balance::band::PressureLimits;
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::proportion::scale;
 use crate::key_hash::SliceKey;
-use crate::plan::Reason;
+use crate::plan::{Reason, SLICES_MAX};
 
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
 /// other.
@@ -25,12 +25,13 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
     let over: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
     draft.replicas.list_parts(|holder| over[holder as usize]);
+    draft.meters[meter].sort();
     let (mut stuck, mut solid) = (BTreeSet::new(), None);
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this would go in circles.
     for _ in 0..4 * draft.holders.count() + 16 {
-        let order = draft.meters[meter].order().iter().rev();
-        let mut order = order.take_while(|(pressure, _)| *pressure > limit);
-        let Some(hot) = order.find(|(_, holder)| !stuck.contains(holder)).map(|(_, hot)| *hot)
+        let over =
+            draft.meters[meter].ordered().rev().take_while(|(pressure, _)| *pressure > limit);
+        let Some(hot) = over.map(|(_, holder)| holder).find(|holder| !stuck.contains(holder))
         else {
             return;
         };
@@ -66,6 +67,7 @@ fn give_parts(
     parts.retain(|part| (1..=largest).contains(&draft.share(meter, *part)));
     parts.retain(|part| !draft.fixed.has(*part));
     let parts = best_first(draft.scores(meter, &parts, excess(draft)));
+    draft.replicas.read_ahead(&parts);
     draft.meters[meter].detach(hot);
     for part in parts {
         if draft.share(meter, part) <= largest
@@ -81,11 +83,15 @@ fn give_parts(
 
 /// Sorts parts by falling score, and equal ones by their number.
 fn best_first(scores: impl Iterator<Item = (u32, u64)>) -> Vec<u32> {
-    // One number sorts faster than a pair.
-    let rank = |(part, score): (u32, u64)| (u128::from(!score) << 32) | u128::from(part);
-    let mut ranks: Vec<u128> = scores.map(rank).collect();
+    // One word sorts three times as fast as a pair. Only moves that cost next to nothing have scores beyond its room.
+    const PART_BITS: u32 = SLICES_MAX.ilog2() + 2;
+    let rank = |(part, score): (u32, u64)| {
+        debug_assert_eq!(part >> PART_BITS, 0, "cuts do not double the most slices");
+        (!score.min(u64::MAX >> PART_BITS) << PART_BITS) | u64::from(part)
+    };
+    let mut ranks: Vec<u64> = scores.map(rank).collect();
     ranks.sort_unstable();
-    ranks.iter().map(|rank| *rank as u32).collect()
+    ranks.iter().map(|rank| (rank % (1 << PART_BITS)) as u32).collect()
 }
 
 /// Cuts a part so that one piece has just the excess, and moves that piece.
@@ -108,8 +114,7 @@ fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: u32) {
         .max_by_key(|part| (draft.share(meter, *part), Reverse(*part)));
     let Some(part) = heaviest else { return };
     let weight = draft.share(meter, part);
-    let coldest = draft.meters[meter].order().first().map(|(_, holder)| *holder);
-    let Some(to) = coldest else { return };
+    let Some((_, to)) = draft.meters[meter].ordered().next() else { return };
     let room = draft.meters[meter].room(to, limits.ceiling);
     let piece = excess.min(room).min(draft.budget.left());
     if piece == 0 || piece >= weight {

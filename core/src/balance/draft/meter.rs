@@ -3,9 +3,8 @@
 //! The first meter is the job's load. Others, such as memory, are reported by the application. Holders are compared by
 //! *pressure*: the load that would make an ordinary task equally busy.
 
-use std::collections::BTreeSet;
-
 use crate::balance::band::PressureLimits;
+use crate::balance::draft::ranking::Ranking;
 use crate::balance::draft::replicas::PartReplicas;
 use crate::balance::proportion::scale;
 use crate::balance::round::MetricLoads;
@@ -23,7 +22,7 @@ pub(crate) struct LoadMeter {
     /// The capacity of each holder, in thousandths of an ordinary task. Zero if it may not be given anything.
     capacity: Vec<u64>,
     /// Serving holders by pressure, computed on first use.
-    order: Option<BTreeSet<(u64, u32)>>,
+    order: Option<Ranking>,
     detached: Option<u32>,
 }
 
@@ -119,18 +118,17 @@ impl LoadMeter {
         (0..self.held.len() as u32).filter(|holder| self.takes(*holder))
     }
 
-    /// Returns the serving holders by pressure, lowest first.
-    pub(crate) fn order(&mut self) -> &BTreeSet<(u64, u32)> {
+    /// Sorts the serving holders by pressure, unless they are sorted. They stay in order from then on.
+    pub(crate) fn sort(&mut self) {
         if self.order.is_none() {
             let order = self.serving().map(|holder| (self.pressure(holder), holder)).collect();
             self.order = Some(order);
         }
-        self.order.as_ref().expect("it was just made")
     }
 
-    /// Returns the serving holders by pressure if [`order`](Self::order) was called before, else nothing.
+    /// Returns the serving holders by pressure, lowest first. Returns nothing before [`sort`](Self::sort).
     pub(crate) fn ordered(&self) -> impl DoubleEndedIterator<Item = (u64, u32)> {
-        self.order.iter().flatten().copied()
+        self.order.iter().flat_map(Ranking::iter)
     }
 
     /// Takes a holder out of the order while it gives much away, which saves updating its position each time.
@@ -138,7 +136,7 @@ impl LoadMeter {
         debug_assert_eq!(self.detached, None, "one holder at a time is out of the order");
         let pressure = self.pressure(holder);
         if let Some(order) = &mut self.order {
-            order.remove(&(pressure, holder));
+            order.remove(pressure, holder);
             self.detached = Some(holder);
         }
     }
@@ -147,7 +145,7 @@ impl LoadMeter {
     pub(crate) fn attach(&mut self) {
         if let Some(holder) = self.detached.take() {
             let pressure = self.pressure(holder);
-            self.order.as_mut().expect("it was taken out of it").insert((pressure, holder));
+            self.order.as_mut().expect("it was taken out of it").insert(pressure, holder);
         }
     }
 
@@ -188,8 +186,8 @@ impl LoadMeter {
             && self.capacity[holder as usize] > 0
             && self.detached != Some(holder)
         {
-            order.remove(&(before, holder));
-            order.insert((after, holder));
+            order.remove(before, holder);
+            order.insert(after, holder);
         }
     }
 }

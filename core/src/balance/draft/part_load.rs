@@ -96,6 +96,7 @@ impl Draft<'_> {
     /// key space. So narrow hot slices and wide cold slices are not moved around needlessly.
     ///
     /// If the application reports move costs, the cost is the part's share of them instead.
+    #[inline]
     fn cost(&self, part: u32, slice: Slice) -> u64 {
         if self.totals.move_costs > 0
             && let Some(cost) = self.round.costs.get(part as usize)

@@ -41,7 +41,7 @@ impl Draft<'_> {
         let replicas = (self.replicas.of(part).len() + usize::from(from.is_none())).max(1) as u64;
         // The weight of the part on a meter, and the pressure below which the taker must stay.
         let need = |meter: &LoadMeter| (meter.weight(part) / replicas, below(&meter.limits));
-        self.meters[meter].order();
+        self.meters[meter].sort();
         let main = &self.meters[meter];
         let (weight, edge) = need(main);
         let moved = self.meters[LOAD].weight(part) / replicas;

@@ -1,5 +1,9 @@
 //! The holders of each part, and the parts of each holder.
 
+use std::hint::black_box;
+
+use crate::balance::draft::READ_AHEAD;
+
 /// The replicas of all parts.
 ///
 /// Nearly every part has one holder, stored as a number in a list. The few parts with several holders keep them in
@@ -7,14 +11,18 @@
 pub(crate) struct PartReplicas {
     owners: Vec<u32>,
     groups: Vec<Vec<u32>>,
-    /// The parts of each holder, if a phase asked for them. A list may still name parts that have left.
+    /// The parts of each holder, if a phase asked for them.
     lists: Vec<Option<Vec<u32>>>,
+    /// The holders that got or lost a part since their list was made. It may be out of order, and name parts that have
+    /// left.
+    changed: Vec<bool>,
 }
 
 impl PartReplicas {
     /// Makes room for a number of parts and holders.
     pub(super) fn new(parts: usize, holders: usize) -> Self {
-        Self { owners: Vec::with_capacity(parts), groups: Vec::new(), lists: vec![None; holders] }
+        let (lists, changed) = (vec![None; holders], vec![false; holders]);
+        Self { owners: Vec::with_capacity(parts), groups: Vec::new(), lists, changed }
     }
 
     /// Returns the holders of a part.
@@ -33,9 +41,18 @@ impl PartReplicas {
         owner == holder || (owner & GROUP != 0 && self.of(part).contains(&holder))
     }
 
+    /// Brings the holders of the first of these parts into the processor's cache.
+    pub(crate) fn read_ahead(&self, parts: &[u32]) {
+        black_box(parts.iter().take(READ_AHEAD).map(|part| self.owners[*part as usize]).max());
+    }
+
     /// Divides an amount among the holders of a part.
     #[inline]
     pub(super) fn share(&self, part: u32, amount: u64) -> u64 {
+        // Saves a read from memory in most jobs.
+        if self.groups.is_empty() {
+            return amount;
+        }
         match self.of(part).len() {
             0 | 1 => amount,
             holders => amount / holders as u64,
@@ -48,9 +65,11 @@ impl PartReplicas {
             self.list_parts(|other| other == holder);
         }
         let mut list = self.lists[holder as usize].take().unwrap_or_default();
-        list.sort_unstable();
-        list.dedup();
-        list.retain(|part| self.has(*part, holder));
+        if std::mem::take(&mut self.changed[holder as usize]) {
+            list.sort_unstable();
+            list.dedup();
+            list.retain(|part| self.has(*part, holder));
+        }
         self.lists[holder as usize] = Some(list.clone());
         list
     }
@@ -59,6 +78,9 @@ impl PartReplicas {
     pub(crate) fn list_parts(&mut self, wanted: impl Fn(u32) -> bool) {
         let unknown: Vec<bool> =
             (0..).zip(&self.lists).map(|(holder, list)| wanted(holder) && list.is_none()).collect();
+        if !unknown.contains(&true) {
+            return;
+        }
         let mean = self.owners.len() / self.lists.len().max(1);
         for (list, _) in self.lists.iter_mut().zip(&unknown).filter(|(_, unknown)| **unknown) {
             *list = Some(Vec::with_capacity(mean));
@@ -94,12 +116,14 @@ impl PartReplicas {
 
     /// Replaces the holders of a part.
     pub(super) fn set(&mut self, part: u32, holders: Vec<u32>) {
+        self.of(part).to_vec().iter().for_each(|old| self.changed[*old as usize] = true);
         self.note(part, &holders);
         self.owners[part as usize] = self.owner(holders);
     }
 
     /// Replaces one holder of a part.
     pub(super) fn replace(&mut self, part: u32, from: u32, to: u32) {
+        self.changed[from as usize] = true;
         self.note(part, &[to]);
         match &mut self.owners[part as usize] {
             owner if *owner & GROUP == 0 => *owner = to,
@@ -116,6 +140,7 @@ impl PartReplicas {
         for holder in holders {
             if let Some(list) = &mut self.lists[*holder as usize] {
                 list.push(part);
+                self.changed[*holder as usize] = true;
             }
         }
     }
