@@ -82,9 +82,17 @@ struct KnownTask {
 #[derive(Clone, Copy, Debug)]
 struct Absence {
     since: Time,
-    drained: bool,
-    /// Whether this leader saw the task end without a drain, and without a grace period.
-    is_lost: bool,
+    cause: AbsenceCause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AbsenceCause {
+    /// The task drained, so it is probably part of a rollout.
+    Drain,
+    /// This leader saw the task end without a drain, and without a grace period.
+    Loss,
+    /// The cause is unknown, or does not matter.
+    Other,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +160,7 @@ impl Restarts {
         let unknown_until = has_tasks.then_some(now + PERMITTED_FOR);
         let mut restarts = Self { unknown_until, ..Self::default() };
         restarts.sync(now, job);
-        let just_gone = Absence { since: now, drained: false, is_lost: false };
+        let just_gone = Absence { since: now, cause: AbsenceCause::Other };
         restarts.away = job.departed.iter().map(|name| (name.clone(), just_gone)).collect();
         restarts
     }
@@ -189,8 +197,12 @@ impl Restarts {
         }
         for (name, seen) in seen {
             if !self.known_tasks.contains_key(&name) {
-                let is_lost = !seen.leaves && !job.reserved.contains_key(&name);
-                self.away.insert(name, Absence { since: now, drained: seen.leaves, is_lost });
+                let cause = match (seen.leaves, job.reserved.contains_key(&name)) {
+                    (true, _) => AbsenceCause::Drain,
+                    (false, true) => AbsenceCause::Other,
+                    (false, false) => AbsenceCause::Loss,
+                };
+                self.away.insert(name, Absence { since: now, cause });
             }
         }
         let tasks = &self.known_tasks;
@@ -208,10 +220,12 @@ impl Restarts {
         self.in_progress = several || waits || self.known_tasks.values().any(|seen| seen.leaves);
         if self.known_tasks.is_empty() {
             // No task is left that could restart next, so new tasks get their share at once.
-            self.away.values_mut().for_each(|away| away.drained = false);
+            let drained = self.away.values_mut().filter(|away| away.cause == AbsenceCause::Drain);
+            drained.for_each(|away| away.cause = AbsenceCause::Other);
             self.rollout = None;
         }
-        let runs = self.in_progress || self.away.values().any(|away| away.drained);
+        let runs =
+            self.in_progress || self.away.values().any(|away| away.cause == AbsenceCause::Drain);
         match &mut self.rollout {
             Some(rollout) => rollout.stepped = now,
             None if runs => {
@@ -221,7 +235,7 @@ impl Restarts {
             None => {}
         }
         if let Some(rollout) = &mut self.rollout {
-            let lost = self.away.values().filter(|away| away.is_lost).count();
+            let lost = self.away.values().filter(|away| away.cause == AbsenceCause::Loss).count();
             let all = self.known_tasks.len() + self.away.len();
             rollout.has_lost_many |= lost >= MANY_LOST_MIN.max(all / MANY_LOST_ONE_IN);
         }
@@ -242,7 +256,8 @@ impl Restarts {
         self.away.retain(|_, away| now.since(away.since) < AWAY_FOR);
         self.permitted.retain(|_, (_, until)| now < *until);
         self.unknown_until = self.unknown_until.filter(|until| now < *until);
-        let waits = self.in_progress || self.away.values().any(|away| away.drained);
+        let waits =
+            self.in_progress || self.away.values().any(|away| away.cause == AbsenceCause::Drain);
         let quiet = if waits { STALLED_AFTER } else { self.rest };
         self.rollout = self.rollout.filter(|rollout| now < rollout.stepped + quiet);
     }
