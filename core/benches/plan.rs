@@ -182,23 +182,28 @@ fn leader(c: &mut Criterion) {
     for &session in state.jobs[&kv()].assignment.tasks.keys() {
         handle(&mut leader, LeaderEvent::Connected { job: kv(), session });
     }
+    // Returns the times of the forecast and of the plan.
     let mut round = || {
         reports.iter().chain(&reports).for_each(|report| handle(&mut leader, report.clone()));
         leader.balance_now(Time::ZERO, &kv());
-        cpu_time_of(|| {
-            let mut out = Vec::new();
-            leader.tick(Time::ZERO, &state, &mut out);
-            let round = out.iter().find_map(|action| match action {
-                LeaderAction::Plan(round) => Some(round),
-                _ => None,
-            });
-            let mut plan = plan(round.expect("a round is due"));
-            // Nothing applies the edits, and the leader would wait for that.
-            plan.edits.clear();
-            handle(&mut leader, LeaderEvent::Planned { job: kv(), plan });
-        })
+        let (mut out, mut planned) = (Vec::new(), None);
+        let forecast_time = cpu_time_of(|| leader.tick(Time::ZERO, &state, &mut out));
+        let round = out.iter().find_map(|action| match action {
+            LeaderAction::Plan(round) => Some(round),
+            _ => None,
+        });
+        let plan_time = cpu_time_of(|| planned = round.map(|round| plan(round)));
+        let mut plan = planned.expect("a round is due");
+        // Nothing applies the edits, and the leader would wait for that.
+        plan.edits.clear();
+        handle(&mut leader, LeaderEvent::Planned { job: kv(), plan });
+        [forecast_time, plan_time]
     };
-    group.bench_function("a round", |b| b.iter_custom(|times| (0..times).map(|_| round()).sum()));
+    for (step, name) in ["a round: its forecast", "a round: its plan"].into_iter().enumerate() {
+        group.bench_function(name, |b| {
+            b.iter_custom(|times| (0..times).map(|_| round()[step]).sum())
+        });
+    }
     group.bench_function("a command was applied", |b| {
         time_cpu(b, || handle(&mut leader, LeaderEvent::Applied { job: kv() }));
     });

@@ -1,5 +1,6 @@
 //! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast error.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use crate::task::SessionId;
 #[derive(Clone, Debug)]
 pub struct Forecast {
     estimate: SliceMap<Estimate>,
+    /// The loads of the tasks that had slices at the last update.
+    tasks: PerSession<Option<TaskLoads>>,
     smoothing: Smoothing,
     // Hot keys in order, except those with a slice of their own. Each is included in the estimate of its slice.
     hot: Vec<HotKey>,
@@ -63,6 +66,16 @@ struct Estimate {
     age: u8,
 }
 
+/// The sums over the slices of one task, at an update.
+#[derive(Clone, Copy, Debug, Default)]
+struct TaskLoads {
+    /// The forecast before the update.
+    expected: Load,
+    measured: Load,
+    /// The forecast after the update.
+    forecast: Load,
+}
+
 /// How many rounds of surprises to remember. Their median ignores single events.
 const SURPRISES: usize = 9;
 
@@ -84,51 +97,58 @@ impl Forecast {
         });
         let measured = any(&estimate);
         let (hot, error, surprises) = (Vec::new(), Ratio::from_millionths(0), VecDeque::new());
-        Self { estimate, smoothing, hot, seen: 0, error, surprises, measured }
+        let tasks = assignment.per_task();
+        Self { estimate, tasks, smoothing, hot, seen: 0, error, surprises, measured }
     }
 
-    /// Takes the measurements since the last round. Returns the load of each slice of `assignment`, in order.
-    pub fn update(&mut self, assignment: &Assignment, table: &LoadTable) -> Vec<Load> {
-        let news = self.smoothing.news_above(assignment.slices.count());
-        let mut off = TaskErrors(assignment.per_task());
-        let mut known = self.estimate.cursor();
-        let mut served = table.served(assignment).into_iter();
-        let estimate = assignment.slices.map(|slice, assigned| {
-            let before = self.before(&mut known, slice);
-            let old = before.load;
+    /// Takes the measurements since the last round.
+    pub fn update(&mut self, assignment: &Assignment, table: &LoadTable) {
+        if let Cow::Owned(estimate) = self.estimate_of(assignment) {
+            self.estimate = estimate;
+        }
+        let (smoothing, window) = (self.smoothing, table.window());
+        let news = smoothing.news_above(assignment.slices.count());
+        let mut tasks = assignment.per_task::<Option<TaskLoads>>();
+        let mut measurements = table.measurements(assignment).into_iter();
+        for ((_, assigned), estimate) in assignment.slices.iter().zip(self.estimate.values_mut()) {
             let replicas = assigned.replicas.as_slice();
-            let each = old.share(1, replicas.len().max(1) as u128);
-            let mut sum = Load::ZERO;
-            let mut windows = Duration::ZERO;
-            for (replica, served) in replicas.iter().zip(&mut served) {
-                let measured = table.corrected(replica.session, slice, served);
-                off.note(replica.session, each, measured.map_or(each, |(_, load)| load));
-                sum += measured.map_or(each, |(_, load)| load);
-                windows = windows.max(measured.map_or(Duration::ZERO, |(window, _)| window));
+            let expected = estimate.load.each_of(replicas.len());
+            let (mut sum, mut longest) = (Load::ZERO, Duration::ZERO);
+            for (replica, measured) in replicas.iter().zip(&mut measurements) {
+                let (window, measured) = measured.unwrap_or((Duration::ZERO, expected));
+                if let Some(task) = tasks.get_mut(replica.session) {
+                    let task = task.get_or_insert_default();
+                    task.expected += expected;
+                    task.measured += measured;
+                }
+                sum += measured;
+                longest = longest.max(window);
             }
-            match windows {
-                Duration::ZERO => before,
-                window => {
-                    let sure = at_least(sum, window);
-                    let first = Estimate { load: sum, usual: sure, age: 1 };
-                    let blended = self.smoothing.blend(before, sum, window, news);
-                    let usual = self.smoothing.drift(before.usual, sure);
-                    if self.measured { Estimate { usual, ..blended } } else { first }
+            if !longest.is_zero() {
+                let sure = at_least(sum, longest);
+                let usual = smoothing.drift(estimate.usual, sure);
+                *estimate = match self.measured {
+                    true => Estimate { usual, ..smoothing.blend(*estimate, sum, longest, news) },
+                    false => Estimate { load: sum, usual: sure, age: 1 },
+                };
+            }
+            for replica in replicas {
+                if let Some(Some(task)) = tasks.get_mut(replica.session) {
+                    task.forecast += estimate.load.each_of(replicas.len());
                 }
             }
-        });
-        self.hot = self.hot_in(&estimate, table);
-        let (seen, surprise) = off.sum_up();
+        }
+        self.hot = self.hot_in(table, window);
+        let (seen, surprise) = errors(&tasks);
+        self.tasks = tasks;
         // Without measurements there was no forecast to compare with.
         if self.measured {
             self.seen = if self.seen == 0 { seen } else { self.seen / 10 * 8 + seen / 10 * 2 };
         }
-        self.measured |= any(&estimate);
-        self.estimate = estimate;
-        self.error = self.uncertainty(assignment, table.window());
+        self.measured = self.measured || any(&self.estimate);
+        self.error = self.uncertainty(assignment, window);
         self.surprises.push_back(surprise);
         self.surprises.drain(..self.surprises.len().saturating_sub(SURPRISES));
-        self.estimate.iter().map(|(_, estimate)| estimate.load).collect()
     }
 
     /// Returns the typical error of a task's estimated load. It is the counting noise after averaging, scaled up if
@@ -136,7 +156,7 @@ impl Forecast {
     fn uncertainty(&self, assignment: &Assignment, window: Duration) -> Ratio {
         let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
         let (mut once, mut averaged) = (0.0, 0.0);
-        for (_, estimate) in self.estimate.iter() {
+        for estimate in self.estimate.values() {
             let counts = counts(estimate.load);
             once += counts;
             averaged += counts / self.smoothing.measurements(estimate.age);
@@ -153,9 +173,9 @@ impl Forecast {
 
     /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at half their load. Keys
     /// with a slice of their own are left out, because their slice is measured.
-    fn hot_in(&self, estimate: &SliceMap<Estimate>, table: &LoadTable) -> Vec<HotKey> {
+    fn hot_in(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
         let before = |key| self.hot.binary_search_by_key(&key, |hot| hot.key).ok();
-        let (news, window) = (self.smoothing.news_above(estimate.count()), table.window());
+        let news = self.smoothing.news_above(self.estimate.count());
         // A few requests for a key are chance.
         let seconds = window.as_secs_f64();
         let known = |hot: &HotKey| hot.load.milli() as f64 * seconds >= COUNTS_MIN * 1_000.0;
@@ -175,7 +195,7 @@ impl Forecast {
             smoothed.chain(faded).filter(|hot| hot.load > Load::ZERO).collect();
         hot.sort_unstable_by_key(|hot| hot.key);
         hot.retain_mut(|hot| {
-            let (slice, Estimate { load, .. }) = estimate.get(hot.key);
+            let (slice, Estimate { load, .. }) = self.estimate.get(hot.key);
             hot.load = hot.load.min(*load);
             slice.width() > 1 && hot.load.milli() * HOT_SHARE >= load.milli()
         });
@@ -202,17 +222,26 @@ impl Forecast {
 
     /// Returns the load of each slice of an assignment, in order.
     pub fn loads(&self, assignment: &Assignment) -> Vec<Load> {
-        self.estimates(assignment).map(|estimate| estimate.load).collect()
+        self.estimate_of(assignment).values().map(|estimate| estimate.load).collect()
     }
 
-    /// Returns the long-run load of each slice of an assignment, in order.
-    pub fn usual_loads(&self, assignment: &Assignment) -> Vec<Load> {
-        self.estimates(assignment).map(|estimate| estimate.usual).collect()
+    /// Returns the same, and the long-run load of each slice.
+    pub fn loads_now_and_usual(&self, assignment: &Assignment) -> (Vec<Load>, Vec<Load>) {
+        self.estimate_of(assignment).values().map(|it| (it.load, it.usual)).unzip()
     }
 
-    fn estimates(&self, assignment: &Assignment) -> impl Iterator<Item = Estimate> {
+    /// Returns the estimates for the slices of an assignment.
+    fn estimate_of(&self, assignment: &Assignment) -> Cow<'_, SliceMap<Estimate>> {
+        if self.estimate.has_slices_of(&assignment.slices) {
+            return Cow::Borrowed(&self.estimate);
+        }
         let mut known = self.estimate.cursor();
-        assignment.slices.iter().map(move |(slice, _)| self.before(&mut known, slice))
+        Cow::Owned(assignment.slices.map(|slice, _| self.before(&mut known, slice)))
+    }
+
+    /// Returns the load of a task, as of the last update.
+    pub fn load_of_task(&self, session: SessionId) -> Load {
+        self.tasks.get(session).copied().flatten().unwrap_or_default().forecast
     }
 
     /// Estimates the load of any slice. If it was split or merged since, hot keys count where they lie, and the rest is
@@ -270,7 +299,7 @@ const COUNTS_MIN: f64 = 9.0;
 const HOT_SHARE: u64 = 1_000;
 
 fn any(estimate: &SliceMap<Estimate>) -> bool {
-    estimate.iter().any(|(_, estimate)| estimate.load > Load::ZERO)
+    estimate.values().any(|estimate| estimate.load > Load::ZERO)
 }
 
 impl Smoothing {
@@ -314,40 +343,28 @@ impl Smoothing {
     }
 }
 
-/// The expected and the measured load of each task that has slices.
-struct TaskErrors(PerSession<Option<(Load, Load)>>);
-
-impl TaskErrors {
-    fn note(&mut self, session: SessionId, expected: Load, measured: Load) {
-        let Some(sums) = self.0.get_mut(session) else { return };
-        let sums = sums.get_or_insert_default();
-        sums.0 += expected;
-        sums.1 += measured;
-    }
-
-    /// Returns the typical error and the worst surprise, in millionths of the mean.
-    ///
-    /// The typical error is the median over the tasks, so one outlier has little weight. For a normal distribution a
-    /// standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n) deviations off by chance; anything
-    /// beyond that is a surprise.
-    fn sum_up(self) -> (u32, u32) {
-        let tasks: Vec<(Load, Load)> = self.0.iter().filter_map(|(_, sums)| *sums).collect();
-        let total: u64 = tasks.iter().map(|(_, measured)| measured.milli()).sum();
-        let count = tasks.len() as u64;
-        let mean = u128::from((total / count.max(1)).max(1));
-        let mut errors: Vec<u64> =
-            tasks.iter().map(|(e, m)| e.milli().abs_diff(m.milli())).collect();
-        errors.sort_unstable();
-        let median = errors.get(errors.len() / 2).copied().unwrap_or(0);
-        let above = tasks.iter().map(|(e, m)| m.milli().saturating_sub(e.milli()));
-        let worst = u128::from(above.max().unwrap_or(0)) * 1_000_000 / mean;
-        let deviation = u128::from(median) * 1_480_000 / mean;
-        // ln n = 0.693 log2 n; the root in thousandths.
-        let unluckiest = (2 * 693 * 1_000 * u64::from(count.max(2).ilog2())).isqrt();
-        let by_chance = deviation * u128::from(unluckiest) / 1_000;
-        let bounded = |millionths: u128| millionths.min(MOST) as u32;
-        (bounded(deviation), bounded(worst.saturating_sub(by_chance)))
-    }
+/// Returns the typical error and the worst surprise, in millionths of the mean.
+///
+/// The typical error is the median over the tasks, so one outlier has little weight. For a normal distribution a
+/// standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n) deviations off by chance; anything
+/// beyond that is a surprise.
+fn errors(tasks: &PerSession<Option<TaskLoads>>) -> (u32, u32) {
+    let tasks = tasks.iter().filter_map(|(_, loads)| *loads);
+    let tasks: Vec<(Load, Load)> = tasks.map(|task| (task.expected, task.measured)).collect();
+    let total: u64 = tasks.iter().map(|(_, measured)| measured.milli()).sum();
+    let count = tasks.len() as u64;
+    let mean = u128::from((total / count.max(1)).max(1));
+    let mut errors: Vec<u64> = tasks.iter().map(|(e, m)| e.milli().abs_diff(m.milli())).collect();
+    errors.sort_unstable();
+    let median = errors.get(errors.len() / 2).copied().unwrap_or(0);
+    let above = tasks.iter().map(|(e, m)| m.milli().saturating_sub(e.milli()));
+    let worst = u128::from(above.max().unwrap_or(0)) * 1_000_000 / mean;
+    let deviation = u128::from(median) * 1_480_000 / mean;
+    // ln n = 0.693 log2 n; the root in thousandths.
+    let unluckiest = (2 * 693 * 1_000 * u64::from(count.max(2).ilog2())).isqrt();
+    let by_chance = deviation * u128::from(unluckiest) / 1_000;
+    let bounded = |millionths: u128| millionths.min(MOST) as u32;
+    (bounded(deviation), bounded(worst.saturating_sub(by_chance)))
 }
 
 /// An error counts as one mean load at most, in millionths.
@@ -383,8 +400,11 @@ mod tests {
     #[test]
     fn chance_moves_an_estimate_a_little_and_news_all_the_way() {
         let assignment = served_by_one(10_000);
-        let update =
-            |milli| Forecast::new(&assignment).update(&assignment, &measured(milli))[0].milli();
+        let update = |milli| {
+            let mut forecast = Forecast::new(&assignment);
+            forecast.update(&assignment, &measured(milli));
+            forecast.loads(&assignment)[0].milli()
+        };
         // 100 requests were expected. 120 may be chance, 200 are not.
         assert_eq!(update(12_000), 11_000);
         assert_eq!(update(20_000), 20_000);
@@ -395,12 +415,12 @@ mod tests {
         let whole = served_by_one(10_000);
         let mut forecast = Forecast::new(&whole);
         forecast.update(&whole, &measured(1_000));
-        let (now, usual) = (forecast.loads(&whole)[0], forecast.usual_loads(&whole)[0]);
+        let (now, usual) = (forecast.loads(&whole)[0], forecast.loads_now_and_usual(&whole).1[0]);
         assert!(usual.milli() > 2 * now.milli(), "{usual:?} {now:?}");
         let mut halves = whole;
         halves.slices.split(crate::key_hash::SliceKey(1 << 63));
         assert_eq!(forecast.loads(&halves), [now.share(1, 2); 2]);
-        let halves: Load = forecast.usual_loads(&halves).into_iter().sum();
+        let halves: Load = forecast.loads_now_and_usual(&halves).1.into_iter().sum();
         assert!(halves.milli().abs_diff(usual.milli()) <= 1, "{halves:?} {usual:?}");
     }
 
@@ -408,7 +428,8 @@ mod tests {
     fn without_a_report_the_stored_load_stands() {
         let assignment = served_by_one(10_000);
         let mut forecast = Forecast::new(&assignment);
-        assert_eq!(forecast.update(&assignment, &LoadTable::default()), [Load::from_milli(10_000)]);
+        forecast.update(&assignment, &LoadTable::default());
+        assert_eq!(forecast.loads(&assignment), [Load::from_milli(10_000)]);
         assert_eq!(forecast.error(), Ratio::from_millionths(0));
     }
 

@@ -58,6 +58,11 @@ impl Load {
         Self(u64::try_from(u128::from(self.0) * n / d.max(1)).unwrap_or(u64::MAX))
     }
 
+    /// Returns the load of each of some replicas, or the whole load if there is none.
+    pub(crate) const fn each_of(self, replicas: usize) -> Self {
+        if replicas <= 1 { self } else { Self(self.0 / replicas as u64) }
+    }
+
     /// Subtracts a load, stopping at zero.
     #[must_use]
     pub const fn saturating_sub(self, other: Self) -> Self {

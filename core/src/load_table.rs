@@ -96,8 +96,9 @@ impl LoadTable {
     /// windows that began after the task got the slice count.
     pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
         // Reads the reports task by task. Neighbouring slices have different tasks, so their order would miss the cache.
+        let room = |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
         let mut asked: PerSession<Vec<(usize, Slice, Generation)>> =
-            self.reports.keys().map(|session| (*session, Vec::new())).collect();
+            self.newest().map(room).collect();
         let mut served = Vec::with_capacity(assignment.slices.count());
         for (slice, assigned) in assignment.slices.iter() {
             for replica in assigned.replicas.as_slice() {
@@ -117,19 +118,36 @@ impl LoadTable {
         served
     }
 
+    /// Returns the same after the corrections by callers.
+    pub(crate) fn measurements(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
+        let mut served = self.served(assignment);
+        let LoadCorrections { offered, suspects, silent, .. } = &self.corrections;
+        if offered.is_empty() && suspects.is_empty() && silent.is_empty() {
+            return served;
+        }
+        let mut offered = offered.iter().peekable();
+        let mut unread = served.iter_mut();
+        for (slice, assigned) in assignment.slices.iter() {
+            while offered.next_if(|offered| offered.slice < slice).is_some() {}
+            let offered = offered.peek().copied().filter(|offered| offered.slice == slice);
+            for (replica, served) in assigned.replicas.as_slice().iter().zip(&mut unread) {
+                *served = self.corrected(replica.session, offered, *served);
+            }
+        }
+        served
+    }
+
     /// Corrects what `session` has `served` on a slice. The callers' value replaces the task's if it is higher beyond
     /// chance. For a suspect task it also replaces a higher one.
-    pub(crate) fn corrected(
+    fn corrected(
         &self,
         session: SessionId,
-        slice: Slice,
+        offered: Option<&OfferedLoad>,
         served: Option<Measurement>,
     ) -> Option<Measurement> {
         let suspect = self.corrections.suspects.contains(&session);
         let silent = self.corrections.silent.contains(&session);
-        let Some(offered) = self.corrections.of(slice) else {
-            return served.filter(|_| !suspect && !silent);
-        };
+        let Some(offered) = offered else { return served.filter(|_| !suspect && !silent) };
         match served {
             Some((window, load)) if suspect => Some((window, load.min(offered.per_replica))),
             Some(_) if silent => Some((offered.window, offered.per_replica)),
@@ -203,13 +221,6 @@ fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Opt
     Some((Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
 }
 
-impl LoadCorrections {
-    fn of(&self, slice: Slice) -> Option<&OfferedLoad> {
-        let at = self.offered.binary_search_by_key(&slice, |offered| offered.slice).ok()?;
-        self.offered.get(at)
-    }
-}
-
 /// Callers must exceed a task by this many standard deviations of counting noise to override it. Below that, the larger
 /// of the two values would only be the luckier one.
 const BEYOND_SIGMAS: u128 = 3;
@@ -251,13 +262,13 @@ mod tests {
             since: Generation,
             slice: Slice,
         ) -> Option<Measurement> {
-            let served = self.served(&holding(&[(slice, &[Replica { session, since }])]));
-            self.corrected(session, slice, served[0])
+            self.measurements(&holding(&[(slice, &[Replica { session, since }])]))[0]
         }
 
         /// Returns the load offered by callers to a slice, if known.
         pub(crate) fn offered(&self, slice: Slice) -> Option<Load> {
-            self.corrections.of(slice).map(|offered| offered.load)
+            let mut offered = self.corrections.offered.iter();
+            offered.find(|offered| offered.slice == slice).map(|offered| offered.load)
         }
     }
 

@@ -90,6 +90,16 @@ impl<V> SliceMap<V> {
         SliceCursor { map: self, index: 0 }
     }
 
+    /// Returns true if both maps have the same slices.
+    pub(crate) fn has_slices_of<W>(&self, other: &SliceMap<W>) -> bool {
+        self.runs.iter().map(|(first, _)| first).eq(other.runs.iter().map(|(first, _)| first))
+    }
+
+    /// Iterates over all values in order.
+    pub fn values(&self) -> impl ExactSizeIterator<Item = &V> {
+        self.runs.iter().map(|(_, value)| value)
+    }
+
     /// Iterates over all values in order, for changes.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.runs.iter_mut().map(|(_, value)| value)

@@ -43,10 +43,10 @@ impl OfferedSums {
                 sums.load += part.load;
                 sums.failed += part.failed;
                 let first = assignment.slices.index_of(part.slice.first());
-                let last = assignment.slices.index_of(part.slice.last());
-                if first == last {
+                if assignment.slices.slice_at(first).contains(part.slice.last()) {
                     sums.slices[first].load += part.load;
                 } else {
+                    let last = assignment.slices.index_of(part.slice.last());
                     sums.slices[first..=last].iter_mut().for_each(|sum| sum.blurred = true);
                 }
             }
@@ -62,7 +62,7 @@ impl OfferedSums {
         let known = assignment.slices.iter().zip(&self.slices).filter(|(_, sum)| !sum.blurred);
         known.map(|((slice, assigned), sum)| {
             let replicas = assigned.replicas.as_slice();
-            let each = sum.load.share(1, replicas.len().max(1) as u128);
+            let each = sum.load.each_of(replicas.len());
             OfferedLoad { slice, load: sum.load, per_replica: each, window: self.window }
         })
     }
@@ -80,7 +80,7 @@ impl OfferedSums {
         let millis = u64::try_from(self.window.as_millis()).unwrap_or(u64::MAX);
         for ((_, assigned), sum) in assignment.slices.iter().zip(&self.slices) {
             let replicas = assigned.replicas.as_slice();
-            let each = sum.load.share(1, replicas.len().max(1) as u128);
+            let each = sum.load.each_of(replicas.len());
             for (replica, served) in replicas.iter().zip(&mut served) {
                 let Some(((_, served), task)) = served.zip(tasks.get_mut(replica.session)) else {
                     continue;

@@ -12,7 +12,6 @@ use crate::hot_keys::{self, HotKeys, HotRange};
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::CheckedReport;
-use crate::session_index::PerSession;
 use crate::sizes::Sizes;
 use crate::task::SessionId;
 use crate::time::Time;
@@ -30,8 +29,6 @@ pub(super) struct LoadMonitor {
     pub(super) caller_reports: CallerReports,
     forecast: Forecast,
     sizes: Sizes,
-    /// The load of each task, as of the last round.
-    tasks: PerSession<Load>,
     pub(super) next_store: Time,
 }
 
@@ -44,7 +41,6 @@ impl LoadMonitor {
             caller_reports: CallerReports::default(),
             forecast: Forecast::new(assignment),
             sizes: Sizes::default(),
-            tasks: assignment.per_task(),
             next_store: now + STORE_EVERY,
         }
     }
@@ -68,19 +64,9 @@ impl LoadMonitor {
     /// Updates the forecast with the reports since the last round.
     pub(super) fn update_forecast(&mut self, now: Time, assignment: &Assignment) {
         self.caller_reports.weigh(now, assignment, &mut self.table);
-        let loads = self.forecast.update(assignment, &self.table);
+        self.forecast.update(assignment, &self.table);
         self.sizes.update(assignment, &self.table);
         self.table = LoadTable::default();
-        self.tasks = assignment.per_task();
-        for ((_, assigned), load) in assignment.slices.iter().zip(loads) {
-            let replicas = assigned.replicas.as_slice();
-            let each = load.share(1, replicas.len().max(1) as u128);
-            for replica in replicas {
-                if let Some(task) = self.tasks.get_mut(replica.session) {
-                    *task += each;
-                }
-            }
-        }
         // Until loads are stored, the assignment shows the job as idle.
         let has_stored = assignment.slices.iter().any(|(_, known)| known.load != Load::ZERO);
         if !self.forecast.is_fresh() && !has_stored {
@@ -90,7 +76,7 @@ impl LoadMonitor {
 
     /// Returns the load of a task, as of the last round.
     pub(super) fn load_of(&self, session: SessionId) -> Load {
-        self.tasks.get(session).copied().unwrap_or_default()
+        self.forecast.load_of_task(session)
     }
 
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or callers report any, and
@@ -110,15 +96,16 @@ impl LoadMonitor {
 
     /// Returns a round for this assignment with all loads, and nothing else.
     pub(super) fn round(&self, assignment: &Arc<Assignment>, policy: BalancePolicy) -> Round {
+        let (loads, usual) = self.forecast.loads_now_and_usual(assignment);
         Round {
-            usual: self.forecast.usual_loads(assignment),
+            usual,
             hot: self.forecast.hot().to_vec(),
             metrics: self.sizes.further(assignment, &policy.spec.metrics),
             costs: self.sizes.costs(assignment),
             forecast_error: self.forecast.error(),
             surprise: self.forecast.surprise(),
             fresh: self.forecast.is_fresh(),
-            ..Round::new(Arc::clone(assignment), self.forecast.loads(assignment), policy)
+            ..Round::new(Arc::clone(assignment), loads, policy)
         }
     }
 

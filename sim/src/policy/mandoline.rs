@@ -190,7 +190,8 @@ impl Planner for Mandoline {
             self.meet(round.members);
             let table = self.reports(round.next, &[]);
             self.forecast = Forecast::new(&self.assignment);
-            self.loads = self.forecast.update(&self.assignment, &table);
+            self.forecast.update(&self.assignment, &table);
+            self.loads = self.forecast.loads(&self.assignment);
             return;
         }
         if let Some(seen) = round.seen {
@@ -198,8 +199,7 @@ impl Planner for Mandoline {
             self.forecast.update(&self.assignment, &table);
         }
         self.meet(round.members);
-        self.loads = self.forecast.loads(&self.assignment);
-        self.usual = self.forecast.usual_loads(&self.assignment);
+        (self.loads, self.usual) = self.forecast.loads_now_and_usual(&self.assignment);
     }
 
     fn plan(&mut self, _: &PolicyRound<'_>) {
