@@ -201,7 +201,7 @@ fn leader(c: &mut Criterion) {
     };
     for (step, name) in ["a round: its forecast", "a round: its plan"].into_iter().enumerate() {
         group.bench_function(name, |b| {
-            b.iter_custom(|times| (0..times).map(|_| round()[step]).sum())
+            b.iter_custom(|times| (0..times).map(|_| round()[step]).sum());
         });
     }
     group.bench_function("a command was applied", |b| {
