@@ -225,7 +225,7 @@ impl Forecast {
         self.estimate_of(assignment).values().map(|estimate| estimate.load).collect()
     }
 
-    /// Returns the same, and the long-run load of each slice.
+    /// Returns the present and the long-run load of each slice of an assignment, in order.
     pub fn loads_now_and_usual(&self, assignment: &Assignment) -> (Vec<Load>, Vec<Load>) {
         self.estimate_of(assignment).values().map(|it| (it.load, it.usual)).unzip()
     }

@@ -118,7 +118,7 @@ impl LoadTable {
         served
     }
 
-    /// Returns the same after the corrections by callers.
+    /// Returns the load of each slice of an assignment, in order, after the corrections by callers.
     pub(crate) fn measurements(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
         let mut served = self.served(assignment);
         let LoadCorrections { offered, suspects, silent, .. } = &self.corrections;

@@ -83,13 +83,17 @@ fn give_parts(
 
 /// Sorts parts by falling score, and equal ones by their number.
 fn best_first(scores: impl Iterator<Item = (u32, u64)>) -> Vec<u32> {
-    // One word sorts three times as fast as a pair. Only moves that cost next to nothing have scores beyond its room.
     const PART_BITS: u32 = SLICES_MAX.ilog2() + 2;
-    let rank = |(part, score): (u32, u64)| {
-        debug_assert_eq!(part >> PART_BITS, 0, "cuts do not double the most slices");
-        (!score.min(u64::MAX >> PART_BITS) << PART_BITS) | u64::from(part)
-    };
-    let mut ranks: Vec<u64> = scores.map(rank).collect();
+    let mut scores: Vec<(u32, u64)> = scores.collect();
+    let fits_word =
+        |&(part, score): &(u32, u64)| part >> PART_BITS == 0 && score.leading_zeros() >= PART_BITS;
+    if !scores.iter().all(fits_word) {
+        scores.sort_unstable_by_key(|&(part, score)| (Reverse(score), part));
+        return scores.iter().map(|(part, _)| *part).collect();
+    }
+    // One word sorts three times as fast as a pair.
+    let rank = |&(part, score): &(u32, u64)| (!score << PART_BITS) | u64::from(part);
+    let mut ranks: Vec<u64> = scores.iter().map(rank).collect();
     ranks.sort_unstable();
     ranks.iter().map(|rank| (rank % (1 << PART_BITS)) as u32).collect()
 }
@@ -201,4 +205,18 @@ fn solid(draft: &Draft<'_>, meter: usize) -> Vec<u64> {
         }
     }
     solid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_ranked_by_scores_of_any_size() {
+        // A metric in bytes, over a load in requests, gives scores near the largest unit.
+        for unit in [1, 1 << 41, 1 << 42, 1 << 61] {
+            let scores = [(7, 2 * unit), (1, unit), (9, 3 * unit), (4, 2 * unit), (0, 0)];
+            assert_eq!(best_first(scores.into_iter()), [9, 4, 7, 1, 0], "unit {unit}");
+        }
+    }
 }

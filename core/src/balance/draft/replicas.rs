@@ -13,8 +13,8 @@ pub(crate) struct PartReplicas {
     groups: Vec<Vec<u32>>,
     /// The parts of each holder, if a phase asked for them.
     lists: Vec<Option<Vec<u32>>>,
-    /// The holders that got or lost a part since their list was made. It may be out of order, and name parts that have
-    /// left.
+    /// The holders that got or lost a part since their list was made. Such a list may be out of order, and name
+    /// parts that have left.
     changed: Vec<bool>,
 }
 
