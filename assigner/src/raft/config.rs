@@ -64,7 +64,8 @@ impl Default for Timings {
         Self {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(300),
-            election_max: Duration::from_millis(600),
+            // A new leader takes up to twice this time, and must accept a change within 1.2 s.
+            election_max: Duration::from_millis(550),
             proposal_timeout: Duration::from_secs(5),
         }
     }
@@ -78,8 +79,8 @@ pub struct SnapshotSchedule {
     /// Entries that stay in the log although a snapshot has them. A node that was away for a moment catches up with
     /// them, which is cheaper than a snapshot.
     pub keep: u64,
-    /// Bytes between two snapshots, however few entries they are. The loads of a million slices weigh megabytes, and
-    /// come once a minute. The part of the log in such a snapshot is removed at once.
+    /// Bytes on disk between two snapshots, however few entries they are. The loads of a million slices weigh megabytes,
+    /// and come once a minute. The part of the log in such a snapshot is removed at once.
     pub bytes: u64,
 }
 

@@ -23,7 +23,7 @@ use crate::raft::recent_times::RecentTimes;
 /// nothing else, because the writer itself never waits for them.
 const QUEUE_MAX: usize = 1_024;
 /// From here on a disk is slow. With the default timeouts, a leader gets its answers in time up to here.
-pub(crate) const SLOW_DISK: Duration = Duration::from_millis(150);
+pub(crate) const SLOW_DISK: Duration = Duration::from_millis(130);
 /// The delay of the committed mark, which does not deserve a sync of its own. If the mark is lost, the node only has to
 /// learn it again from the leader.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
