@@ -2,6 +2,7 @@
 //! of the shutdown.
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -416,7 +417,8 @@ impl StatusPages for NodePages {
             last_log: status.last_log.unwrap_or_default(),
             applied: status.applied.unwrap_or_default(),
             members: status.members.len(),
-            disk_bytes: std::fs::metadata(&self.database).map_or(0, |file| file.len()),
+            // The database doubles the length of a full file, but the new half takes no space yet.
+            disk_bytes: std::fs::metadata(&self.database).map_or(0, |file| file.blocks() * 512),
             watchers: self.hub.watchers(),
             lagging_watchers: self.hub.lagging_watchers().len(),
             sessions: self.sessions.count(),

@@ -36,7 +36,7 @@ pub struct NodeReading {
     pub applied: u64,
     /// The number of members.
     pub members: usize,
-    /// The size of the file with the log and the snapshot.
+    /// The disk space of the file with the log and the snapshot.
     pub disk_bytes: u64,
     /// The open streams of watchers.
     pub watchers: usize,
@@ -162,7 +162,7 @@ const NODE: [MetricRow<NodeReading>; 12] = [
     }),
     MetricRow::gauge(
         "mandoline_assigner_disk_bytes",
-        "Size of the file with the log and the snapshot.",
+        "Disk space of the file with the log and the snapshot.",
         |node| node.disk_bytes as i64,
     ),
     MetricRow::gauge(

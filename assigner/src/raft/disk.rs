@@ -365,6 +365,14 @@ impl RaftDisk {
     }
 }
 
+/// Estimates the bytes that a record of the log takes in the file. redb gives a large record a page of its own, and the
+/// size of each page is a power of two.
+pub(crate) fn space_for(record: &[u8]) -> u64 {
+    /// The key, and the head of a page.
+    const OVERHEAD_BYTES: u64 = 16;
+    (record.len() as u64 + OVERHEAD_BYTES).next_power_of_two()
+}
+
 /// Checks the length and the checksum of a snapshot against its header.
 pub(crate) fn check_snapshot(head: &SnapshotHeader, bytes: &[u8]) -> Result<(), String> {
     if head.length != bytes.len() as u64 {

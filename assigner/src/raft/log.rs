@@ -16,7 +16,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use tokio::sync::Notify;
 
-use crate::raft::disk::{DiskContents, DiskWrite, RaftDisk};
+use crate::raft::disk::{self, DiskContents, DiskWrite, RaftDisk};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, RaftEntry, Types, Vote};
@@ -296,7 +296,7 @@ impl RaftLogStorage<Types> for RaftLog {
             tail.truncations
         };
         self.snapshot_trigger
-            .add_bytes(records.iter().map(|(_, record)| record.len() as u64).sum());
+            .add_bytes(records.iter().map(|(_, record)| disk::space_for(record)).sum());
         let (end, tail) = (next(self.tail().last), self.tail.clone());
         self.writer.write(DiskWrite::Append(records), move |result| {
             if result.is_ok() {

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::faulty_disk::{DiskFaults, FaultyDisk};
 use super::kit::apply;
 use crate::raft::disk::{
-    DiskContents, DiskError, DiskWrite, FILE, RaftDisk, SNAPSHOT_FORMAT, Storage,
+    DiskContents, DiskError, DiskWrite, FILE, RaftDisk, SNAPSHOT_FORMAT, Storage, space_for,
 };
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::log::{RaftLog, seal_entry};
@@ -354,4 +354,25 @@ async fn the_log_reads_the_same_from_memory_and_from_disk() {
         (state.last_purged_log_id, state.last_log_id),
         (Some(at(1, 1_800)), Some(at(2, 2_009)))
     );
+}
+
+#[test]
+fn the_space_for_large_records_is_what_the_file_takes() {
+    use std::os::unix::fs::MetadataExt;
+
+    for bytes in [40_000, 65_000, 65_530, 66_000] {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, _) = RaftDisk::open(Storage::Dir(dir.path().to_owned())).unwrap();
+        // A file system that compresses would make zeros small.
+        let mut prng = SplitMix64::seed_from_u64(1);
+        let record: Bytes = (0..bytes).map(|_| prng.random::<u8>()).collect();
+        let records = (0..100).map(|index| (index, record.clone())).collect();
+        disk.commit([&DiskWrite::Append(records)]).unwrap();
+        let taken = dir.path().join(FILE).metadata().unwrap().blocks() * 512;
+        let estimate = 100 * space_for(&record);
+        assert!(
+            (taken * 3 / 4..=taken * 5 / 4).contains(&estimate),
+            "{bytes}: {estimate}, {taken}"
+        );
+    }
 }
