@@ -45,6 +45,8 @@ pub(super) struct ClusterUsage {
     proxy: ProcessUsage,
     /// More than the changes: the balancer has moved slices, too.
     updates_per_second: f64,
+    /// The slices that the balancer moved. They go to each task and watcher, beside those of the changes.
+    moves_per_second: f64,
     disk_mib: f64,
     /// The traffic of tasks and watchers, without the headers of TCP.
     sent_kib_per_second: f64,
@@ -97,6 +99,7 @@ pub(super) async fn measure(
         distributor: usage(2)?,
         proxy: usage(3)?,
         updates_per_second: rate(&samples, 0, "mandoline_assigner_job_generation")?,
+        moves_per_second: rate(&samples, 0, "mandoline_assigner_job_moves")?,
         disk_mib: disk.unwrap_or_default() / MIB,
         sent_kib_per_second: (bytes.sent - bytes_before.sent) as f64 / 1_024.0 / seconds,
         received_kib_per_second: (bytes.received - bytes_before.received) as f64
@@ -214,6 +217,7 @@ impl fmt::Display for ClusterUsage {
                 it.core_percent, it.memory_mib
             )?;
         }
+        writeln!(f, "  the balancer moves {:.1} slices a second", self.moves_per_second)?;
         write!(
             f,
             "  {:.0} MiB on the leader's disk; tasks and watchers send {:.0} KiB/s, and receive {:.0} KiB/s",
