@@ -69,7 +69,7 @@ const SWITCH_AFTER: u32 = 3;
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
 
@@ -77,6 +77,16 @@ mod tests {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         (listener, address)
+    }
+
+    /// Returns an address that refuses connections. While the socket lives, no other test gets its port.
+    fn refuse(address: &str) -> (TcpSocket, SocketAddr) {
+        let address: SocketAddr = address.parse().unwrap();
+        let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+        let socket = socket.unwrap();
+        socket.bind(address).unwrap();
+        let address = socket.local_addr().unwrap();
+        (socket, address)
     }
 
     fn choice() -> FamilyChooser {
@@ -95,10 +105,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_family_counts_by_which_servers_answer() {
-        let ((v4, a), (_v6, b)) = (listen("127.0.0.1:0").await, listen("[::1]:0").await);
+        let ((_v4, a), (_v6, b)) = (listen("127.0.0.1:0").await, listen("[::1]:0").await);
         let mut first = choice();
         assert_eq!(first.choose(vec![a, b]).await, [a]);
-        drop(v4);
+        let (_dead, a) = refuse("127.0.0.1:0");
         for counts in [a, a, b, b] {
             assert_eq!(first.choose(vec![a, b]).await, [counts]);
         }
@@ -107,8 +117,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_of_one_family_has_its_servers_listed_before_they_answer() {
-        let ((v4, a), (v6, b)) = (listen("127.0.0.1:0").await, listen("[::1]:0").await);
-        drop((v4, v6));
+        let ((_v4, a), (_v6, b)) = (refuse("127.0.0.1:0"), refuse("[::1]:0"));
         for known in [vec![a], vec![b]] {
             assert_eq!(choice().choose(known.clone()).await, known);
         }
