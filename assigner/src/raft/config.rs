@@ -64,7 +64,7 @@ impl Default for Timings {
         Self {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(300),
-            // A new leader takes up to twice this time, and must accept a change within 1.2 s.
+            // Replacing a dead leader takes up to twice this time. The goal for the next change is 1.2 s.
             election_max: Duration::from_millis(550),
             proposal_timeout: Duration::from_secs(5),
         }

@@ -130,8 +130,8 @@ struct Resource {
     name: &'static str,
     metric: &'static str,
     unit: f64,
-    /// Growth that never counts. One more connection in use is over 5 % of a dozen files. On disk, a log of 64 MiB
-    /// comes and goes.
+    /// Growth that never counts. One more connection in use is over 5 % of a dozen files. The log grows by up to
+    /// 64 MiB between two snapshots.
     slack: f64,
 }
 
