@@ -79,7 +79,7 @@ pub struct SnapshotSchedule {
     /// Entries that stay in the log although a snapshot has them. A node that was away for a moment catches up with
     /// them, which is cheaper than a snapshot.
     pub keep: u64,
-    /// Bytes on disk between two snapshots, however few entries they are. The loads of a million slices weigh megabytes,
+    /// The most bytes on disk between two snapshots, however few entries they are. The loads of a million slices weigh megabytes,
     /// and come once a minute. The part of the log in such a snapshot is removed at once.
     pub bytes: u64,
 }

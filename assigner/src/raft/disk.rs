@@ -9,6 +9,7 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
@@ -168,6 +169,7 @@ pub(crate) struct RaftDisk {
     file: String,
     /// Taken out when the node stops. So the file is free even if a reader still has a handle.
     db: Mutex<Option<Arc<Database>>>,
+    snapshot_bytes: AtomicU64,
 }
 
 impl RaftDisk {
@@ -180,10 +182,16 @@ impl RaftDisk {
                 (name.clone(), db.map_err(|error| DiskProblem::from(error).in_file(&name))?)
             }
         };
-        let disk = Self { file, db: Mutex::new(Some(Arc::new(db))) };
+        let disk = Self { file, db: Mutex::new(Some(Arc::new(db))), snapshot_bytes: 0.into() };
         disk.check_layout()?;
         let loaded = disk.load()?;
-        Ok((disk, loaded))
+        let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |head| head.length).into();
+        Ok((Self { snapshot_bytes, ..disk }, loaded))
+    }
+
+    /// Returns about the size of the newest snapshot, or zero if there is none.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes.load(Ordering::Relaxed)
     }
 
     /// Writes changes, all or none, and returns once they are on disk.
@@ -225,6 +233,8 @@ impl RaftDisk {
                                 parts.insert(number, &part[..])?;
                             }
                             meta.insert(SNAPSHOT_KEY, &head[..])?;
+                            let bytes = new.iter().map(|part| part.len() as u64).sum();
+                            self.snapshot_bytes.store(bytes, Ordering::Relaxed);
                         }
                     }
                 }

@@ -28,6 +28,10 @@ const CACHED_ENTRIES_MAX: usize = 1_024;
 const CACHED_BYTES_MAX: usize = 8 << 20;
 /// The most bytes of entries in one request to a peer. They travel in parts, but must all be in memory.
 const REQUEST_MAX_BYTES: usize = 1 << 20;
+/// The log grows to this many times the snapshot. Snapshots then cause a fifth of all writes (Ongaro's thesis, 5.1.2).
+const LOG_PER_SNAPSHOT: u64 = 4;
+/// A smaller log is not worth a snapshot. It also lets a node that restarts catch up without one.
+const DUE_BYTES_MIN: u64 = 8 << 20;
 
 /// The log of one node.
 #[derive(Clone, Debug)]
@@ -41,14 +45,14 @@ pub(crate) struct RaftLog {
 /// Notifies when the log has grown enough for a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotTrigger {
-    limit: u64,
+    max_bytes: u64,
     news: Arc<Notify>,
     bytes: Arc<AtomicU64>,
 }
 
 impl SnapshotTrigger {
-    fn new(limit: u64) -> Self {
-        Self { limit, news: Arc::default(), bytes: Arc::default() }
+    fn new(max_bytes: u64) -> Self {
+        Self { max_bytes, news: Arc::default(), bytes: Arc::default() }
     }
 
     /// Waits until a snapshot is due.
@@ -56,8 +60,11 @@ impl SnapshotTrigger {
         self.news.notified().await;
     }
 
-    fn add_bytes(&self, bytes: u64) {
-        if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.limit {
+    /// Counts new records. The log of a small state is due early, since its snapshot is cheap.
+    fn add_records(&self, records: &[(u64, Bytes)], snapshot_bytes: u64) {
+        let limit = (snapshot_bytes * LOG_PER_SNAPSHOT).max(DUE_BYTES_MIN).min(self.max_bytes);
+        let bytes = records.iter().map(|(_, record)| disk::space_for(record)).sum();
+        if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= limit {
             self.bytes.store(0, Ordering::Relaxed);
             self.news.notify_one();
         }
@@ -82,7 +89,7 @@ struct LogTail {
 }
 
 impl RaftLog {
-    /// Continues with the loaded log. The snapshot trigger fires whenever the log has grown by `grown_bytes`.
+    /// Continues with the loaded log. The snapshot trigger fires at the latest when the log has grown by `grown_bytes`.
     pub(crate) fn new(
         disk: Arc<RaftDisk>,
         writer: DiskWriter,
@@ -295,8 +302,7 @@ impl RaftLogStorage<Types> for RaftLog {
             }
             tail.truncations
         };
-        self.snapshot_trigger
-            .add_bytes(records.iter().map(|(_, record)| disk::space_for(record)).sum());
+        self.snapshot_trigger.add_records(&records, self.disk.snapshot_bytes());
         let (end, tail) = (next(self.tail().last), self.tail.clone());
         self.writer.write(DiskWrite::Append(records), move |result| {
             if result.is_ok() {
@@ -330,4 +336,27 @@ pub(crate) fn seal_entry(entry: &RaftEntry) -> Bytes {
 
 fn next(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| last.index + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_due_by_the_size_of_the_last_one_and_the_space_of_the_records() {
+        // Each record takes 1 MiB in the file.
+        let record = [(0, Bytes::from(vec![0; 600_000]))];
+        for (snapshot_mib, due_after) in [(0, 8), (2, 8), (5, 20), (16, 64), (100, 64)] {
+            let trigger = SnapshotTrigger::new(64 << 20);
+            for _round in 0..2 {
+                let records = (1..100).find(|_| {
+                    trigger.add_records(&record, snapshot_mib << 20);
+                    trigger.wait().now_or_never().is_some()
+                });
+                assert_eq!(records, Some(due_after), "a snapshot of {snapshot_mib} MiB");
+            }
+        }
+    }
 }

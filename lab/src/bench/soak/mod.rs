@@ -32,7 +32,7 @@ use crate::drive::{Driver, DriverLoad, RunLimits};
 /// command starts a distributor and that proxy, and three assigners unless you name yours. It
 /// compares the end of the run with its middle. After an hour or more, it exits with 1 if something
 /// grew by over 5 %, or if the run cannot tell.
-/// It allows two more files or threads, and 64 MiB more on disk.
+/// It allows two more files or threads.
 ///
 /// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit`
 /// and out of the list of purges, and each proxy with a cache searches it once a second. The run

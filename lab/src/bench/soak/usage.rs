@@ -130,8 +130,7 @@ struct Resource {
     name: &'static str,
     metric: &'static str,
     unit: f64,
-    /// Growth that never counts. One more connection in use is over 5 % of a dozen files. The log grows by up to
-    /// 64 MiB between two snapshots.
+    /// Growth that never counts. One more connection in use is over 5 % of a dozen files.
     slack: f64,
 }
 
@@ -139,7 +138,7 @@ const RESOURCES: &[Resource] = &[
     Resource { name: "memory_mib", metric: "process_resident_memory_bytes", unit: MIB, slack: 0.0 },
     Resource { name: "files", metric: "process_open_fds", unit: 1.0, slack: 2.0 },
     Resource { name: "threads", metric: "process_threads", unit: 1.0, slack: 2.0 },
-    Resource { name: "disk_mib", metric: "mandoline_assigner_disk_bytes", unit: MIB, slack: 64.0 },
+    Resource { name: "disk_mib", metric: "mandoline_assigner_disk_bytes", unit: MIB, slack: 0.0 },
 ];
 const MIB: f64 = (1 << 20) as f64;
 /// The allocator alone moves memory by a few percent.
