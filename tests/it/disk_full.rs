@@ -4,6 +4,7 @@
 //! The disk is a small tmpfs. Where tests may not mount one, the kernel limits the size of the node's file instead
 //! (`ulimit -f`). That is another errno on the same path.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use mandoline_proto::pb;
 
 use crate::alarms::raised;
 use crate::callers::{PATIENCE, my_turn, program};
+use crate::harness::ask;
 use crate::processes::{Cluster, Process};
 
 /// A small disk, mounted at a directory. Dropping it unmounts it, even if it is in use.
@@ -62,6 +64,19 @@ async fn check(cluster: &Cluster, jobs: u32) {
             assert!(there, "node {} does not have job j-{number} of {jobs}", index + 1);
         }
     }
+}
+
+#[tokio::test]
+async fn the_metrics_show_the_space_that_the_file_takes_and_not_its_length() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    cluster.apply(&job(1), PATIENCE).await.unwrap();
+    let node = &cluster.nodes[0];
+    let page = ask(node.client, "GET", "/metrics", "").unwrap().body;
+    let shown = page.lines().find_map(|line| line.strip_prefix("mandoline_assigner_disk_bytes "));
+    let shown: u64 = shown.unwrap().parse().unwrap();
+    let file = std::fs::metadata(node.data.join("raft.redb")).unwrap();
+    // The node may write a few pages in between.
+    assert!(shown.abs_diff(file.blocks() * 512) < 128 << 10, "{shown} for {file:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
