@@ -420,6 +420,7 @@ impl StatusPages for NodePages {
             // The database doubles the length of a full file, but the new half takes no space yet.
             disk_bytes: std::fs::metadata(&self.database).map_or(0, |file| file.blocks() * 512),
             watchers: self.hub.watchers(),
+            watchers_opened: self.hub.watchers_opened(),
             lagging_watchers: self.hub.lagging_watchers().len(),
             sessions: self.sessions.count(),
             pauses: state.flags.pauses.len(),

@@ -40,6 +40,8 @@ pub struct NodeReading {
     pub disk_bytes: u64,
     /// The open streams of watchers.
     pub watchers: usize,
+    /// The streams of watchers so far.
+    pub watchers_opened: u64,
     /// The watchers without the newest assignment of their job.
     pub lagging_watchers: usize,
     /// The open sessions of tasks.
@@ -137,7 +139,7 @@ const ADMIN_CALLS: &str = "mandoline_assigner_admin_calls";
 const ADMIN_FORWARDED: &str = "mandoline_assigner_admin_forwarded";
 
 /// The node.
-const NODE: [MetricRow<NodeReading>; 12] = [
+const NODE: [MetricRow<NodeReading>; 13] = [
     MetricRow::gauge("mandoline_assigner_leading", "1 while this node is the leader.", |node| {
         node.leading as i64
     }),
@@ -169,6 +171,11 @@ const NODE: [MetricRow<NodeReading>; 12] = [
         "mandoline_assigner_watchers",
         "Open streams of watchers on this node.",
         |node| node.watchers as i64,
+    ),
+    MetricRow::counter(
+        "mandoline_assigner_watchers_opened",
+        "Streams of watchers that this node has accepted.",
+        |node| node.watchers_opened,
     ),
     MetricRow::gauge(
         "mandoline_assigner_watchers_lagging",
@@ -365,6 +372,7 @@ mod tests {
             members: 3,
             disk_bytes: 4_096,
             watchers: 12,
+            watchers_opened: 15,
             lagging_watchers: 2,
             sessions: 11,
             pauses: 4,

@@ -223,7 +223,7 @@ impl FollowedJobs {
             (labels!("job" => clerk.job().to_string()), (clerk.assignment(), clerk.state()))
         };
         let jobs: Vec<_> = self.jobs.iter().map(reading).collect();
-        let page = with_process_metrics(&metrics_page(self.hub.watchers(), &jobs));
+        let page = with_process_metrics(&metrics_page(&self.hub, &jobs));
         ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], page).into_response()
     }
 }
@@ -232,17 +232,23 @@ impl FollowedJobs {
 type JobReading = (Option<Arc<Assignment>>, State);
 
 /// Returns all metrics as OpenMetrics text. They are named `mandoline_distributor_<noun>_<unit>`.
-fn metrics_page(watchers: usize, jobs: &[(LabelSet, JobReading)]) -> String {
+fn metrics_page(hub: &Hub, jobs: &[(LabelSet, JobReading)]) -> String {
     let recorder = OpenMetricsRecorder::default();
-    record(&recorder, &STREAMS, &[(LabelSet::default(), watchers)]);
+    record(&recorder, &STREAMS, &[(LabelSet::default(), hub)]);
     record(&recorder, &JOBS, jobs);
     recorder.text()
 }
 
-const STREAMS: [MetricRow<usize>; 1] =
-    [MetricRow::gauge("mandoline_distributor_watchers", "Open streams of watchers.", |watchers| {
-        *watchers as i64
-    })];
+const STREAMS: [MetricRow<Hub>; 2] = [
+    MetricRow::gauge("mandoline_distributor_watchers", "Open streams of watchers.", |hub| {
+        hub.watchers() as i64
+    }),
+    MetricRow::counter(
+        "mandoline_distributor_watchers_opened",
+        "Streams of watchers that the distributor has accepted.",
+        Hub::watchers_opened,
+    ),
+];
 
 const JOBS: [MetricRow<JobReading>; 3] = [
     MetricRow::gauge(
@@ -278,7 +284,10 @@ mod tests {
         let generation = Generation { incarnation: 1, number: 42 };
         let known = Assignment::new("kv".parse().unwrap(), generation);
         let state = State::Stale { lasting: Duration::from_millis(1_500), why: "down".to_owned() };
-        let text = metrics_page(3, &[(labels!("job" => "kv"), (Some(Arc::new(known)), state))]);
+        let hub = Hub::new();
+        let mut watchers: Vec<_> = (0..4).map(|_| hub.subscribe(&known.job, None)).collect();
+        watchers.pop();
+        let text = metrics_page(&hub, &[(labels!("job" => "kv"), (Some(Arc::new(known)), state))]);
         assert!(text == include_str!("distributor/metrics.txt"), "{text}");
     }
 

@@ -9,7 +9,7 @@ pub mod shared_text;
 pub mod watcher_list;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -96,6 +96,7 @@ struct HubInner {
     flags: watch::Sender<Option<EncodedFlags>>,
     documents: watch::Sender<Option<Arc<PublishedDocuments>>>,
     watchers: AtomicUsize,
+    watchers_opened: AtomicU64,
     watchers_max: usize,
 }
 
@@ -160,7 +161,9 @@ impl Hub {
     pub fn with_watchers_max(watchers_max: usize) -> Self {
         let (topics, watchers) = (Mutex::default(), AtomicUsize::new(0));
         let ((flags, _), (documents, _)) = (watch::channel(None), watch::channel(None));
-        Self { inner: Arc::new(HubInner { topics, flags, documents, watchers, watchers_max }) }
+        let watchers_opened = AtomicU64::new(0);
+        let inner = HubInner { topics, flags, documents, watchers, watchers_opened, watchers_max };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Publishes a newer assignment of a job. `delta` is the step from the previous assignment, if there is one.
@@ -326,6 +329,11 @@ impl Hub {
     pub fn watchers(&self) -> usize {
         self.inner.watchers.load(Ordering::Relaxed)
     }
+
+    /// Returns the number of watchers so far, with those that have left.
+    pub fn watchers_opened(&self) -> u64 {
+        self.inner.watchers_opened.load(Ordering::Relaxed)
+    }
 }
 
 type Topics = BTreeMap<JobName, Arc<Topic>>;
@@ -384,10 +392,10 @@ impl WatcherSlot {
     fn take(inner: &Arc<HubInner>) -> Result<Self, TooManyWatchers> {
         let max = inner.watchers_max;
         let more = |watchers| (watchers < max).then_some(watchers + 1);
-        match inner.watchers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {
-            Ok(_) => Ok(Self(Arc::clone(inner))),
-            Err(_) => Err(TooManyWatchers { max }),
-        }
+        let taken = inner.watchers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        taken.map_err(|_| TooManyWatchers { max })?;
+        inner.watchers_opened.fetch_add(1, Ordering::Relaxed);
+        Ok(Self(Arc::clone(inner)))
     }
 }
 

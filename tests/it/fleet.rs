@@ -33,7 +33,9 @@ fn watchers_get_all_changes_beside_one_that_does_not_read() {
     let [grpc, sse] = [0, 1].map(|kind| &found["slow_watchers"][kind]);
     assert_eq!((&grpc["kind"], &sse["kind"]), (&"grpc".into(), &"sse".into()), "{found}");
     assert_eq!(grpc["lagging"], 1.0, "{found}");
-    assert_eq!(found["connects"].as_array().unwrap().len(), 2, "{found}");
+    for kind in [0, 1] {
+        assert_eq!(found["connects"][kind]["opened"], 20.0, "{found}");
+    }
 }
 
 #[test]

@@ -198,6 +198,7 @@ fn there_is_room_for_so_many_watchers_and_a_place_is_given_back() {
     drop(one);
     assert_eq!(hub.watchers(), 1);
     assert!(hub.subscribe(&job(), None).is_ok());
+    assert_eq!(hub.watchers_opened(), 3);
 }
 
 #[test]

@@ -138,6 +138,8 @@ pub(super) struct ConnectCost {
     served_ms: f64,
     us_per_watcher: f64,
     peak_mib: u64,
+    /// The new watchers, as the metrics show them. `None`: the program does not tell.
+    opened: Option<f64>,
 }
 
 /// Measures watchers from their connects until each has the full assignment.
@@ -147,6 +149,8 @@ pub(super) async fn connects(
     watchers: usize,
 ) -> anyhow::Result<ConnectCost> {
     let server = Server::start(program, JobSize::of(TASKS)).await?;
+    let opened = |page: MetricsPage| page.value("mandoline_assigner_watchers_opened_total");
+    let opened_before = opened(server.metrics().await?);
     let (used_before, began) = (server.processor_time()?, Instant::now());
     let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
     let connected = began.elapsed();
@@ -162,17 +166,20 @@ pub(super) async fn connects(
         served_ms: began.elapsed().as_secs_f64() * 1e3,
         us_per_watcher: used.as_secs_f64() * 1e6 / watchers as f64,
         peak_mib: server.memory_kib("VmHWM:")? >> 10,
+        opened: opened(server.metrics().await?).zip(opened_before).map(|(now, then)| now - then),
     })
 }
 
 impl fmt::Display for ConnectCost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, watchers, connected_ms, served_ms, us_per_watcher, peak_mib } = self;
+        let Self { kind, watchers, connected_ms, served_ms, us_per_watcher, peak_mib, opened } =
+            self;
         write!(
             f,
             "{watchers} watchers by {kind} at once: connected after {connected_ms:.0} ms, served after \
              {served_ms:.0} ms; {us_per_watcher:.0} us each, {peak_mib} MiB at most"
-        )
+        )?;
+        opened.map_or(Ok(()), |opened| write!(f, "; opened by the metrics: {opened}"))
     }
 }
 
