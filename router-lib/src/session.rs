@@ -31,7 +31,7 @@ use crate::session::assignment_feed::AssignmentFeed;
 use crate::session::hand_off_steps::HandOffSteps;
 use crate::session::heartbeat::{HeartbeatTimer, Heartbeats};
 use crate::session::installer::{InstallTask, Installer};
-use crate::session::leader_link::{LeaderConnection, LeaderLink, LinkEvent};
+use crate::session::leader_link::{HandOffNotice, LeaderConnection, LeaderLink, LinkEvent};
 use crate::session::lease::Lease;
 use crate::session::registration::Registration;
 
@@ -145,6 +145,13 @@ impl Session {
         let request = pb::SessionRequest { request: Some(request) };
         if let Err(error) = connection.requests.try_send(request) {
             self.broke(format!("a message could not be sent: {error}"));
+        }
+    }
+
+    /// Without a connection the notice is dropped. The lease holder repeats it after the next attach.
+    fn notify(&mut self, notice: HandOffNotice) {
+        if let LeaderLink::Attached(connection) = &mut self.link {
+            connection.notify(notice);
         }
     }
 
@@ -272,8 +279,8 @@ impl Session {
                     let (slice, _) = self.feed.known.get(id.first);
                     self.steps.resume(id, slice);
                 }
-                LeaseAction::Ready(id) => self.send(Request::Ready(id.into())),
-                LeaseAction::Acknowledge(id) => self.send(Request::Acknowledge(id.into())),
+                LeaseAction::Ready(id) => self.notify(HandOffNotice::Ready(id)),
+                LeaseAction::Acknowledge(id) => self.notify(HandOffNotice::Acknowledge(id)),
                 LeaseAction::LeaseExpired(session) => return self.lapsed(session),
             }
         }

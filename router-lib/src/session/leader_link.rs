@@ -2,11 +2,13 @@
 //!
 //! The session's loop has a single branch for it, which asks for the next event.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt};
+use mandoline_core::hand_off::HandOffId;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 use mandoline_distributor::connect::{Connector, is_access_refusal};
@@ -25,6 +27,8 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The queue of requests. It fills only if the leader does not read; then the connection is dropped.
 const REQUESTS_MAX: usize = 64;
+/// The part of that queue that messages about hand-offs leave free, so that they never crowd out a heartbeat.
+const RESERVED_REQUESTS: usize = REQUESTS_MAX / 2;
 
 /// The way to the assigners.
 #[derive(Clone)]
@@ -104,7 +108,7 @@ impl LeaderLink {
                 LinkEvent::PauseOver
             }
             Self::Dialing(dialed) => dialed.as_mut().await,
-            Self::Attached(connection) => match connection.replies.next().await {
+            Self::Attached(connection) => match connection.next_reply().await {
                 Some(Ok(reply)) => LinkEvent::Reply(reply.reply),
                 None => LinkEvent::Broke("it closed the stream".to_owned()),
                 Some(Err(status)) => LinkEvent::Broke(describe_status(&status)),
@@ -118,6 +122,51 @@ pub(crate) struct LeaderConnection {
     pub(crate) leader: Address,
     pub(crate) requests: mpsc::Sender<pb::SessionRequest>,
     pub(crate) replies: LeaderReplies,
+    /// The notices that wait for room in the queue. Each waits once, so there are at most two for each slice.
+    notices: BTreeSet<HandOffNotice>,
+}
+
+/// A message about a hand-off. A task may have thousands at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HandOffNotice {
+    /// The slice is released. These go first, since requests wait for them.
+    Acknowledge(HandOffId),
+    /// The task is ready for the slice.
+    Ready(HandOffId),
+}
+
+impl LeaderConnection {
+    /// Sends a notice as soon as the queue has room.
+    pub(crate) fn notify(&mut self, notice: HandOffNotice) {
+        self.notices.insert(notice);
+        self.send_notices();
+    }
+
+    fn send_notices(&mut self) {
+        while self.requests.capacity() > RESERVED_REQUESTS
+            && let Ok(permit) = self.requests.try_reserve()
+            && let Some(notice) = self.notices.pop_first()
+        {
+            let request = match notice {
+                HandOffNotice::Acknowledge(id) => Request::Acknowledge(id.into()),
+                HandOffNotice::Ready(id) => Request::Ready(id.into()),
+            };
+            permit.send(pb::SessionRequest { request: Some(request) });
+        }
+    }
+
+    /// Waits for the next reply, and sends notices meanwhile. Cancel safe.
+    async fn next_reply(&mut self) -> Option<Result<pb::SessionReply, Status>> {
+        loop {
+            self.send_notices();
+            let has_room =
+                async { self.requests.reserve_many(RESERVED_REQUESTS + 1).await.is_ok() };
+            tokio::select! {
+                reply = self.replies.next() => return reply,
+                true = has_room, if !self.notices.is_empty() => {}
+            }
+        }
+    }
 }
 
 /// The connection and the leader's first reply, if the session was attached.
@@ -174,7 +223,8 @@ async fn attach(way: &LeaderTransport, address: &Address, first: Request) -> Att
     };
     match replies.next().await.transpose()?.and_then(|reply| reply.reply) {
         Some(Reply::Attached(attached)) if attached.session != 0 => {
-            let connection = LeaderConnection { leader: address.clone(), requests, replies };
+            let (leader, notices) = (address.clone(), BTreeSet::new());
+            let connection = LeaderConnection { leader, requests, replies, notices };
             Ok((Box::new(connection), attached))
         }
         Some(Reply::Redirect(redirect)) => {
@@ -188,4 +238,35 @@ async fn attach(way: &LeaderTransport, address: &Address, first: Request) -> Att
 
 fn describe_status(status: &Status) -> String {
     format!("{}: {}", status.code(), status.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, stream};
+    use mandoline_core::generation::Generation;
+    use mandoline_core::key_hash::SliceKey;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn notices_wait_for_room_and_leave_some_for_heartbeats() {
+        let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
+        let (leader, replies) = ("a:1".parse().unwrap(), Box::pin(stream::pending()));
+        let mut link = LeaderConnection { leader, requests, replies, notices: BTreeSet::new() };
+        let id = |n| HandOffId { began: Generation::ZERO, first: SliceKey(n) };
+        for n in (0..1_000).chain(500..1_000) {
+            link.notify(HandOffNotice::Ready(id(n)));
+        }
+        assert_eq!(link.requests.capacity(), RESERVED_REQUESTS);
+        let read = async {
+            for n in 0..1_000 {
+                assert_eq!(queue.recv().await.unwrap().request, Some(Request::Ready(id(n).into())));
+            }
+        };
+        tokio::select! {
+            _ = link.next_reply() => unreachable!("the leader sends nothing"),
+            read = timeout(Duration::from_secs(20), read) => read.unwrap(),
+        }
+        assert!(link.next_reply().now_or_never().is_none() && queue.is_empty(), "each goes once");
+    }
 }

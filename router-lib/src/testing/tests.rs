@@ -94,6 +94,19 @@ async fn a_drained_task_leaves_its_keys_to_others_and_its_name_is_free() {
     }
 }
 
+#[tokio::test]
+async fn tasks_keep_their_sessions_through_hundreds_of_hand_offs_at_once() {
+    let service = TestService::builder("kv").tasks(2).exclusive().start().await.unwrap();
+    let sessions = || service.assignment().tasks.keys().copied().collect::<Vec<_>>();
+    let before = sessions();
+    let part = |n: u64| Slice::new(SliceKey(n << 55), SliceKey((n << 55) | (u64::MAX >> 9)));
+    for names in [["kv-0", "kv-1"], ["kv-1", "kv-0"]] {
+        let ranges = (0..512).map(|n| (part(n).unwrap(), names[n as usize % 2]));
+        service.set_and_freeze(ranges).await.unwrap();
+    }
+    assert_eq!(sessions(), before);
+}
+
 #[tokio::test(start_paused = true)]
 async fn it_works_on_a_paused_runtime_of_the_tests_own() {
     let service = TestService::builder("kv").tasks(2).start().await.unwrap();
