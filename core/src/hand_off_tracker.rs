@@ -5,9 +5,10 @@
 //! (`docs/protocol.md`, section 3).
 //!
 //! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the next command, so
-//! that a leaving task with a thousand slices does not cause a thousand generations.
+//! that a leaving task with a thousand slices does not cause a thousand generations. For the same reason, the hand-offs
+//! of a large job wait a moment for those that began their phase at the same time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::assignment::Assignment;
@@ -20,6 +21,8 @@ use crate::time::Time;
 
 /// The most steps of one command, far below the message limit of 4 MiB.
 const STEPS_MAX: usize = 10_000;
+/// Up to this many tasks, generations are so cheap that hand-offs gain nothing by waiting for each other.
+const SMALL_JOB_TASKS: usize = 12;
 
 /// The hand-offs of one job.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +40,8 @@ struct TrackedHandOff {
     exclusive: bool,
     /// When the phase ends, even without a message from the task.
     deadline: Time,
+    /// Until then, the next step waits for the hand-offs that began this phase at the same time.
+    gather_until: Time,
     /// The next step, if a message from a task has triggered it.
     due: Option<HandOffStep>,
 }
@@ -66,8 +71,9 @@ impl HandOffTracker {
                 }
             };
             let exclusive = assigned.replicas.is_exclusive();
-            let mut seen =
-                known.unwrap_or(TrackedHandOff { transit, exclusive, deadline, due: None });
+            let gather_until = now + gather_time(transit.step, assignment.tasks.len());
+            let new = TrackedHandOff { transit, exclusive, deadline, gather_until, due: None };
+            let mut seen = known.unwrap_or(new);
             let leaves = |task: SessionId| {
                 assignment.tasks.get(&task).is_none_or(|task| task.phase == TaskPhase::Draining)
             };
@@ -119,7 +125,7 @@ impl HandOffTracker {
         job: &JobName,
         is_away: impl Fn(SessionId) -> bool,
     ) -> Option<Command> {
-        if !self.proposed.is_empty() || self.again.is_some_and(|again| now < again) {
+        if self.deadline().is_none_or(|deadline| now < deadline) {
             return None;
         }
         self.again = None;
@@ -137,7 +143,15 @@ impl HandOffTracker {
         if !self.proposed.is_empty() {
             return None;
         }
-        let next = self.seen.values().map(TrackedHandOff::acts_at).min()?;
+        let mut incomplete = BTreeSet::new();
+        incomplete
+            .extend(self.seen.values().filter(|it| it.due.is_none()).map(|it| it.gather_until));
+        let acts_at = |seen: &TrackedHandOff| match seen.due {
+            None => seen.deadline,
+            Some(_) if incomplete.contains(&seen.gather_until) => seen.gather_until,
+            Some(_) => Time::ZERO,
+        };
+        let next = self.seen.values().map(acts_at).min()?;
         Some(self.again.map_or(next, |again| next.max(again)))
     }
 
@@ -151,11 +165,6 @@ impl TrackedHandOff {
     /// Returns the step after the preparing phase.
     const fn next(&self) -> HandOffStep {
         if self.exclusive { HandOffStep::Release } else { HandOffStep::Switch }
-    }
-
-    /// Returns when the next step is due: at once if a message from a task has triggered it.
-    fn acts_at(&self) -> Time {
-        if self.due.is_some() { Time::ZERO } else { self.deadline }
     }
 
     fn act(&self, now: Time) -> Option<HandOffStep> {
@@ -179,4 +188,16 @@ impl TrackedHandOff {
             }
         }
     }
+}
+
+/// Returns how long hand-offs wait for each other at most. Each generation costs every task and caller some work, so
+/// a larger job waits longer. The times are from `bench moving`.
+fn gather_time(phase: HandOffPhase, tasks: usize) -> Duration {
+    let (each_task, most) = match phase {
+        // The owner still serves.
+        HandOffPhase::Preparing => (Duration::from_micros(2_500), Duration::from_millis(100)),
+        // Requests for the slice wait.
+        HandOffPhase::Releasing => (Duration::from_micros(500), Duration::from_millis(20)),
+    };
+    most.min(each_task * tasks.saturating_sub(SMALL_JOB_TASKS) as u32)
 }

@@ -52,6 +52,32 @@ fn a_drain_hands_everything_over_a_few_commands_at_a_time() {
 }
 
 #[test]
+fn the_hand_offs_of_a_large_job_take_each_step_together_unless_one_is_late() {
+    for is_one_late in [false, true] {
+        let mut stage = Stage::new(60);
+        stage.agree(Command::Freeze { job: kv() });
+        stage.drain(A);
+        assert!(matches!(stage.agree_next(), Command::ApplyPlan { .. }));
+        for (step, wait_ms) in [(HandOffPhase::Preparing, 100), (HandOffPhase::Releasing, 20)] {
+            let mut all = stage.transits();
+            all.retain(|transit| transit.step == step);
+            let last = all.pop().unwrap();
+            all.iter().for_each(|transit| stage.answer(*transit));
+            stage.pass(wait_ms - 1, &[]);
+            assert_eq!(steps(&stage), [], "{step}");
+            if is_one_late {
+                stage.pass(1, &[]);
+            } else {
+                stage.answer(last);
+                all.push(last);
+            }
+            assert!(!all.is_empty() && steps(&stage).len() == all.len(), "{step}: {all:?}");
+            stage.agree_next();
+        }
+    }
+}
+
+#[test]
 fn what_tasks_say_twice_or_too_early_or_of_others_means_nothing() {
     let (mut stage, _) = draining();
     let first = stage.transits()[0];
