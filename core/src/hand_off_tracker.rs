@@ -8,7 +8,7 @@
 //! that a leaving task with a thousand slices does not cause a thousand generations. For the same reason, the hand-offs
 //! of a large job wait a moment for those that began their phase at the same time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
@@ -28,6 +28,10 @@ const SMALL_JOB_TASKS: usize = 12;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HandOffTracker {
     seen: BTreeMap<HandOffId, TrackedHandOff>,
+    /// For each `gather_until`, the number of hand-offs without a due step.
+    silent: BTreeMap<Time, usize>,
+    /// When the first step is to be proposed. It is kept up to date, so that a task's message causes no search.
+    next_step: Option<Time>,
     /// Steps that were proposed, and neither applied nor rejected yet.
     proposed: Vec<(HandOffId, HandOffStep)>,
     /// When to propose again after a failed proposal.
@@ -82,6 +86,11 @@ impl HandOffTracker {
             }
             self.seen.insert(transit.id, seen);
         }
+        self.silent.clear();
+        for seen in self.seen.values().filter(|seen| seen.due.is_none()) {
+            *self.silent.entry(seen.gather_until).or_default() += 1;
+        }
+        self.next_step = self.seen.values().map(|seen| self.acts_at(seen)).min();
         let Self { seen, proposed, .. } = self;
         // A step that was applied has changed its hand-off.
         proposed.retain(|(id, act)| seen.get(id).is_some_and(|seen| seen.fits(*act)));
@@ -89,23 +98,40 @@ impl HandOffTracker {
 
     /// Records that the next task is ready for a slice.
     pub(crate) fn note_ready(&mut self, session: SessionId, id: HandOffId) {
-        if let Some(seen) = self.seen.get_mut(&id)
+        if let Some(seen) = self.seen.get(&id)
             && seen.transit.to == session
             && seen.transit.step == HandOffPhase::Preparing
         {
-            let next = seen.next();
-            seen.due.get_or_insert(next);
+            self.note_due(id, seen.next());
         }
     }
 
     /// Records that the former task has released a slice. Messages about another hand-off, task or phase are stale and
     /// ignored.
     pub(crate) fn note_acknowledged(&mut self, session: SessionId, id: HandOffId) {
-        if let Some(seen) = self.seen.get_mut(&id)
+        if let Some(seen) = self.seen.get(&id)
             && seen.transit.from == Some(session)
             && seen.transit.step == HandOffPhase::Releasing
         {
-            seen.due.get_or_insert(HandOffStep::Acknowledged { by: session });
+            self.note_due(id, HandOffStep::Acknowledged { by: session });
+        }
+    }
+
+    fn note_due(&mut self, id: HandOffId, step: HandOffStep) {
+        let Some(seen) = self.seen.get_mut(&id).filter(|seen| seen.due.is_none()) else { return };
+        seen.due = Some(step);
+        *self.silent.get_mut(&seen.gather_until).expect("`sync` has counted it") -= 1;
+        let acts_at = self.acts_at(&self.seen[&id]);
+        self.next_step = self.next_step.map(|next| next.min(acts_at));
+    }
+
+    /// Returns when the next step of a hand-off is to be proposed.
+    fn acts_at(&self, seen: &TrackedHandOff) -> Time {
+        let has_silent_others = || self.silent.get(&seen.gather_until).is_some_and(|n| *n > 0);
+        match seen.due {
+            None => seen.deadline,
+            Some(step) if step != HandOffStep::Abort && has_silent_others() => seen.gather_until,
+            Some(_) => Time::ZERO,
         }
     }
 
@@ -143,15 +169,7 @@ impl HandOffTracker {
         if !self.proposed.is_empty() {
             return None;
         }
-        let mut incomplete = BTreeSet::new();
-        incomplete
-            .extend(self.seen.values().filter(|it| it.due.is_none()).map(|it| it.gather_until));
-        let acts_at = |seen: &TrackedHandOff| match seen.due {
-            None => seen.deadline,
-            Some(_) if incomplete.contains(&seen.gather_until) => seen.gather_until,
-            Some(_) => Time::ZERO,
-        };
-        let next = self.seen.values().map(acts_at).min()?;
+        let next = self.next_step?;
         Some(self.again.map_or(next, |again| next.max(again)))
     }
 

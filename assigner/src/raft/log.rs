@@ -30,7 +30,7 @@ const CACHED_BYTES_MAX: usize = 8 << 20;
 const REQUEST_MAX_BYTES: usize = 1 << 20;
 /// The log grows to this many times the snapshot. Snapshots then cause a fifth of all writes (Ongaro's thesis, 5.1.2).
 const LOG_PER_SNAPSHOT: u64 = 4;
-/// A smaller log is not worth a snapshot. It also lets a node that restarts catch up without one.
+/// A smaller log is not worth a snapshot.
 const DUE_BYTES_MIN: u64 = 8 << 20;
 
 /// The log of one node.
