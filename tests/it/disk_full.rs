@@ -71,10 +71,13 @@ async fn the_metrics_show_the_space_that_the_file_takes_and_not_its_length() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&job(1), PATIENCE).await.unwrap();
     let node = &cluster.nodes[0];
+    // The database lengthens a full file in the same way, without writing to the new part.
+    let file = std::fs::File::options().write(true).open(node.data.join("raft.redb")).unwrap();
+    file.set_len(64 << 20).unwrap();
     let page = ask(node.client, "GET", "/metrics", "").unwrap().body;
     let shown = page.lines().find_map(|line| line.strip_prefix("mandoline_assigner_disk_bytes "));
     let shown: u64 = shown.unwrap().parse().unwrap();
-    let file = std::fs::metadata(node.data.join("raft.redb")).unwrap();
+    let file = file.metadata().unwrap();
     // The node may write a few pages in between.
     assert!(shown.abs_diff(file.blocks() * 512) < 128 << 10, "{shown} for {file:?}");
 }
