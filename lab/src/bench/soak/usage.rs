@@ -31,8 +31,6 @@ struct Series {
     resource: &'static str,
     #[serde(skip)]
     slack: f64,
-    #[serde(skip)]
-    level: Level,
     /// The second of the run, and the value. Never empty.
     samples: Vec<(u64, f64)>,
 }
@@ -57,12 +55,12 @@ impl UsageLog {
             record.has_restarted |= seconds < record.processor_seconds;
             record.processor_seconds = seconds;
         }
-        for &Resource { name: resource, metric, unit, slack, level } in RESOURCES {
+        for &Resource { name: resource, metric, unit, slack } in RESOURCES {
             let Some(value) = page.value(metric) else { continue };
             let is_same = |it: &Series| it.process == process && it.resource == resource;
             let index = self.series.iter().position(is_same).unwrap_or_else(|| {
                 let process = process.to_owned();
-                self.series.push(Series { process, resource, slack, level, samples: Vec::new() });
+                self.series.push(Series { process, resource, slack, samples: Vec::new() });
                 self.series.len() - 1
             });
             self.series[index].samples.push((at.as_secs(), value / unit));
@@ -93,8 +91,8 @@ impl UsageLog {
     pub(super) fn trends(&self) -> Vec<Trend> {
         let trend = |series: &Series| {
             let (samples, count) = (&series.samples, series.samples.len());
-            let middle = series.level.of(&samples[count / 3..=count / 2]);
-            let end = series.level.of(&samples[count * 5 / 6..]);
+            let middle = level(&samples[count / 3..=count / 2]);
+            let end = level(&samples[count * 5 / 6..]);
             let grows = end - middle > series.slack.max(middle * GROWTH_MAX_PERCENT / 100.0);
             Trend { middle, end, grows, series: series.clone() }
         };
@@ -102,27 +100,12 @@ impl UsageLog {
     }
 }
 
-/// The figure that stands for the samples of a period.
-#[derive(Clone, Copy, Debug)]
-enum Level {
-    /// Nine samples in ten do not exceed it. Memory and disk of an assigner rise and fall with each snapshot, and this
-    /// is near their top. A burst of connections raises too few samples to count.
-    High,
-    /// Nine samples in ten reach it. A pool of threads swells with each burst of hand-offs, but only a leak raises its
-    /// floor.
-    Low,
-}
-
-impl Level {
-    fn of(self, samples: &[(u64, f64)]) -> f64 {
-        let mut values: Vec<f64> = samples.iter().map(|(_, value)| *value).collect();
-        values.sort_by(f64::total_cmp);
-        let tenths = match self {
-            Self::High => 9,
-            Self::Low => 1,
-        };
-        values[(values.len() - 1) * tenths / 10]
-    }
+/// Returns the value that nine samples in ten do not exceed. Memory and disk of an assigner rise and fall with each
+/// snapshot, and this is near their top. A burst of connections raises too few samples to count.
+fn level(samples: &[(u64, f64)]) -> f64 {
+    let mut values: Vec<f64> = samples.iter().map(|(_, value)| *value).collect();
+    values.sort_by(f64::total_cmp);
+    values[(values.len() - 1) * 9 / 10]
 }
 
 impl fmt::Display for Trend {
@@ -149,38 +132,13 @@ struct Resource {
     unit: f64,
     /// Growth that never counts. One more connection in use is over 5 % of a dozen files.
     slack: f64,
-    level: Level,
 }
 
 const RESOURCES: &[Resource] = &[
-    Resource {
-        name: "memory_mib",
-        metric: "process_resident_memory_bytes",
-        unit: MIB,
-        slack: 0.0,
-        level: Level::High,
-    },
-    Resource {
-        name: "files",
-        metric: "process_open_fds",
-        unit: 1.0,
-        slack: 2.0,
-        level: Level::High,
-    },
-    Resource {
-        name: "threads",
-        metric: "process_threads",
-        unit: 1.0,
-        slack: 2.0,
-        level: Level::Low,
-    },
-    Resource {
-        name: "disk_mib",
-        metric: "mandoline_assigner_disk_bytes",
-        unit: MIB,
-        slack: 0.0,
-        level: Level::High,
-    },
+    Resource { name: "memory_mib", metric: "process_resident_memory_bytes", unit: MIB, slack: 0.0 },
+    Resource { name: "files", metric: "process_open_fds", unit: 1.0, slack: 2.0 },
+    Resource { name: "threads", metric: "process_threads", unit: 1.0, slack: 2.0 },
+    Resource { name: "disk_mib", metric: "mandoline_assigner_disk_bytes", unit: MIB, slack: 0.0 },
 ];
 const MIB: f64 = (1 << 20) as f64;
 /// The allocator alone moves memory by a few percent.
@@ -190,11 +148,11 @@ pub(super) const GROWTH_MAX_PERCENT: f64 = 5.0;
 mod tests {
     use super::*;
 
-    /// Returns true if the metric grows in an hour. `value` gets the minute.
-    fn metric_grows(metric: &str, value: fn(u64) -> u64) -> bool {
+    /// Returns true if the files of an hour grow. `files` gets the minute.
+    fn grows(files: fn(u64) -> u64) -> bool {
         let mut log = UsageLog::default();
         for minute in 0..60 {
-            let page = MetricsPage(format!("{metric} {}\n", value(minute)));
+            let page = MetricsPage(format!("process_open_fds {}\n", files(minute)));
             log.add(Duration::from_secs(minute * 60), "proxy", &page);
         }
         let trends = log.trends();
@@ -220,15 +178,11 @@ mod tests {
 
     #[test]
     fn only_growth_without_an_end_counts() {
-        let grows = |files| metric_grows("process_open_fds", files);
         assert!(grows(|minute| 400 + minute), "a leak");
         assert!(grows(|minute| 10 + minute / 5), "a small leak of a small process");
         assert!(!grows(|minute| 400 + 10 * minute.min(20)), "a table that is full after a while");
         assert!(!grows(|minute| 400 + 20 * (minute % 4)), "a log that is cut now and then");
         assert!(!grows(|minute| if minute == 58 { 900 } else { 400 }), "a burst");
         assert!(!grows(|minute| 10 + minute / 40), "one more connection");
-        let grows = |threads| metric_grows("process_threads", threads);
-        assert!(grows(|minute| 100 + minute / 3 + 30 * (minute % 2)), "a leak below the bursts");
-        assert!(!grows(|minute| 100 + minute * (minute % 2)), "larger bursts");
     }
 }
