@@ -78,6 +78,18 @@ fn the_hand_offs_of_a_large_job_take_each_step_together_unless_one_is_late() {
 }
 
 #[test]
+fn an_abort_in_a_large_job_does_not_wait_for_other_hand_offs() {
+    let mut stage = Stage::new(60);
+    stage.agree(Command::Freeze { job: kv() });
+    stage.drain(A);
+    stage.agree_next();
+    let all = stage.transits();
+    assert!(all.iter().any(|other| other.to != all[0].to), "{all:?}");
+    stage.drain(all[0].to);
+    assert!(steps(&stage).contains(&(all[0].id, HandOffStep::Abort)));
+}
+
+#[test]
 fn what_tasks_say_twice_or_too_early_or_of_others_means_nothing() {
     let (mut stage, _) = draining();
     let first = stage.transits()[0];
