@@ -233,11 +233,28 @@ impl Assignment {
     /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its hand-off does not match
     /// its replicas, or its kind differs from that of the other slices.
     pub fn broken_slice(&self) -> Option<Slice> {
-        let (exclusive, position) = (self.is_exclusive(), self.task_positions());
+        let position = self.task_positions();
+        self.broken_among(self.slices.iter(), |session| position(session).is_some())
+    }
+
+    /// Finds a broken slice among `changed` and the slice after each, which may be the rest of one that was cut.
+    pub(crate) fn broken_near(&self, changed: impl Iterator<Item = Slice>) -> Option<Slice> {
+        let keys = changed.flat_map(|slice| [Some(slice.first()), slice.last().next()]).flatten();
+        self.broken_among(keys.map(|key| self.get(key)), |session| {
+            self.tasks.contains_key(&session)
+        })
+    }
+
+    fn broken_among<'a>(
+        &self,
+        mut slices: impl Iterator<Item = (Slice, &'a SliceAssignment)>,
+        is_known: impl Fn(SessionId) -> bool,
+    ) -> Option<Slice> {
+        let exclusive = self.is_exclusive();
         let broken = |slice: Slice, assigned: &SliceAssignment| {
             let replicas = assigned.replicas.as_slice();
             let unfit = |transit: &Transit| {
-                position(transit.to).is_none()
+                !is_known(transit.to)
                     || assigned.settled().is_none()
                     || transit.id.first != slice.first()
                     || (transit.step == HandOffPhase::Releasing && !exclusive)
@@ -248,14 +265,11 @@ impl Assignment {
                 return true;
             }
             replicas.iter().enumerate().any(|(index, replica)| {
-                position(replica.session).is_none()
+                !is_known(replica.session)
                     || replicas[..index].iter().any(|other| other.session == replica.session)
             })
         };
-        self.slices
-            .iter()
-            .find(|(slice, assigned)| broken(*slice, assigned))
-            .map(|(slice, _)| slice)
+        slices.find(|(slice, assigned)| broken(*slice, assigned)).map(|(slice, _)| slice)
     }
 }
 

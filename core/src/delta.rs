@@ -110,11 +110,14 @@ impl Delta {
         }
         let (job, slices) = (old.job.clone(), old.slices.patched(&self.slices));
         let new = Assignment { job, generation: self.to, tasks, slices, spill: self.spill };
-        // Any slice may name a task that is gone. Otherwise only changed slices can be broken.
-        match new.broken_slice() {
-            Some(slice) => Err(DeltaError::Broken(slice)),
-            None => Ok(new),
-        }
+        // Any slice may name a task that is gone. Other faults show in a changed slice, or in the one after it.
+        let is_one_gone = self.tasks.iter().any(|change| matches!(change, TaskChange::Gone(_)));
+        let broken = if is_one_gone {
+            new.broken_slice()
+        } else {
+            new.broken_near(self.slices.iter().map(|(slice, _)| *slice))
+        };
+        broken.map_or(Ok(new), |slice| Err(DeltaError::Broken(slice)))
     }
 }
 
@@ -122,6 +125,7 @@ impl Delta {
 mod tests {
     use super::*;
     use crate::assignment::{Replica, Replicas};
+    use crate::hand_off::{HandOffId, HandOffPhase, Transit};
     use crate::key_hash::SliceKey;
     use crate::task::TaskInfo;
 
@@ -213,5 +217,29 @@ mod tests {
         let served = served.apply_to(&start).unwrap();
         let gone = delta(1, 2, vec![TaskChange::Gone(SessionId(1))], vec![]);
         assert_eq!(gone.apply_to(&served), Err(DeltaError::Broken(Slice::FULL)));
+    }
+
+    #[test]
+    fn a_delta_cannot_break_a_slice_that_it_does_not_name() {
+        let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
+        let id = HandOffId { began: number(1), first: SliceKey(100) };
+        let (from, to) = (Some(SessionId(1)), SessionId(2));
+        let transit = Transit { id, from, to, step: HandOffPhase::Preparing };
+        let moving = SliceAssignment { transit: Some(Arc::new(transit)), ..served_by(1) };
+        let tasks = vec![TaskChange::Set(task(1)), TaskChange::Set(task(2))];
+        let slices = vec![(slice(0, 99), served_by(1)), (slice(100, 199), moving)];
+        let known = delta(0, 1, tasks, slices).apply_to(&start).unwrap();
+        let broken = |slices| delta(1, 2, vec![], slices).apply_to(&known).err();
+
+        // After the cut, the hand-off begins before its slice.
+        let cut = vec![(slice(50, 149), served_by(2))];
+        assert_eq!(broken(cut), Some(DeltaError::Broken(slice(150, 199))));
+        // The first slice sets the kind of all.
+        let owned = SliceAssignment { replicas: Replicas::Owner(None), ..served_by(1) };
+        let kinds = vec![(slice(0, 9), owned.clone()), (slice(10, 19), owned.clone())];
+        assert!(broken(kinds).is_some());
+        let far = vec![(slice(0, 99), owned.clone()), (slice(100, 199), owned.clone())];
+        let far = far.into_iter().chain([(slice(200, 299), owned)]).collect();
+        assert_eq!(broken(far), Some(DeltaError::Broken(slice(300, u64::MAX))));
     }
 }
