@@ -35,7 +35,7 @@ mod current_view;
 pub(crate) mod pending_holdings;
 pub(crate) mod load_report;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// The application's callback for new or lost slices.
 pub(crate) type SlicesCallback = Box<dyn Fn(&[Slice]) + Send + Sync>;
@@ -206,6 +206,12 @@ impl OwnedSlices {
     /// committed before the slice is served.
     pub(crate) fn arrived(&self, id: HandOffId, by: &Assignment) {
         lock(&self.pending).arrive(id, by);
+    }
+
+    /// Returns true if [`Self::release_lost`] or [`Self::announce_changes`] has something to do.
+    pub(crate) fn has_changes(&self) -> bool {
+        let has_lost = !lock(&self.lost).is_empty();
+        has_lost || lock(&self.pending).has_changes()
     }
 
     /// Announces lost slices, then new ones, and serves the new ones. Runs beside the session, since the application

@@ -260,7 +260,8 @@ impl Session {
                 LeaseAction::Hold(held) => {
                     if self.lease.may_hold() {
                         self.setup.owned.hold(Arc::clone(&self.feed.known), held);
-                        self.install.begin(&self.setup.owned, InstallTask::Announce);
+                        self.install.announce(&self.setup.owned);
+                        self.view_changed();
                     }
                 }
                 LeaseAction::Prepare(coming) => {
@@ -307,11 +308,9 @@ impl Session {
             return;
         }
         self.setup.hub.publish(Arc::clone(&next), delta);
-        // First remove ended hand-offs, before the application releases their state. Below, add new ones, once they are
-        // in force.
+        // Removes ended hand-offs before the application releases their state. `view_changed` adds the new ones.
         self.steps.update_outgoing(&self.setup.owned, &next);
         self.handle(LeaseEvent::Assigned(Arc::clone(&next)));
-        self.steps.update_outgoing(&self.setup.owned, &next);
         if !self.lease.exists() {
             let task = InstallTask::Install(self.registration.served_session(), next);
             self.install.begin(&self.setup.owned, task);
@@ -320,6 +319,10 @@ impl Session {
 
     fn installed(&mut self) {
         self.install.next(&self.setup.owned);
+        self.view_changed();
+    }
+
+    fn view_changed(&self) {
         self.steps.update_outgoing(&self.setup.owned, &self.feed.known);
         // Wakes the callers of `ready`.
         self.setup.state.send_modify(|_| ());

@@ -137,6 +137,11 @@ impl PendingHoldings {
         self.arrived.push(ArrivedSlice { id, slice, known: by.generation });
     }
 
+    /// Returns true if the application has yet to hear of a change.
+    pub(super) fn has_changes(&self) -> bool {
+        !(self.gone.is_empty() && self.arrived.is_empty() && self.unannounced().is_empty())
+    }
+
     /// Takes the changes that the application has yet to hear of. `known` is the generation in force. Returns `None` if
     /// there are no changes.
     pub(super) fn take_announcement(&mut self, known: Generation) -> Option<Announcement> {

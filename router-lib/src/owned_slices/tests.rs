@@ -21,7 +21,7 @@ pub(super) fn number(number: u64) -> Generation {
 
 /// Returns an assignment with the tasks 1 and 2. Each run has a first key, an owner (0: none) and the generation
 /// since which it is owned.
-pub(super) fn assignment(generation: u64, runs: &[(u64, u64, u64)]) -> Arc<Assignment> {
+pub(crate) fn assignment(generation: u64, runs: &[(u64, u64, u64)]) -> Arc<Assignment> {
     let task = |id: u64| {
         let address = format!("127.0.0.1:{id}").parse().unwrap();
         let info = TaskInfo::new(format!("t{id}").parse().unwrap(), id, address);
@@ -47,7 +47,7 @@ pub(super) fn view(session: u64, generation: u64, runs: &[(u64, u64, u64)]) -> O
 }
 
 /// Returns an owner that records its callbacks.
-pub(super) fn owned() -> (Arc<OwnedSlices>, Arc<Mutex<Vec<String>>>) {
+pub(crate) fn owned() -> (Arc<OwnedSlices>, Arc<Mutex<Vec<String>>>) {
     let heard: Arc<Mutex<Vec<String>>> = Arc::default();
     let note = |what: &'static str| -> SlicesCallback {
         let heard = Arc::clone(&heard);
@@ -264,4 +264,34 @@ fn taking_a_request_in_allocates_nothing() {
     take_in();
     let take_in = || (0..5_000).for_each(|_| take_in());
     assert_eq!(allocation_counter::measure(take_in).count_total, 0);
+}
+
+#[test]
+fn an_owner_has_changes_only_until_the_application_has_heard_of_them() {
+    let (owned, _) = owned();
+    let hold = |generation, slices: &[Slice]| {
+        let since = number(2);
+        let held = |slice: &Slice| HeldSlice { slice: *slice, since, token: since, release: None };
+        let next = assignment(generation, &[(0, 1, 2), (100, 2, generation)]);
+        owned.hold(next, slices.iter().map(held).collect());
+    };
+    let announces = || {
+        let had_changes = owned.has_changes();
+        owned.release_lost();
+        owned.announce_changes(|_| ());
+        assert!(!owned.has_changes());
+        had_changes
+    };
+    owned.install(Some(SessionId(1)), assignment(1, &[(0, 1, 1)]), |_| ());
+    owned.switch(None, assignment(1, &[(0, 1, 1)]), |_| ());
+    assert!(announces(), "a slice of the affinity job before is lost");
+    owned.begin(Arc::new(LeaseEnd::leased(SessionId(1))), assignment(1, &[(0, 2, 1)]));
+    hold(2, &[slice(0, 99)]);
+    assert!(announces(), "a slice has come");
+    hold(3, &[slice(0, 99)]);
+    assert!(!announces(), "only the slices of others have changed");
+    owned.arrived(hand_off(3, 100), &assignment(3, &[(0, 1, 2), (100, 1, 3)]));
+    assert!(announces(), "state is staged for a slice that has left again");
+    hold(4, &[]);
+    assert!(announces(), "a slice has gone");
 }

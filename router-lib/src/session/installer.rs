@@ -52,6 +52,14 @@ impl Installer {
         }
     }
 
+    /// Announces the changes of an exclusive job. Most assignments change nothing for this task, and need no thread.
+    pub(crate) fn announce(&mut self, owned: &Arc<OwnedSlices>) {
+        // Work that still runs may leave changes behind.
+        if !self.is_idle() || owned.has_changes() {
+            self.begin(owned, InstallTask::Announce);
+        }
+    }
+
     /// Starts with the newest assignment, if it is still waiting.
     pub(crate) fn next(&mut self, owned: &Arc<OwnedSlices>) {
         let Some(work) = self.newest.take() else {
@@ -105,5 +113,28 @@ fn run(
             owned.release_lost();
             owned.announce_changes(step);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::owned_slices::tests::{assignment, owned};
+
+    #[tokio::test]
+    async fn an_announcement_takes_a_thread_only_if_it_may_have_work() {
+        let ((owned, heard), me) = (owned(), Some(SessionId(1)));
+        let mut installer = Installer::new(None);
+        installer.announce(&owned);
+        assert!(installer.is_idle());
+
+        // It waits behind other work, which may end with a lost slice.
+        installer.begin(&owned, InstallTask::Install(me, assignment(1, &[(0, 1, 1)])));
+        installer.announce(&owned);
+        installer.done().await.unwrap();
+        owned.switch(me, assignment(2, &[(0, 2, 2)]), |_| ());
+        installer.next(&owned);
+        installer.done().await.expect("the announcement has waited");
+        assert!(heard.lock().unwrap().last().unwrap().starts_with("removed"));
     }
 }
