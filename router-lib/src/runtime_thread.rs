@@ -6,6 +6,7 @@ use std::future::pending;
 use std::io;
 use std::sync::{Mutex, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
@@ -14,9 +15,12 @@ use crate::sync::lock;
 
 /// The most callbacks of a task at once.
 pub(crate) const CALLBACKS_MAX: usize = 512;
-/// The most threads that write caches and look up host names for the shared thread. They end after ten idle seconds. A
-/// look-up at a dead name server keeps its thread for a while, and must not stop those of other jobs.
+/// The most threads that write caches and look up host names for the shared thread. A look-up at a dead name server
+/// keeps its thread for a while, and must not stop those of other jobs.
 const SHARED_HELPERS_MAX: usize = 64;
+/// How long a thread for blocking calls waits for the next one. Idle threads take turns, so with tokio's ten seconds a
+/// few calls each second keep all threads of a past burst alive.
+const IDLE_THREAD_ENDS_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs a future on the thread that all clerks and followers of this process share.
 pub(crate) fn spawn_shared(
@@ -49,7 +53,8 @@ pub(crate) fn spawn_thread(
     thread.map_err(|error| name_limit(&error))?;
     // Made once there is a thread for it: an asynchronous caller must not drop a runtime.
     let mut builder = Builder::new_current_thread();
-    let runtime = builder.enable_all().max_blocking_threads(blocking_max).build()?;
+    builder.max_blocking_threads(blocking_max).thread_keep_alive(IDLE_THREAD_ENDS_AFTER);
+    let runtime = builder.enable_all().build()?;
     let handle = runtime.handle().clone();
     drop(give.send(runtime));
     Ok(handle)
