@@ -102,7 +102,8 @@ async fn tasks_keep_their_sessions_through_hundreds_of_hand_offs_at_once() {
     let part = |n: u64| Slice::new(SliceKey(n << 55), SliceKey((n << 55) | (u64::MAX >> 9)));
     for names in [["kv-0", "kv-1"], ["kv-1", "kv-0"]] {
         let ranges = (0..512).map(|n| (part(n).unwrap(), names[n as usize % 2]));
-        service.set_and_freeze(ranges).await.unwrap();
+        let moved = tokio::time::timeout(300 * SECOND, service.set_and_freeze(ranges)).await;
+        moved.expect("the hand-offs end").unwrap();
     }
     assert_eq!(sessions(), before);
 }
