@@ -44,7 +44,8 @@ impl PressureLimits {
             Band::Adaptive(floor) => {
                 let width = adaptive_width(floor, round, tuning, serving, mean);
                 Self {
-                    floor: tuning.fill_below.of(mean).saturating_sub(2 * width),
+                    // Noise can make a task look cold, but not empty.
+                    floor: tuning.fill_below.of(mean).saturating_sub(2 * width).max(1),
                     fill_to: tuning.fill_to.of(mean),
                     ..Self::above(mean, width, tuning.give_to, tuning.take_to)
                 }

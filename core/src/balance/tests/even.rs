@@ -8,6 +8,7 @@ use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::plan::{Edit, Reason, apply, never_hands_over};
 use crate::report::HotKey;
+use crate::spec::Ratio;
 
 #[test]
 fn an_even_start() {
@@ -105,15 +106,29 @@ fn a_hot_key_whose_last_task_is_lost_gets_all_its_replicas_at_once() {
     assert_eq!(takes.count(), 4);
 }
 
-#[test]
-fn a_newcomer_among_many_is_filled_at_a_bounded_rate() {
+/// Describes twenty even tasks, and the newcomer `z`.
+fn twenty_and_a_newcomer() -> String {
     let names = "abcdefghijklmnopqrst";
-    let mut text =
-        format!("task {} z\n budget 2%\n", names.split("").collect::<Vec<_>>().join(" "));
+    let mut text = format!("task {} z\n", names.split("").collect::<Vec<_>>().join(" "));
     for (at, name) in names.chars().enumerate() {
         writeln!(text, "{:04x}..____ {name} 1000", at * 0x0ccc).unwrap();
     }
-    let plan = plan(&round(&text));
+    text
+}
+
+#[test]
+fn a_newcomer_is_filled_however_noisy_the_load_is() {
+    for error in [0, 10, 100] {
+        let mut round = round(&twenty_and_a_newcomer());
+        round.forecast_error = Ratio::percent(error);
+        let moved = plan(&round).moved().milli();
+        assert!((800..=1_000).contains(&moved), "{moved} with an error of {error} %");
+    }
+}
+
+#[test]
+fn a_newcomer_among_many_is_filled_at_a_bounded_rate() {
+    let plan = plan(&round(&format!("budget 2%\n{}", twenty_and_a_newcomer())));
     assert!(plan.moves().all(|step| step.to == Some(session("z")) && step.reason == Reason::Fill));
     assert!((300..=400).contains(&plan.moved().milli()), "{:?}", plan.moved());
 }
