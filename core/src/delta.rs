@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delta_cannot_break_a_slice_that_it_does_not_name() {
+    fn a_delta_that_breaks_a_slice_without_naming_it_is_refused() {
         let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
         let id = HandOffId { began: number(1), first: SliceKey(100) };
         let (from, to) = (Some(SessionId(1)), SessionId(2));
@@ -236,10 +236,7 @@ mod tests {
         assert_eq!(broken(cut), Some(DeltaError::Broken(slice(150, 199))));
         // The first slice sets the kind of all.
         let owned = SliceAssignment { replicas: Replicas::Owner(None), ..served_by(1) };
-        let kinds = vec![(slice(0, 9), owned.clone()), (slice(10, 19), owned.clone())];
-        assert!(broken(kinds).is_some());
-        let far = vec![(slice(0, 99), owned.clone()), (slice(100, 199), owned.clone())];
-        let far = far.into_iter().chain([(slice(200, 299), owned)]).collect();
-        assert_eq!(broken(far), Some(DeltaError::Broken(slice(300, u64::MAX))));
+        let kinds = vec![(slice(0, 99), owned.clone()), (slice(100, 299), owned)];
+        assert_eq!(broken(kinds), Some(DeltaError::Broken(slice(300, u64::MAX))));
     }
 }
