@@ -322,6 +322,7 @@ impl Session {
         self.view_changed();
     }
 
+    /// Offers the state of outgoing slices to their next owners.
     fn view_changed(&self) {
         self.steps.update_outgoing(&self.setup.owned, &self.feed.known);
         // Wakes the callers of `ready`.
