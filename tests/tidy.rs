@@ -356,23 +356,18 @@ fn the_library_that_users_link_has_no_openraft_in_its_tree() {
 
 #[test]
 fn no_test_file_is_forgotten() {
-    let main = read(&root().join("tests/it/main.rs"));
-    let declared = children(&main);
-    let present = files(&root().join("tests/it"), ".rs")
-        .into_iter()
-        .filter(|path| !path.ends_with("main.rs"));
-    let first = |path: &Path| {
-        let below = path.strip_prefix(root().join("tests/it")).expect("it lies below").to_owned();
-        below
-            .components()
-            .next()
-            .expect("a path has a part")
-            .as_os_str()
-            .to_string_lossy()
-            .replace(".rs", "")
-    };
-    let forgotten = present.filter(|path| !declared.contains(&first(path))).map(|path| name(&path));
-    report("tests/it/main.rs lists every file beside it", &forgotten.collect::<Vec<_>>());
+    let mut forgotten = Vec::new();
+    for target in ["tests/cli", "tests/processes"] {
+        let folder = root().join(target);
+        let declared = children(&read(&folder.join("main.rs")));
+        for path in files(&folder, ".rs") {
+            let below = path.strip_prefix(&folder).expect("it lies below").with_extension("");
+            if below != Path::new("main") && !declared.iter().any(|it| below.starts_with(it)) {
+                forgotten.push(name(&path));
+            }
+        }
+    }
+    report("the `main.rs` of a test target lists every file beside it", &forgotten);
 }
 
 #[test]

@@ -138,7 +138,7 @@ def m2(c: Cluster) -> str:
 
 
 def m3(c: Cluster) -> str:
-    """The agent's file has only labels for placement. tests/it/endpoint_slices.rs changes a label in Kubernetes."""
+    """The agent's file has only labels for placement. tests/processes/endpoint_slices.rs changes a label in Kubernetes."""
     lines = [f"{server.name}={server.address}" for server in c.servers]
     c.write_list("chat", [f"{lines[0]} zone=a rack=1", *lines[1:]])
 

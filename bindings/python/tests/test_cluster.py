@@ -219,7 +219,7 @@ class Exclusive(Cases):
 
 class Access(unittest.TestCase):
     def test_a_cluster_asks_for_its_token_over_tls(self) -> None:
-        folder = REPOSITORY / "tests/it/tls"
+        folder = REPOSITORY / "tests/tls"
         authority, certificate, key = (str(folder / name) for name in ["authority.pem", "node.pem", "node.key"])
         token = "0123456789abcdef0123456789abcdef"
         with tempfile.NamedTemporaryFile("w") as file:

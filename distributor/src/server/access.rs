@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn a_task_refuses_a_certificate_once_it_is_revoked() {
         let sample = |name: &str| {
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls");
+            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
             std::fs::read(folder.join(name)).unwrap()
         };
         let list = tempfile::NamedTempFile::new().unwrap();

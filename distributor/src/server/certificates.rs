@@ -250,7 +250,7 @@ mod tests {
     use crate::server::access::ClusterTlsFiles;
 
     fn sample(name: &str) -> Vec<u8> {
-        let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls").join(name);
+        let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);
         std::fs::read(file).unwrap()
     }
 

@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn a_certificate_without_a_name_says_what_to_do() {
         let file = |name: &str| {
-            let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls");
+            let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
             std::fs::read(folder.join(name)).unwrap()
         };
         let known = ClientCertificates::new(&file("callers.pem"), &file("callers.crl")).unwrap();

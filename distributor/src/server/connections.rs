@@ -433,7 +433,7 @@ mod tests {
     #[tokio::test]
     async fn a_revoked_client_loses_its_connection() {
         let pem = |name: &str| {
-            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls");
+            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
             std::fs::read(folder.join(name)).unwrap()
         };
         let dir = tempfile::tempdir().unwrap();

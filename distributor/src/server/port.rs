@@ -214,7 +214,7 @@ mod tests {
     }
 
     fn pem(name: &str) -> Vec<u8> {
-        let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls").join(name);
+        let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);
         std::fs::read(file).unwrap()
     }
 

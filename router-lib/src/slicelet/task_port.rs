@@ -272,7 +272,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(60);
 
     fn file(name: &str) -> Vec<u8> {
-        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls");
+        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
         std::fs::read(folder.join(name)).unwrap()
     }
 

@@ -1,4 +1,4 @@
-//! An API server that misbehaves. tests/it/endpoint_slices.rs has a real one.
+//! An API server that misbehaves. tests/processes/endpoint_slices.rs has a real one.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ enum Answer {
 }
 
 fn tls(file: &str) -> Vec<u8> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
     std::fs::read(folder.join(file)).unwrap()
 }
 

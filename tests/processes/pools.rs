@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, text, until};
 
 fn pem(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name)
 }
 
 fn chain() -> Vec<CertificateDer<'static>> {

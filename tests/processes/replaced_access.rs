@@ -13,7 +13,7 @@ use crate::harness::{Process, free_ports, local, run, run_with, text, until};
 
 /// Returns the parts of a file by `tls/renewal.sh`: a key, its authority, and the certificates for the key.
 pub(crate) fn pem_parts(name: &str) -> Vec<String> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls").join(name);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);
     let text = fs::read_to_string(file).unwrap();
     // A part has two lines with dashes at their ends.
     let lines: Vec<&str> = text.split_inclusive("-----\n").collect();

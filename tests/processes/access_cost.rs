@@ -1,6 +1,6 @@
 //! What names and rights cost the leader of a job with 1,000 tasks.
 //!
-//! Run it by hand, with an optimized program: `MANDOLINE_BIN=$PWD/target/dist/mandoline cargo test -p mandoline-cli --test it
+//! Run it by hand, with an optimized program: `MANDOLINE_BIN=$PWD/target/dist/mandoline cargo test --workspace --test processes
 //! access_cost -- --ignored --nocapture`. It needs 4,096 open files.
 
 use std::path::{Path, PathBuf};

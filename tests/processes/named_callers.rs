@@ -18,7 +18,7 @@ use tower::ServiceExt as _;
 use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/it/tls").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name)
 }
 
 fn flag(path: PathBuf) -> String {

@@ -195,7 +195,7 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
 #[test]
 fn a_certificate_that_expires_is_an_alarm() {
     let Some(library) = faketime() else { return };
-    let file = |name: &str| format!("{}/../tests/it/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
     let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
     let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
     let token = data.path().join("token").display().to_string();

@@ -12,7 +12,7 @@ use crate::harness::{Process, ask, free_ports, local, run, run_with, text, until
 use crate::processes::Cluster;
 
 fn file(name: &str) -> String {
-    format!("{}/../tests/it/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 /// Returns the sum of a family of the proxy's metrics.

@@ -1,24 +1,23 @@
-//! The integration tests: they run the real binary, as users do.
+//! Tests with real processes and faults: `cargo test --workspace --test processes`.
+//!
+//! They share a machine of unknown speed. So they assert what must hold in the end, and no rate or
+//! upper bound on time.
 // Test helpers may unwrap, too.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../tidy.rs"]
-mod tidy;
 #[allow(dead_code)] // `bench` uses the rest of it
 #[path = "../../lab/src/bench/processes.rs"]
 mod processes;
+#[path = "../harness.rs"]
 mod harness;
 mod nodes;
 mod browser;
 mod callers;
 mod released;
 mod kubernetes;
-mod usage_errors;
 mod waiting_messages;
 mod slicelet;
 mod session;
-mod examples;
-mod dev;
 mod cluster;
 mod restarts_without_assigners;
 mod refounded_cluster;
@@ -91,9 +90,3 @@ mod distributor;
 mod simulated_job;
 mod rehearsal;
 mod simulator_matches_dev;
-mod sim_cluster;
-mod sim_fleet;
-mod sim_chaos;
-mod sim_balance;
-mod sim_advise;
-mod sim_llm;

@@ -10,7 +10,7 @@ fn a_run_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
     let _turn = my_turn_blocking();
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let file = |name: &str| format!("{}/../tests/it/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
     let (token, data) = (path("token"), path("data"));
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let ports = free_ports(2);

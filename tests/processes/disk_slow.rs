@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// Builds the library that slows down the syncs of a process.
 fn slow_syncs(dir: &Path) -> Option<PathBuf> {
     let library = dir.join("slow_syncs.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/it/slow_syncs.c");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/processes/slow_syncs.c");
     let mut build = Command::new("cc");
     build.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library);
     let is_built = build.status().is_ok_and(|status| status.success());

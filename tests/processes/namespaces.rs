@@ -81,7 +81,7 @@ fn host(side: usize) -> String {
 }
 
 fn file(name: &str) -> String {
-    format!("{}/../tests/it/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]

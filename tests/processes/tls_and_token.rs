@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::harness::{Process, ask, free_ports, local, run, run_with, text, until};
 
 fn file(name: &str) -> String {
-    format!("{}/../tests/it/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
