@@ -3,7 +3,6 @@
 //! A round without problems costs one pass over the slices. Anything else a phase needs (holders by pressure, the parts
 //! of a holder) is computed on first use.
 
-mod ranking;
 mod holders;
 mod slices;
 mod replicas;
@@ -65,10 +64,6 @@ pub(super) struct Draft<'a> {
 
 /// The index of the main meter, the job's load.
 pub(super) const LOAD: usize = 0;
-
-/// How many parts to read from memory before they are needed. In a loop that does nothing else, the processor fetches many
-/// at once.
-const READ_AHEAD: usize = 32;
 
 /// The beginning and the end of a round.
 impl<'a> Draft<'a> {

@@ -7,7 +7,7 @@ use crate::balance::band::PressureLimits;
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::proportion::scale;
 use crate::key_hash::SliceKey;
-use crate::plan::{Reason, SLICES_MAX};
+use crate::plan::Reason;
 
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
 /// other.
@@ -67,7 +67,6 @@ fn give_parts(
     parts.retain(|part| (1..=largest).contains(&draft.share(meter, *part)));
     parts.retain(|part| !draft.fixed.has(*part));
     let parts = best_first(draft.scores(meter, &parts, excess(draft)));
-    draft.replicas.read_ahead(&parts);
     draft.meters[meter].detach(hot);
     for part in parts {
         if draft.share(meter, part) <= largest
@@ -83,19 +82,9 @@ fn give_parts(
 
 /// Sorts parts by falling score, and equal ones by their number.
 fn best_first(scores: impl Iterator<Item = (u32, u64)>) -> Vec<u32> {
-    const PART_BITS: u32 = SLICES_MAX.ilog2() + 2;
     let mut scores: Vec<(u32, u64)> = scores.collect();
-    let fits_word =
-        |&(part, score): &(u32, u64)| part >> PART_BITS == 0 && score.leading_zeros() >= PART_BITS;
-    if !scores.iter().all(fits_word) {
-        scores.sort_unstable_by_key(|&(part, score)| (Reverse(score), part));
-        return scores.iter().map(|(part, _)| *part).collect();
-    }
-    // One word sorts three times as fast as a pair.
-    let rank = |&(part, score): &(u32, u64)| (!score << PART_BITS) | u64::from(part);
-    let mut ranks: Vec<u64> = scores.iter().map(rank).collect();
-    ranks.sort_unstable();
-    ranks.iter().map(|rank| (rank % (1 << PART_BITS)) as u32).collect()
+    scores.sort_unstable_by_key(|&(part, score)| (Reverse(score), part));
+    scores.into_iter().map(|(part, _)| part).collect()
 }
 
 /// Cuts a part so that one piece has just the excess, and moves that piece.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, Range};
 
-use crate::balance::draft::ranking::Ranking;
 use crate::balance::proportion::scale;
 use crate::balance::round::Round;
 use crate::region::REGION;
@@ -70,7 +69,7 @@ pub(crate) struct Holders<'a> {
     /// The number of values of the `spread` label among serving tasks.
     zones: usize,
     /// Holders that may be given slices, by key space.
-    by_space: Option<Ranking>,
+    by_space: Option<BTreeSet<(u64, u32)>>,
 }
 
 impl<'a> Holders<'a> {
@@ -229,8 +228,8 @@ impl<'a> Holders<'a> {
         let it = &mut self.list[holder as usize];
         let after = it.crowding();
         let before = std::mem::replace(&mut it.sorted_at, after);
-        if order.remove(before, holder) {
-            order.insert(after, holder);
+        if order.remove(&(before, holder)) {
+            order.insert((after, holder));
         }
     }
 
@@ -241,7 +240,7 @@ impl<'a> Holders<'a> {
 
     /// Returns the sorted holders, the one with the least key space first.
     pub(crate) fn by_space(&self) -> impl Iterator<Item = (u64, u32)> {
-        self.by_space.iter().flat_map(Ranking::iter)
+        self.by_space.iter().flatten().copied()
     }
 }
 

@@ -3,8 +3,9 @@
 //! The first meter is the job's load. Others, such as memory, are reported by the application. Holders are compared by
 //! *pressure*: the load that would make an ordinary task equally busy.
 
+use std::collections::BTreeSet;
+
 use crate::balance::band::PressureLimits;
-use crate::balance::draft::ranking::Ranking;
 use crate::balance::draft::replicas::PartReplicas;
 use crate::balance::proportion::scale;
 use crate::balance::round::MetricLoads;
@@ -22,7 +23,7 @@ pub(crate) struct LoadMeter {
     /// The capacity of each holder, in thousandths of an ordinary task. Zero if it may not be given anything.
     capacity: Vec<u64>,
     /// Serving holders by pressure, computed on first use.
-    order: Option<Ranking>,
+    order: Option<BTreeSet<(u64, u32)>>,
     detached: Option<u32>,
 }
 
@@ -128,7 +129,7 @@ impl LoadMeter {
 
     /// Returns the serving holders by pressure, lowest first. Returns nothing before [`sort`](Self::sort).
     pub(crate) fn ordered(&self) -> impl DoubleEndedIterator<Item = (u64, u32)> {
-        self.order.iter().flat_map(Ranking::iter)
+        self.order.iter().flatten().copied()
     }
 
     /// Takes a holder out of the order while it gives much away, which saves updating its position each time.
@@ -136,7 +137,7 @@ impl LoadMeter {
         debug_assert_eq!(self.detached, None, "one holder at a time is out of the order");
         let pressure = self.pressure(holder);
         if let Some(order) = &mut self.order {
-            order.remove(pressure, holder);
+            order.remove(&(pressure, holder));
             self.detached = Some(holder);
         }
     }
@@ -145,7 +146,7 @@ impl LoadMeter {
     pub(crate) fn attach(&mut self) {
         if let Some(holder) = self.detached.take() {
             let pressure = self.pressure(holder);
-            self.order.as_mut().expect("it was taken out of it").insert(pressure, holder);
+            self.order.as_mut().expect("it was taken out of it").insert((pressure, holder));
         }
     }
 
@@ -186,8 +187,8 @@ impl LoadMeter {
             && self.capacity[holder as usize] > 0
             && self.detached != Some(holder)
         {
-            order.remove(before, holder);
-            order.insert(after, holder);
+            order.remove(&(before, holder));
+            order.insert((after, holder));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The edits of a draft, and the moves that they come down to.
 
-use crate::assignment::Replica;
-use crate::balance::draft::{Draft, READ_AHEAD};
+use crate::balance::draft::Draft;
 use crate::load::Load;
 use crate::plan::{Edit, Move, Reason};
 use crate::task::SessionId;
@@ -83,18 +82,15 @@ impl<'a> PlannedMoves<'a> {
         let loads = draft.holders.iter().map(|holder| holder.start).collect();
         let mut moves = Self { draft, loads, edits };
         steps.sort_by_key(|step| step.part); // stable, so the last reason counts
-        let parts: Vec<_> = steps.chunk_by(|a, b| a.part == b.part).collect();
-        for batch in parts.chunks(READ_AHEAD) {
-            let before =
-                |steps: &&[DraftMove]| draft.slices.before(steps[0].part).replicas.as_slice();
-            let old: Vec<&[Replica]> = batch.iter().map(before).collect();
-            batch.iter().zip(old).for_each(|(steps, old)| moves.add_part(steps, old));
+        for steps in steps.chunk_by(|a, b| a.part == b.part) {
+            moves.add_part(steps);
         }
     }
 
     /// Adds the moves of one part: each new holder takes over from one that left, while there are such.
-    fn add_part(&mut self, steps: &[DraftMove], old: &[Replica]) {
+    fn add_part(&mut self, steps: &[DraftMove]) {
         let (draft, part) = (self.draft, steps[0].part);
+        let old = draft.slices.before(part).replicas.as_slice();
         let new = draft.replicas.of(part);
         let session = |holder: &u32| draft.holders[*holder].session;
         let stays = |old: &SessionId| new.iter().any(|holder| session(holder) == *old);

@@ -1,9 +1,5 @@
 //! The holders of each part, and the parts of each holder.
 
-use std::hint::black_box;
-
-use crate::balance::draft::READ_AHEAD;
-
 /// The replicas of all parts.
 ///
 /// Nearly every part has one holder, stored as a number in a list. The few parts with several holders keep them in
@@ -39,11 +35,6 @@ impl PartReplicas {
     pub(crate) fn has(&self, part: u32, holder: u32) -> bool {
         let owner = self.owners[part as usize];
         owner == holder || (owner & GROUP != 0 && self.of(part).contains(&holder))
-    }
-
-    /// Brings the holders of the first of these parts into the processor's cache.
-    pub(crate) fn read_ahead(&self, parts: &[u32]) {
-        black_box(parts.iter().take(READ_AHEAD).map(|part| self.owners[*part as usize]).max());
     }
 
     /// Divides an amount among the holders of a part.
