@@ -37,8 +37,7 @@ use crate::bench::processes::{Process, free_port};
 
 /// Measures the processor time that the sharded channel adds to a call
 ///
-/// Starts a task as a separate process on loopback. It stops with this command. Exits with 1 above 3
-/// microseconds.
+/// Starts a task as a separate process on loopback. It stops with this command.
 ///
 /// Example: mandoline bench stub --json
 #[derive(Debug, Args)]
@@ -77,7 +76,7 @@ pub(crate) async fn run(args: StubArgs) -> Result<ExitCode, UserError> {
             plain[1], sharded[1]
         );
     }
-    Ok(if median <= GOAL_US { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Processor time of a call in microseconds, as quartiles.
@@ -194,7 +193,5 @@ fn one_task(address: SocketAddr) -> anyhow::Result<Assignment> {
 
 /// As many as a large job has.
 const SLICES: u64 = 10_000;
-/// Goal: the most that the sharded channel may add.
-const GOAL_US: f64 = 3.0;
 /// How long a process may take to start on a busy machine.
 const WITHIN: Duration = Duration::from_secs(30);

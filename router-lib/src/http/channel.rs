@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
 use mandoline_core::task::SessionId;
 use mandoline_core::user_error::chain;
 use tokio::time::{Sleep, sleep};
@@ -25,10 +24,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::transport::{self, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
-use tower::{Layer, Service, ServiceExt};
+use tower::{Layer, Service};
 
 use crate::clerk::Clerk;
-use crate::http::batched_writes::BatchedWrites;
 use crate::http::connect::connector_http2;
 use crate::http::grpc_timeout;
 use crate::http::key::KeyFrom;
@@ -223,13 +221,7 @@ impl TaskChannels {
             endpoint = endpoint.tls_config(tls.clone())?;
         }
         let endpoint = (self.open.configure)(endpoint);
-        let batched = |stream: TokioIo<_>| TokioIo::new(BatchedWrites::new(stream.into_inner()));
-        let connector = connector_of(&endpoint);
-        let channel = match self.open.tls {
-            // rustls hides a pause from the writer, and does not try again to send an alert.
-            Some(_) => endpoint.connect_with_connector_lazy(connector),
-            None => endpoint.connect_with_connector_lazy(connector.map_response(batched)),
-        };
+        let channel = endpoint.connect_with_connector_lazy(connector_of(&endpoint));
         if channels.is_empty() {
             let closing = close_with_their_tasks(Arc::downgrade(&self.open), self.clerk.clone());
             let closing = AbortOnDropHandle::new(tokio::spawn(closing));

@@ -31,7 +31,6 @@ pub mod replay;
 mod retry_budget;
 mod grpc_timeout;
 mod connect;
-mod batched_writes;
 mod http2;
 pub mod verdict;
 pub mod route;
