@@ -373,7 +373,7 @@ mod tests {
 
     fn driver(state: &Arc<dyn State>) -> TransferDriver {
         let key = TaskSecret::random().pull_key_pair();
-        TransferDriver::new(&"kv".parse().unwrap(), 1, state, Connector::default(), key)
+        TransferDriver::new(&"kv".parse().unwrap(), 1, state, Connector::default(), key, PATIENCE)
     }
 
     #[tokio::test]

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::owned_slices::{OwnedSlices, TransferStep};
-use crate::session::transfer_driver::{SWITCH_TIMEOUT, TransferDriver};
+use crate::session::transfer_driver::TransferDriver;
 
 /// The installer: puts one assignment at a time into force. Only the newest one waits; older ones are skipped.
 pub(crate) struct Installer {
@@ -47,7 +47,9 @@ impl Installer {
         self.newest = Some(work);
         if self.is_idle() {
             self.next(owned);
-        } else if self.waits_since.is_some_and(|since| since.elapsed() < SWITCH_TIMEOUT) {
+        } else if let Some(transfers) = &self.transfers
+            && self.waits_since.is_some_and(|since| since.elapsed() < transfers.switch_timeout())
+        {
             self.hurry.cancel();
         }
     }

@@ -37,9 +37,7 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(600);
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new owner of a slice in an affinity job waits for the last changes, and the old one for the new one to
 /// fetch them. Callers retry for over two seconds meanwhile.
-///
-/// The tests of this crate run on busy machines.
-pub(crate) const SWITCH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 20 } else { 1 });
+pub(crate) const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a released slice waits for the other side to pull the last pass. No task serves the slice meanwhile.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,6 +64,7 @@ pub(crate) struct TransferDriver(Arc<DriverInner>);
 
 struct DriverInner {
     incarnation: u64,
+    switch_timeout: Duration,
     puller: Puller,
     exports: Exports,
     outgoing: watch::Sender<PendingExports>,
@@ -80,12 +79,25 @@ impl TransferDriver {
         state: &Arc<dyn State>,
         connector: Connector,
         key: PullKeyPair,
+        switch_timeout: Duration,
     ) -> Self {
         let (outgoing, watched) = watch::channel(PendingExports::default());
         let exports = Exports::new(job.clone(), Some(Arc::clone(state)), watched);
         let puller = Puller::new(job.clone(), Arc::clone(state), connector).with_key(key);
-        let (quiet, pulls) = (Mutex::default(), Mutex::default());
-        Self(Arc::new(DriverInner { incarnation, puller, exports, outgoing, idle: quiet, pulls }))
+        Self(Arc::new(DriverInner {
+            incarnation,
+            switch_timeout,
+            puller,
+            exports,
+            outgoing,
+            idle: Mutex::default(),
+            pulls: Mutex::default(),
+        }))
+    }
+
+    /// Returns how long the two owners of a switched slice wait for each other.
+    pub(crate) fn switch_timeout(&self) -> Duration {
+        self.0.switch_timeout
     }
 
     /// Returns the exports, to be served to other tasks.
@@ -167,7 +179,7 @@ impl TransferDriver {
                 let _sent = self.0.exports.sent(*id).await;
             }
         };
-        let sent = async { timeout(SWITCH_TIMEOUT, sent).await };
+        let sent = async { timeout(self.0.switch_timeout, sent).await };
         if Handle::current().block_on(hurry.run_until_cancelled(sent)).is_none() {
             return false;
         }
@@ -200,6 +212,7 @@ impl TransferDriver {
         let mut import = self.0.puller.begin(self.party(me), from, HandOff { id, slice });
         let (goal, mut wanted) = watch::channel(PullGoal::Bulk);
         let (told, prepared) = tokio::sync::oneshot::channel();
+        let switch_timeout = self.0.switch_timeout;
         let task = tokio::spawn(async move {
             let bulk = async {
                 ready.await;
@@ -219,7 +232,7 @@ impl TransferDriver {
             let most = match (goal, is_exclusive) {
                 (PullGoal::Done, true) => return Some(import),
                 (_, true) => PASS_TIMEOUT,
-                (_, false) => SWITCH_TIMEOUT,
+                (_, false) => switch_timeout,
             };
             import.last(Instant::now() + most).await.ok()?;
             Some(import)
@@ -332,7 +345,14 @@ mod tests {
     fn moving() -> TransferDriver {
         let state: Arc<dyn State> = Arc::new(Empty);
         let key = TaskSecret::random().pull_key_pair();
-        TransferDriver::new(&"kv".parse().unwrap(), 1, &state, Connector::default(), key)
+        TransferDriver::new(
+            &"kv".parse().unwrap(),
+            1,
+            &state,
+            Connector::default(),
+            key,
+            SWITCH_TIMEOUT,
+        )
     }
 
     fn number(number: u64) -> Generation {

@@ -27,7 +27,7 @@ use crate::port_guard::{ClientCheck, PortGuard};
 use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
 use crate::session::hand_off_steps::HandOffCallbacks;
 use crate::session::leader_link::LeaderTransport;
-use crate::session::transfer_driver::TransferDriver;
+use crate::session::transfer_driver::{SWITCH_TIMEOUT, TransferDriver};
 use crate::session::{SessionConfig, State, TaskControl};
 use crate::slicelet::Slicelet;
 use crate::slicelet::background::BackgroundWork;
@@ -284,7 +284,7 @@ impl Builder {
         let hub = Hub::new();
         let transfers = self.movable.as_ref().map(|state| {
             let (connector, key) = (self.connector.clone(), secret.pull_key_pair());
-            TransferDriver::new(&job, info.incarnation, state, connector, key)
+            TransferDriver::new(&job, info.incarnation, state, connector, key, SWITCH_TIMEOUT)
         });
         let control = Arc::<TaskControl>::default();
         let port_guard = PortGuard::new(self.connector.admit(), control.stop.clone())
