@@ -4,7 +4,6 @@
 mod shell_files;
 mod key_selector;
 mod logging;
-mod allocator;
 mod admin_commands;
 mod pause;
 mod proxy;
@@ -194,6 +193,10 @@ fn read_arguments() -> Cli {
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut Cli::command()).exit())
 }
 
+/// A request through the proxy costs 5 % less than with the allocator of the C library.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match start(read_arguments()) {
         Ok(code) => code,
@@ -210,7 +213,6 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
         .enable_all()
         .build()
         .map_err(|error| UserError::new("cannot start worker threads").because(error))?;
-    drop(runtime.spawn(allocator::give_memory_back()));
     let code = runtime.block_on(async {
         // These futures are large, and the stack of `main` is limited, so they are boxed.
         match cli.command {

@@ -47,5 +47,5 @@ const CONNECTIONS: usize = 6_000;
 /// Connections from before, so that what a proxy takes only once is there.
 const WARM: usize = 200;
 const AT_ONCE: usize = 8;
-/// Our proxy gives back what serving needed within five seconds.
+/// Time for a proxy to free the buffers of idle connections.
 const QUIET: Duration = Duration::from_secs(7);

@@ -257,9 +257,6 @@ const FIRST_READ_BYTES: usize = 2048;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::client::ClientInfo;
-    use crate::messages::write_batch::MessageWriter;
-    use crate::stages::download::Download;
 
     /// Returns the size of what a function with five arguments returns.
     fn size_of_result<A, B, C, D, E, R>(_: impl Fn(A, B, C, D, E) -> R) -> usize {
@@ -272,16 +269,5 @@ mod tests {
     fn the_task_of_an_idle_connection_fits_into_512_bytes() {
         let bytes = size_of_result(connection);
         assert!(bytes <= 400, "{bytes} bytes");
-    }
-
-    /// The allocator keeps blocks of one size together, and gives back only pages that are all free. An idle connection keeps blocks of
-    /// 256 and 512 bytes. A block of such a size that only a busy connection needs would stay as a hole between them.
-    #[test]
-    fn a_busy_connection_leaves_no_hole_between_idle_ones() {
-        for bytes in [size_of::<ClientInfo>(), size_of::<MessageWriter<Download, ClientStream>>()] {
-            // `Rc` adds two counts.
-            let bytes = bytes + 16;
-            assert!(bytes <= 224 || (257..=448).contains(&bytes), "{bytes} bytes");
-        }
     }
 }
