@@ -1,15 +1,13 @@
 //! Data directories and caches of released versions open without loss.
 
-use std::io::Write;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::Path;
 
 use serde_json::Value;
 
-use super::{copy, kept, named_by, needed, released};
-use crate::harness::{
-    Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
-};
+use super::data_copy::{DataCopy, assert_held, assert_metrics};
+use super::{copy, kept, released};
+use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// Released versions with a new format on disk: directories of `data`.
 const VERSIONS: [&str; 2] = ["0e6fa17", "ef604e8"];
@@ -28,11 +26,14 @@ fn assigner(data: &Path, flags: &[&str]) -> (Process, String) {
     let mut assigner = Process::start(&[&args, flags].concat());
     assigner.line("assigner: callers at ");
     until("it to lead", || ask(address, "GET", "/readyz", "").filter(|page| page.status == 200));
+    until("it to read its log", || {
+        json(&["job", "list", "-o", "json", "--assigners", &client]).get(0).map(drop)
+    });
     (assigner, client)
 }
 
 /// Returns the incarnation and the number of a job's generation.
-fn generation(job: &Value) -> (u64, u64) {
+pub(super) fn generation(job: &Value) -> (u64, u64) {
     let text = job["generation"].as_str().unwrap();
     let (incarnation, number) = text.split_once('.').expect("it has two parts");
     (incarnation.parse().unwrap(), number.parse().unwrap())
@@ -151,7 +152,7 @@ fn a_proxy_has_the_documents_of_its_cache() {
 }
 
 /// Records each value that differs. There may be further fields.
-fn compare(then: &Value, now: &Value, place: &str, differs: &mut Vec<String>) {
+pub(super) fn compare(then: &Value, now: &Value, place: &str, differs: &mut Vec<String>) {
     match (then, now) {
         (Value::Object(then), Value::Object(_)) => {
             for (name, value) in then {
@@ -187,6 +188,11 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
             let words: Vec<&str> = line.split(' ').collect();
             json(&[&words[..], &["-o", "json", "--assigners", &client]].concat())
         };
+        let last_change = match is_restored {
+            true => "restore the cluster from a snapshot",
+            false => "change the address of node n1",
+        };
+        until(last_change, || answer("audit").to_string().contains(last_change).then_some(()));
         let jobs: Value = serde_json::from_str(&kept("data/8fcb333/jobs.json")).unwrap();
         let now = answer("job list");
         for (then, now) in jobs.as_array().unwrap().iter().zip(now.as_array().unwrap()) {
@@ -206,10 +212,7 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
                 "audit" => {
                     let last = now.as_array_mut().unwrap().pop().unwrap();
                     let what = last["what"].as_str().unwrap();
-                    assert!(what.starts_with(match is_restored {
-                        true => "restore the cluster from a snapshot",
-                        false => "change the address of node n1",
-                    }));
+                    assert!(what.starts_with(last_change), "{what}");
                 }
                 // A restored pause ends when it would have ended without the restore.
                 "pause list" if is_restored => continue,
@@ -235,67 +238,31 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
 
 #[test]
 fn a_proxy_and_tasks_start_from_all_caches_of_8fcb333() {
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let nobody = silent.local_addr().unwrap().to_string();
-    let folder = tempfile::tempdir().unwrap();
-    copy(&released("data/8fcb333"), folder.path());
-    let start = |mut command: std::process::Command| {
-        command.env("MANDOLINE_ASSIGNERS", &nobody).current_dir(folder.path());
-        Process::spawn(command)
-    };
-    let ports: Vec<SocketAddr> = free_ports(3).into_iter().map(local).collect();
-    let mut config = kept("data/8fcb333/proxy.yaml");
-    for (then, now) in ["23970", "23971", "23972"].iter().zip(&ports) {
-        config = config.replace(then, &now.port().to_string());
-    }
-    std::fs::write(folder.path().join("proxy.yaml"), config).unwrap();
-    let mut command = mandoline(&["proxy", "--config", "proxy.yaml"]);
-    // The pauses of the cache end an hour after they began.
-    let faketime = needed(named_by("MANDOLINE_FAKETIME"), "the library in MANDOLINE_FAKETIME");
-    if let Some(library) = &faketime {
-        command.env("LD_PRELOAD", library).env("FAKETIME", "@2026-12-23 16:30:00");
-        command.env("TZ", "UTC").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    }
-    let (proxy, admin) = (ports[0], ports[1]);
-    let mut process = start(command);
-    process.line("proxy: requests for ");
+    let data = DataCopy::new("8fcb333", &[23950, 23951, 23970, 23971, 23972]);
+    let (proxy, admin) = (data.address(23970), data.address(23971));
+    let _proxy = data.start_proxy();
+    assert_metrics(
+        admin,
+        &[
+            "document_version{document=\"carts.lua\"} 1",
+            "document_version{document=\"routes/carts.yaml\"} 3",
+            "assignment_generation{job=\"kv\"} 8",
+            "assignment_generation{job=\"ledger\"} 3",
+        ],
+    );
+    // No task runs, so the proxy holds each request.
+    assert_held(proxy, admin, "a.example/kv/x", "requests_held");
 
-    let metrics = ask(admin, "GET", "/metrics", "").unwrap().body;
-    for line in [
-        "document_version{document=\"carts.lua\"} 1",
-        "document_version{document=\"routes/carts.yaml\"} 3",
-        "assignment_generation{job=\"kv\"} 8",
-        "assignment_generation{job=\"ledger\"} 3",
-    ] {
-        assert!(metrics.contains(&format!("\nmandoline_proxy_{line}\n")), "{line}: {metrics}");
-    }
-
-    // No task runs, so the proxy holds each request. A pause holds those for one host, too.
-    let holds = |host: &str, path: &str, metric: &str| {
-        let mut client = TcpStream::connect(proxy).unwrap();
-        write!(client, "GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").unwrap();
-        until(metric, || {
-            let page = ask(admin, "GET", "/metrics", "")?.body;
-            page.contains(&format!("\nmandoline_proxy_{metric} 1\n")).then_some(())
-        });
-    };
-    holds("a.example", "/kv/x", "requests_held");
-    if faketime.is_some() {
-        holds("h.example", "/kv/x", "pause_held{pause=\"p2\"}");
-    }
-
-    // The assignment names these addresses.
-    let mut tasks = [("kv-0", 23950), ("kv-1", 23951)].map(|(name, port)| {
-        let address = local(port).to_string();
-        until("a port to be free", || TcpListener::bind(&address).ok().map(drop));
-        let cache = format!("{name}.cache");
-        std::fs::copy(released("data/8fcb333/kv-0.task-cache"), folder.path().join(&cache))
-            .unwrap();
-        let args = ["demo", "task", "--name", name, "--listen", &address, "--cache", &cache];
-        start(mandoline(&args))
-    });
-    for (task, name) in tasks.iter_mut().zip(["kv-0", "kv-1"]) {
-        task.line(&format!("task {name} of job kv serves at "));
-    }
+    std::fs::copy(data.path("kv-0.task-cache"), data.path("kv-1.task-cache")).unwrap();
+    let _tasks = [data.start_task("kv-0", 23950, ""), data.start_task("kv-1", 23951, "")];
     until("a task to answer", || ask(proxy, "GET", "/kv/x", "").filter(|it| it.status == 404));
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn a_proxy_has_the_pauses_of_its_cache_of_8fcb333() {
+    let data = DataCopy::new("8fcb333", &[23970, 23971, 23972]).with_clock("2026-12-23 16:30:00");
+    let _proxy = data.start_proxy();
+    let (proxy, admin) = (data.address(23970), data.address(23971));
+    assert_held(proxy, admin, "h.example/kv/x", "pause_held{pause=\"p2\"}");
 }

@@ -47,9 +47,20 @@ fn proxies_start_with_their_files() {
 }
 
 #[test]
+fn a_distributor_starts_with_its_file() {
+    let (_server, server) = silent();
+    let folder = tempfile::tempdir().unwrap();
+    let config = placed(&kept("45b1b9f7/config/distributor.yaml"), &[("SERVER", server)]);
+    let file = folder.path().join("distributor.yaml");
+    std::fs::write(&file, config).unwrap();
+    Process::start(&["distributor", "--config", file.to_str().unwrap()])
+        .line("distributor: serving ");
+}
+
+#[test]
 fn an_assigner_and_an_agent_start_with_their_files() {
-    // Operators of the later version have a token of their own.
-    for ((_, version), operators) in VERSIONS.into_iter().zip(["token", "operators"]) {
+    // Operators of the later versions have a token of their own.
+    for ((_, version), operators) in VERSIONS.into_iter().zip(["token", "operators", "operators"]) {
         start_an_assigner_and_an_agent(version, operators);
     }
 }

@@ -1,12 +1,12 @@
 //! Headers between a proxy and its tasks mean what they meant in commit 8fcb333.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::copy_config;
+use super::{copy_config, send};
 use crate::harness::{Process, free_ports, local, mandoline};
 
 /// Starts a task that sends control headers. Each body has the number of the request, and the request's head.
@@ -25,7 +25,7 @@ fn task() -> SocketAddr {
             let control = match head.split(' ').next() {
                 Some("PUT") => "Mandoline-Hold: 0.5",
                 Some("POST") => "Cache-Group-Invalidation: \"g\"",
-                _ => "Cache-Groups: \"g\"\r\nCache-Control: max-age=60, vary-cookie=\"lang\"",
+                _ => "Cache-Groups: \"g\"\r\nCache-Control: max-age=86400, vary-cookie=\"lang\"",
             };
             let length = body.len();
             let head = format!(
@@ -36,18 +36,6 @@ fn task() -> SocketAddr {
         }
     });
     address
-}
-
-/// Sends a request with one header, and returns the answer's body.
-fn send(proxy: SocketAddr, request: &str, header: &str) -> String {
-    let mut stream = TcpStream::connect(proxy).unwrap();
-    let head = format!(
-        "{request} HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\ncontent-length: 0\r\n{header}\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer.split_once("\r\n\r\n").expect("a head ends").1.to_owned()
 }
 
 #[test]
@@ -69,8 +57,9 @@ fn a_task_controls_the_proxy_and_learns_who_calls() {
     let mut process = Process::spawn(command);
     process.line("proxy: requests for ");
 
+    let body_of = |request, header| send(proxy, request, &["host: a.example", header], "").body;
     let number = |request, header| {
-        let body = send(proxy, request, header);
+        let body = body_of(request, header);
         body.split(' ').next().unwrap().parse::<u32>().unwrap_or_else(|_| panic!("{body}"))
     };
     let first = number("GET /kept/1", "cookie: lang=en; visit=1");
@@ -79,12 +68,12 @@ fn a_task_controls_the_proxy_and_learns_who_calls() {
     number("POST /kept/2", "x-a: b");
     assert!(number("GET /kept/1", "cookie: lang=en") > first, "Cache-Group-Invalidation");
 
-    number("PUT /held", "x-a: b");
     let began = Instant::now();
+    number("PUT /held", "x-a: b");
     number("GET /held", "x-a: b");
     assert!(began.elapsed() > Duration::from_millis(300), "Mandoline-Hold");
 
-    let known = send(proxy, "GET /known", "x-api-key: secret-of-acme");
+    let known = body_of("GET /known", "x-api-key: secret-of-acme");
     for header in ["mandoline-subject: acme", "mandoline-auth: partners", "mandoline-assertion: ey"]
     {
         assert!(known.contains(header), "{header}: {known}");

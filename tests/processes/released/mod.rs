@@ -1,20 +1,27 @@
 //! Checks that today's build still offers everything that released commits did. `tests/released/README.md` explains why.
 
 #[path = "../../released/8fcb333/library.rs"]
-mod library;
+mod library_8fcb333;
+#[path = "../../released/45b1b9f7/library.rs"]
+mod library_45b1b9f7;
 mod wire;
 mod surface;
 mod files;
 mod headers;
+mod data_copy;
 mod data;
+mod data_45b1b9f7;
 mod update;
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::harness::text;
+use crate::harness::{Answer, PATIENCE, text};
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
-const VERSIONS: [(&str, &str); 2] = [("0e6fa17", "."), ("8fcb333", "8fcb333")];
+const VERSIONS: [(&str, &str); 3] =
+    [("0e6fa17", "."), ("8fcb333", "8fcb333"), ("45b1b9f7", "45b1b9f7")];
 
 /// Returns the path of a released file. These files never change.
 fn released(name: &str) -> PathBuf {
@@ -59,18 +66,20 @@ fn copy_config(folder: &Path) {
     std::fs::copy(documents, folder.join("documents")).unwrap();
 }
 
-/// Returns the path that an environment variable has.
-fn named_by(variable: &str) -> Option<PathBuf> {
-    std::env::var_os(variable).map(PathBuf::from)
-}
-
-/// Returns a file that a test needs. Without it the test is skipped, unless every test is required.
-pub(crate) fn needed(file: Option<PathBuf>, what: &str) -> Option<PathBuf> {
-    let found = file.filter(|file| file.exists());
-    let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-    assert!(found.is_some() || !required, "{what} is missing");
-    if found.is_none() {
-        println!("skipped: {what} is missing");
+/// Sends a request such as `GET /` with these headers. The host is `address`, unless they name one.
+fn send(address: SocketAddr, request: &str, headers: &[&str], body: &str) -> Answer {
+    let mut lines = vec![format!("{request} HTTP/1.1"), format!("content-length: {}", body.len())];
+    if !headers.iter().any(|header| header.starts_with("host:")) {
+        lines.push(format!("host: {address}"));
     }
-    found
+    lines.extend(headers.iter().copied().map(str::to_owned));
+    let message = format!("{}\r\nconnection: close\r\n\r\n{body}", lines.join("\r\n"));
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.write_all(message.as_bytes()).unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").expect("a head ends");
+    let status = head.split(' ').nth(1).expect("a head has a status").parse().unwrap();
+    Answer { status, head: head.to_owned(), body: body.to_owned() }
 }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use serde_json::Value;
 
-use super::{VERSIONS, copy_config, kept, kept_by_all, placed, released};
+use super::{VERSIONS, copy_config, kept, kept_by_all, placed, released, send};
 use crate::harness::{Answer, Process, ask, free_ports, local, mandoline, run, text, until};
 
 #[test]
@@ -57,7 +57,7 @@ fn is_hidden(command: &[&str], name: &str) -> bool {
     !text(&output.stderr).contains("unexpected argument")
 }
 
-/// A job with two tasks, a proxy and a distributor.
+/// A job with two tasks, a proxy, a distributor and a picker.
 struct Service {
     places: Vec<(&'static str, String)>,
     assigner: SocketAddr,
@@ -72,15 +72,17 @@ impl Service {
     fn start(version: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let ports: Vec<SocketAddr> = free_ports(8).into_iter().map(local).collect();
-        let [assigner, peer, admin, proxy, distributor, task, other, nobody] = ports[..] else {
-            unreachable!("eight were asked for")
+        let ports: Vec<SocketAddr> = free_ports(9).into_iter().map(local).collect();
+        let [assigner, peer, admin, proxy, distributor, picker, task, other, nobody] = ports[..]
+        else {
+            unreachable!("nine were asked for")
         };
         let places = vec![
             ("ASSIGNER", assigner.to_string()),
             ("ADMIN", admin.to_string()),
             ("PROXY", proxy.to_string()),
             ("DISTRIBUTOR", distributor.to_string()),
+            ("PICKER", picker.to_string()),
             ("TASK", task.to_string()),
             ("NOBODY", nobody.to_string()),
             ("SERVER", server.local_addr().unwrap().to_string()),
@@ -108,10 +110,16 @@ impl Service {
         processes.push(start(&format!(
             "distributor --job kv --upstream {assigner} --listen {distributor}"
         )));
+        processes.push(start(&format!("picker --job kv --listen {picker}")));
+        until("the picker", || ask(picker, "GET", "/metrics", ""));
         let is_ready =
             |address| ask(address, "GET", "/readyz", "").is_some_and(|page| page.status == 200);
         until("the proxy and the distributor", || {
             (is_ready(admin) && is_ready(distributor)).then_some(())
+        });
+        until("the metrics of the first round", || {
+            let page = ask(assigner, "GET", "/metrics", "")?.body;
+            page.contains("\nmandoline_assigner_job_round_seconds{").then_some(())
         });
         // Then both serve, and nothing moves.
         let gate = ["task", "may-restart", "kv-1", "--assigners", &list];
@@ -119,19 +127,22 @@ impl Service {
         Self { places, assigner, _processes: processes, _server: server, _folder: folder }
     }
 
-    /// Runs a line. Returns the exit code or the status, the output, and the errors.
+    /// Runs a line. Returns the exit code, output and errors, or the status, body and head.
     fn answer(&self, line: &str) -> (i32, String, String) {
         let line = placed(line, &self.places);
         let (verb, rest) = line.split_once(' ').unwrap_or((&line, ""));
-        if verb != "mandoline" {
-            let (address, path) = rest.split_once('/').expect("a page has a path");
-            let body = if verb == "PUT" { "v" } else { "" };
-            let Answer { status, body, .. } =
-                ask(address.parse().unwrap(), verb, &format!("/{path}"), body)
-                    .expect("somebody is there");
-            return (status.into(), body, String::new());
-        }
         let (words, input) = rest.split_once(" < ").unwrap_or((rest, ""));
+        if verb != "mandoline" {
+            let parts: Vec<&str> = words.split(" | ").collect();
+            let (address, path) = parts[0].split_once('/').expect("a page has a path");
+            let address = address.parse().unwrap();
+            let body = if verb == "PUT" { "v" } else { input };
+            let Answer { status, head, body } = match &parts[1..] {
+                [] => ask(address, verb, &format!("/{path}"), body).expect("somebody is there"),
+                headers => send(address, &format!("{verb} /{path}"), headers, body),
+            };
+            return (status.into(), body, head);
+        }
         if words.starts_with("check") {
             // A proxy says only every other second that it can use a corrected document.
             let check = ["check", "--assigners", &self.assigner.to_string()];
@@ -148,7 +159,7 @@ impl Service {
 
     /// Adds the current metrics: their types and labels, by page and name.
     fn count(&self, metrics: &mut BTreeMap<String, String>) {
-        for role in ["ASSIGNER", "ADMIN", "DISTRIBUTOR"] {
+        for role in ["ASSIGNER", "ADMIN", "DISTRIBUTOR", "PICKER"] {
             let (_, page, _) = self.answer(&format!("GET {role}/metrics"));
             let mut family = String::new();
             for line in page.lines() {
@@ -214,7 +225,7 @@ fn commands_pages_and_metrics_are_as_they_were() {
 fn differences(version: &str) -> Vec<String> {
     let service = Service::start(version);
     let transcript = kept(&format!("{version}/commands.txt"));
-    let (mut asked, mut said) = ("", String::new());
+    let (mut asked, mut said, mut head) = ("", String::new(), String::new());
     let (mut wrong, mut metrics) = (vec![], BTreeMap::new());
     for line in transcript.lines().filter(|line| !line.starts_with('#')) {
         if let Some(next) = line.strip_prefix("$ ") {
@@ -224,9 +235,13 @@ fn differences(version: &str) -> Vec<String> {
             if found.to_string() != code {
                 wrong.push(format!("{asked}: {found} instead of {code}: {out}{err}"));
             }
-            said = out;
+            (said, head) = (out, err);
             // Some metrics exist only together with their object, such as a pause.
             service.count(&mut metrics);
+        } else if let Some(header) = line.strip_prefix("| ") {
+            if !head.to_ascii_lowercase().contains(&format!("\n{header}")) {
+                wrong.push(format!("{asked}: no {header} in {head}"));
+            }
         } else {
             let then = serde_json::from_str(line).expect("it was JSON");
             match serde_json::from_str(&said) {

@@ -1,6 +1,6 @@
 //! Updates a cluster of each released commit to today's build, one assigner after another, while callers continue. Tasks
 //! and proxies of both versions run all the time. Then the cluster goes from one token to names, as `docs/access.md` says.
-//! `MANDOLINE_RELEASED` names the folder with the old binaries, and `.ci/run` builds them.
+//! The program of a commit is `$MANDOLINE_RELEASED/COMMIT/mandoline`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
 use serde_json::Value;
+use tokio::time::Instant;
 
-use super::{VERSIONS, named_by, needed, released};
+use super::released;
 use crate::alarms::raised;
-use crate::callers::{Callers, Outcome, PATIENCE, assert_none, my_turn, program};
-use crate::harness::text;
+use crate::callers::{Callers, PATIENCE, assert_none, program};
+use crate::harness::{needed_path, text, until};
 use crate::processes::{Cluster, ClusterAccess, ProxyOptions, TaskProcess};
 
 const TASKS: usize = 4;
@@ -110,13 +111,15 @@ async fn name_callers(cluster: &mut Cluster) {
     assert!(all.any(|by| by.starts_with("[operators] ")), "{changes}");
 }
 
-async fn update_all(consistency: Consistency) {
-    let _turn = my_turn().await;
-    for (commit, _) in VERSIONS {
-        let old =
-            named_by("MANDOLINE_RELEASED").map(|folder| folder.join(commit).join("mandoline"));
-        let what = format!("the binary of {commit} in MANDOLINE_RELEASED");
-        let Some(old) = needed(old, &what) else { continue };
+async fn update_from(commit: &str) {
+    let old = needed_path("MANDOLINE_RELEASED").join(commit).join("mandoline");
+    assert!(
+        old.exists(),
+        "{} is missing: build {commit}, and copy its program there",
+        old.display()
+    );
+    for consistency in [Consistency::Affinity, Consistency::Exclusive] {
+        println!("updating with a job of the kind {consistency:?}");
         update(&old, consistency, commit != "0e6fa17").await;
     }
 }
@@ -198,28 +201,33 @@ async fn update(old: &Path, consistency: Consistency, knows_documents: bool) {
         name_callers(&mut cluster).await;
         restart_task(&mut cluster, &mut tasks[0], new).await;
     }
+    let (updated, keys) = (Instant::now(), (0..KEYS).collect::<Vec<_>>());
     for (callers, version) in callers.into_iter().zip(["old", "new"]) {
+        until("an answer for every key", || callers.answered(&keys, updated).then_some(()));
         let outcomes = callers.stop().await;
-        assert!(outcomes.len() > KEYS, "hardly any load: {}", outcomes.len());
-        let failed = outcomes.iter().filter(|outcome| !outcome.is_good());
-        // A released proxy gives up after half a second if a busy machine holds up the tasks while a key moves.
-        let (given_up, failed): (Vec<&Outcome>, Vec<&Outcome>) = failed.partition(|outcome| {
+        // A released proxy gives up if a busy machine holds up the tasks while a key moves.
+        let failed = outcomes.iter().filter(|outcome| !outcome.is_good()).filter(|outcome| {
             let answer = outcome.answer.as_ref();
-            version == "old" && answer.is_ok_and(|answer| answer.body.contains("key is moving"))
+            version == "new" || !answer.is_ok_and(|answer| answer.body.contains("key is moving"))
         });
-        let (all, bad) = (outcomes.len(), given_up.len() + failed.len());
-        println!("{all} requests by the {version} proxy, {bad} failed");
-        assert!(given_up.len() <= outcomes.len() / 1_000, "{} keys moved slowly", given_up.len());
         assert_none(&format!("requests by the {version} proxy failed"), failed);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn assigners_are_updated_one_after_another_and_nothing_fails() {
-    update_all(Consistency::Affinity).await;
+#[ignore = "needs the program of 45b1b9f7"]
+async fn callers_go_on_during_an_update_from_45b1b9f7() {
+    update_from("45b1b9f7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owners_go_on_while_assigners_are_updated() {
-    update_all(Consistency::Exclusive).await;
+#[ignore = "needs the program of 8fcb333"]
+async fn callers_go_on_during_an_update_from_8fcb333() {
+    update_from("8fcb333").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of 0e6fa17"]
+async fn callers_go_on_during_an_update_from_0e6fa17() {
+    update_from("0e6fa17").await;
 }

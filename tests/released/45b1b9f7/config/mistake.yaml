@@ -1,0 +1,1 @@
+routes: [{no_such_field: 1}]
