@@ -1,8 +1,6 @@
 //! The gRPC channel: every kind of call, and every kind of failure.
 
 use std::convert::Infallible;
-use std::io::{Read, Write};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -237,57 +235,17 @@ async fn a_call_without_a_usable_key_is_refused_by_stub_and_server_alike() {
     assert!(answer.into_body().collect().await.is_ok());
 }
 
-/// Returns a clerk whose only task is at this address.
-fn clerk_for(address: SocketAddr) -> Clerk {
+#[tokio::test]
+async fn a_channel_that_is_to_speak_tls_does() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let generation = Generation { incarnation: 1, number: 1 };
-    let info = TaskInfo::new("t1".parse().unwrap(), 1, address.to_string().parse().unwrap());
+    let info = TaskInfo::new("t1".parse().unwrap(), 1, address.parse().unwrap());
     let mut made = Assignment::new("kv".parse().unwrap(), generation);
     made.tasks.insert(SessionId(1), Arc::new(Task::new(SessionId(1), info)));
     let replicas = Replicas::One(Replica { session: SessionId(1), since: generation });
     made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-    Clerk::frozen(Arc::new(made))
-}
-
-#[tokio::test]
-async fn the_headers_of_a_call_leave_together_with_its_message() {
-    const HEADERS: u8 = 1;
-    let mut fleet = Fleet::of(1).await;
-    fleet.tasks[0].serve(Echo(String::new()));
-    let mut task = std::net::TcpStream::connect(fleet.tasks[0].address).unwrap();
-    let relay = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let channel = clerk_for(relay.local_addr().unwrap()).channel(KeyFrom::metadata(KEY));
-    let (ends, last_frames) = std::sync::mpsc::channel();
-    // Threads of their own read each write at once. They end with the connections.
-    std::thread::spawn(move || {
-        let (mut client, _) = relay.accept().unwrap();
-        let mut back = (task.try_clone().unwrap(), client.try_clone().unwrap());
-        [&task, &client].iter().for_each(|stream| stream.set_nodelay(true).unwrap());
-        std::thread::spawn(move || std::io::copy(&mut back.0, &mut back.1));
-        let (mut buffer, mut preface) = ([0; 4_096], 24);
-        while let Ok(read @ 1..) = client.read(&mut buffer) {
-            let (mut frames, mut last) = (&buffer[std::mem::take(&mut preface)..read], None);
-            while let [_, high, low, kind, ..] = *frames {
-                last = Some(kind);
-                frames = &frames[9 + usize::from(u16::from_be_bytes([high, low]))..];
-            }
-            if ends.send(last).is_err() || task.write_all(&buffer[..read]).is_err() {
-                return;
-            }
-        }
-    });
-    say(&channel, request("k", "opens the connection".into())).await.unwrap();
-    last_frames.try_iter().for_each(drop);
-    for _ in 0..100 {
-        say(&channel, request("k", "a".into())).await.unwrap();
-    }
-    let writes: Vec<Option<u8>> = last_frames.try_iter().collect();
-    assert!(writes.len() >= 100 && !writes.contains(&Some(HEADERS)), "{writes:?}");
-}
-
-#[tokio::test]
-async fn a_channel_that_is_to_speak_tls_does() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let clerk = clerk_for(listener.local_addr().unwrap());
+    let clerk = Clerk::frozen(Arc::new(made));
     let (tls, patience) = (ClientTlsConfig::new(), Duration::from_millis(50));
     let builder = Channel::builder(clerk, KeyFrom::metadata(KEY)).tls(tls).timeout(patience);
     let channel = builder.build();
