@@ -29,6 +29,8 @@ pub(crate) enum ProxyContender {
     Full,
     #[value(skip)]
     Other,
+    HaproxyBrowser,
+    Browser,
     HaproxyTls,
     Tls,
     HaproxyNew,
@@ -70,7 +72,7 @@ macro_rules! configuration {
 }
 
 impl ProxyContender {
-    pub(crate) const ALL: [Self; 26] = [
+    pub(crate) const ALL: [Self; 28] = [
         Self::Haproxy,
         Self::HaproxyMap,
         Self::Nginx,
@@ -80,6 +82,8 @@ impl ProxyContender {
         Self::Shield,
         Self::Full,
         Self::Other,
+        Self::HaproxyBrowser,
+        Self::Browser,
         Self::HaproxyTls,
         Self::Tls,
         Self::HaproxyNew,
@@ -101,7 +105,7 @@ impl ProxyContender {
 
     #[rustfmt::skip]
     const fn profile(self) -> ContenderProfile {
-        use LoadKind::{Cached, CachedMedium, Grpc, Large, Medium, New, Small, Text, Tls};
+        use LoadKind::{Browser, Cached, CachedMedium, Grpc, Large, Medium, New, Small, Text, Tls};
         use ProxyProgram::{Haproxy, Nginx, Ours};
         let (name, program, configuration, load) = match self {
             Self::Haproxy => ("haproxy", Haproxy, configuration!("haproxy.cfg"), Small),
@@ -113,6 +117,8 @@ impl ProxyContender {
             Self::Shield => ("shield", Ours, configuration!("shield.yaml"), Small),
             Self::Full => ("full", Ours, configuration!("full.yaml"), Small),
             Self::Other => ("other", Ours, configuration!("bare.yaml"), Small),
+            Self::HaproxyBrowser => ("haproxy-browser", Haproxy, configuration!("haproxy-browser.cfg"), Browser),
+            Self::Browser => ("browser", Ours, configuration!("browser.yaml"), Browser),
             Self::HaproxyTls => ("haproxy-tls", Haproxy, configuration!("haproxy-tls.cfg"), Tls),
             Self::Tls => ("tls", Ours, configuration!("tls.yaml"), Tls),
             Self::HaproxyNew => ("haproxy-new", Haproxy, configuration!("haproxy-map.cfg"), New),

@@ -25,6 +25,9 @@ pub(crate) enum LoadKind {
     Tls,
     /// The same, each request on a connection of its own.
     New,
+    /// The same on kept connections, with a browser's headers, the key in a cookie and some POSTs.
+    /// `deploy/counts` must not train on it, since it shows the cost of an unforeseen load.
+    Browser,
     /// Responses of 64 KiB.
     Medium,
     /// Responses of 10 MiB.
@@ -40,10 +43,11 @@ pub(crate) enum LoadKind {
 }
 
 impl LoadKind {
-    /// Returns the arguments of `requests.lua`: the end of the path, and what becomes of the connection.
+    /// Returns the arguments of `requests.lua`: the end of the path, and the kind of client.
     const fn requests(self) -> [&'static str; 2] {
         match self {
             Self::Small | Self::Tls | Self::Grpc => ["items/42?x=1", "keep-alive"],
+            Self::Browser => ["items/42?x=1", "browser"],
             Self::Text => ["text", "keep-alive"],
             Self::Cached => ["cached/bytes/512", "keep-alive"],
             Self::CachedMedium => ["cached/bytes/65536", "keep-alive"],
@@ -82,7 +86,25 @@ pub(crate) fn write(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Loads an address for some seconds, as fast as it answers.
+///
+/// On a busy machine the time can end before the first response, for example during the TLS
+/// handshakes. The load then starts again for twice as long.
 pub(crate) async fn run(
+    kind: LoadKind,
+    address: SocketAddr,
+    dir: &Path,
+    mut seconds: u16,
+) -> anyhow::Result<LoadResult> {
+    loop {
+        let load = run_once(kind, address, dir, seconds).await?;
+        if load.requests > 0 || load.failed > 0 || seconds >= SILENCE_MAX_SECONDS {
+            return Ok(load);
+        }
+        seconds *= 2;
+    }
+}
+
+async fn run_once(
     kind: LoadKind,
     address: SocketAddr,
     dir: &Path,
@@ -92,6 +114,7 @@ pub(crate) async fn run(
         LoadKind::Small
         | LoadKind::Tls
         | LoadKind::New
+        | LoadKind::Browser
         | LoadKind::Medium
         | LoadKind::Large
         | LoadKind::Text
@@ -103,7 +126,9 @@ pub(crate) async fn run(
             let (connections, time) =
                 (format!("-c{}", kind.connections()), format!("-d{seconds}s"));
             let [path, connection] = kind.requests();
-            let words = ["-t1", &connections, &time, "-s", script, &url, "--", path, connection];
+            let patience = format!("--timeout={SILENCE_MAX_SECONDS}s");
+            let words =
+                ["-t1", &connections, &time, &patience, "-s", script, &url, "--", path, connection];
             let said = output("wrk", &words, seconds).await?;
             let figure = |name| figure(&said, name).with_context(|| format!("wrk said: {said}"));
             Ok(LoadResult { requests: figure("requests=")?, failed: figure("failed=")? })
@@ -194,5 +219,7 @@ fn figure(text: &str, after: &str) -> Option<u64> {
 
 /// The requests of each of several clients. With 64 of them this is half of what one core takes.
 const REQUESTS_PER_SECOND: u32 = 200;
-/// Time for a tool to start and end, beside the time of its load.
-const SPARE: Duration = Duration::from_secs(20);
+/// A proxy that gives no response for this long is broken, however busy the machine is.
+const SILENCE_MAX_SECONDS: u16 = 16;
+/// A tool hangs if it runs this much longer than its load.
+const SPARE: Duration = Duration::from_secs(120);

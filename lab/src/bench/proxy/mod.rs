@@ -268,7 +268,9 @@ async fn start_tasks(
     ports: &[SocketAddr; 4],
     assigner: SocketAddr,
 ) -> anyhow::Result<Process> {
-    cluster.apply(&(&JobSpec::new("kv".parse()?)).into(), START_WITHIN).await?;
+    // The tasks share a core with the load, so their heartbeats can be late.
+    let spec = JobSpec { heartbeat: Duration::from_secs(10), ..JobSpec::new("kv".parse()?) };
+    cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let listen = ports.map(|port| port.to_string()).join(",");
     let command = cpu::on_core(
         cpu::LOAD_CORE,

@@ -124,8 +124,8 @@ async fn answer(request: Request<Incoming>) -> Result<Response<OriginBody>, hype
 /// The longest response.
 static BODY: LazyLock<Bytes> = LazyLock::new(|| vec![b'x'; 10 << 20].into());
 
-/// A page of text.
-const PAGE: &[u8] = include_bytes!("../../../../ARCHITECTURE.md");
+/// A page of text that never changes, so that runs of different versions compare.
+const PAGE: &[u8] = include_bytes!("../../../../LICENSE");
 
 /// A gRPC message: not compressed, 64 bytes.
 pub(crate) const MESSAGE: &[u8; 69] = &{

@@ -12,7 +12,7 @@ use crate::bench::proxy::contenders::ProxyContender;
 pub(crate) struct RoundCosts(pub(crate) Vec<BTreeMap<ProxyContender, f64>>);
 
 /// The compared pairs, each with the highest ratio that meets our goal.
-const RATIOS: [(&str, ProxyContender, ProxyContender, Option<f64>); 18] = [
+const RATIOS: [(&str, ProxyContender, ProxyContender, Option<f64>); 19] = [
     ("bare_ratio_haproxy_map", ProxyContender::Bare, ProxyContender::HaproxyMap, Some(1.0)),
     ("bare_ratio_haproxy", ProxyContender::Bare, ProxyContender::Haproxy, Some(1.07)),
     ("bare_ratio_nginx", ProxyContender::Bare, ProxyContender::Nginx, None),
@@ -21,6 +21,7 @@ const RATIOS: [(&str, ProxyContender, ProxyContender, Option<f64>); 18] = [
     ("full_ratio_bare", ProxyContender::Full, ProxyContender::Bare, None),
     ("script_ratio_bare", ProxyContender::Script, ProxyContender::Bare, Some(1.1)),
     ("shield_ratio_bare", ProxyContender::Shield, ProxyContender::Bare, Some(1.05)),
+    ("browser_ratio_haproxy", ProxyContender::Browser, ProxyContender::HaproxyBrowser, Some(1.0)),
     ("tls_ratio_haproxy", ProxyContender::Tls, ProxyContender::HaproxyTls, Some(1.0)),
     ("new_ratio_haproxy", ProxyContender::New, ProxyContender::HaproxyNew, None),
     ("64k_ratio_nginx", ProxyContender::Ours64k, ProxyContender::Nginx64k, Some(1.0)),

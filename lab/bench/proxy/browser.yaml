@@ -1,0 +1,10 @@
+# `bare.yaml` with the key in a cookie.
+listen: @listen@
+admin: @admin@
+workers: 1
+assigners: ['@assigner@']
+limits: {idle_per_task: 512}
+# The others add none of these headers of their own accord. `Forwarded`, which says the same, is always on.
+forwarded: {x_forwarded: false}
+routes:
+  - {job: kv, key: cookie:session}
