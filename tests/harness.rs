@@ -1,9 +1,9 @@
 //! Helpers for the tests: processes of the binary, plain HTTP, and waiting with a timeout.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -233,24 +233,20 @@ fn is_whole(answer: &[u8]) -> bool {
     length.is_some_and(|length| answer.len() >= end + 4 + length)
 }
 
-/// Returns ports that were free a moment ago, outside of the range for outgoing connections. Never returns the same
-/// port twice in this process.
+/// Returns free ports that no other test gets.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     let port = || free_port().expect("there are free ports").port();
     std::iter::repeat_with(port).take(count).collect()
 }
 
-/// Returns the first of `count` free ports in a row. Never returns the same port twice in this process.
-pub(crate) fn free_row(count: u16) -> u16 {
-    // Below the ports of `free_port`. Two test runs at the same time begin at different ones.
-    let first = 10_000 + (std::process::id() % 700) as u16 * 10;
-    static GIVEN: AtomicU16 = AtomicU16::new(0);
-    let free =
-        |base: &u16| (*base..base + count).all(|port| TcpListener::bind(local(port)).is_ok());
-    let mut rows = (0..100).map(|_| first + GIVEN.fetch_add(count, Ordering::Relaxed));
-    rows.find(free).expect("a hundred rows are not all taken")
-}
-
 pub(crate) fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+/// Returns the path in an environment variable, for an ignored test that needs another program.
+pub(crate) fn needed_path(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    let path = path.unwrap_or_else(|| panic!("this test needs {variable}; see CONTRIBUTING.md"));
+    assert!(path.exists(), "{variable} names {}, which does not exist", path.display());
+    path
 }

@@ -219,11 +219,15 @@ fn check_order(file: &Path, folder: &Path, prefix: &str, broken: &mut Vec<String
     }
 }
 
-/// The lines before a file's tests, with their numbers.
+/// The lines of a file with their numbers, without comments and items that only tests have.
 fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
-    let code = lines.take_while(|(_, line)| *line != "#[cfg(test)]");
-    code.filter(|(_, line)| !line.trim_start().starts_with("//"))
+    let mut in_test_item = false;
+    (1..).zip(text.lines()).filter(move |(_, line)| {
+        let is_for_tests = in_test_item || *line == "#[cfg(test)]";
+        let ends_item = !line.starts_with(' ') && line.ends_with([';', '}']);
+        in_test_item = is_for_tests && !ends_item;
+        !is_for_tests && !line.trim_start().starts_with("//")
+    })
 }
 
 /// The names that follow a prefix in a line.
@@ -308,6 +312,8 @@ fn the_order_test_sees_what_is_wrong() {
     assert_eq!(uses("let plan = crate::plan::make(crate::key::MIN);", "crate::"), ["plan", "key"]);
     assert_eq!(uses("use mandoline_core::slice::Slice;", "crate::"), Vec::<String>::new());
     assert_eq!(children("//! x\npub mod a;\nmod b;\n#[cfg(test)]\nmod tests;\n"), ["a", "b"]);
+    let text = "#[cfg(test)]\nmod tests;\nuse a;\n#[cfg(test)]\nfn b() {\n    c();\n}\nuse d;\n";
+    assert_eq!(product_lines(text).collect::<Vec<_>>(), [(3, "use a;"), (8, "use d;")]);
 }
 
 #[test]
@@ -410,11 +416,9 @@ fn every_metric_is_documented() {
 #[test]
 fn nothing_names_the_machine_that_it_was_written_on() {
     let listed = Command::new("git").args(["ls-files"]).current_dir(root()).output();
-    let Ok(listed) = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-    else {
-        println!("skipped: git not found");
-        return;
-    };
+    let listed = listed.expect("git is installed");
+    assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
+    let listed = String::from_utf8_lossy(&listed.stdout);
     let mut broken = String::new();
     for file in listed.lines().filter(|file| *file != "tests/tidy.rs") {
         let Ok(text) = fs::read_to_string(root().join(file)) else { continue };

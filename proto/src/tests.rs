@@ -784,6 +784,7 @@ fn no_method_hides_a_message_from_other_compilers() {
 }
 
 #[test]
+#[ignore = "needs protoc"]
 fn the_schema_compiles_with_protoc() {
     let root = env!("CARGO_MANIFEST_DIR");
     let files = std::fs::read_dir(format!("{root}/mandoline/v1")).unwrap();
@@ -791,11 +792,6 @@ fn the_schema_compiles_with_protoc() {
     let program = std::env::var_os("MANDOLINE_PROTOC").unwrap_or_else(|| "protoc".into());
     let mut command = std::process::Command::new(program);
     command.arg(format!("--proto_path={root}")).arg("--descriptor_set_out=/dev/null").args(files);
-    match command.output() {
-        Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{said}");
-        }
-        Err(_) => println!("skipped: MANDOLINE_PROTOC names no protoc, and there is none in PATH"),
-    }
+    let output = command.output().expect("protoc is in PATH, or MANDOLINE_PROTOC names it");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -248,9 +248,9 @@ mod tests {
         imbalances
     }
 
-    /// A thousand tasks with 2,000 requests per second each, and four callers. Takes a minute in a debug build.
+    /// A thousand tasks with 2,000 requests per second each, and four callers.
     #[test]
-    #[ignore = "takes long without optimization: cargo test --release -p mandoline-sim -- --ignored"]
+    #[ignore = "slow: ten million requests"]
     fn a_flash_crowd_among_a_thousand_tasks_is_spread_within_a_second() {
         let imbalances = flash(1_000, 4, 2_000, 50, 5);
         assert!(imbalances[1..].iter().all(|imbalance| *imbalance <= 1.25), "{imbalances:?}");

@@ -431,14 +431,15 @@ mod tests {
     }
 
     #[test]
-    fn every_real_trace_is_read_to_its_end() {
+    #[ignore = "needs recorded traces"]
+    fn recorded_traces_are_read_to_their_end() {
         // The expected numbers were counted by awk.
         for (name, events, keys) in [
             ("nasa_http_19950801.tsv.zst", 30_969, 2_088),
             ("cache2k_web12.tsv.zst", 95_607, 13_756),
             ("mooncake_conversation_session.tsv.zst", 12_031, 7_373),
         ] {
-            let Some(path) = crate::recorded_traces::trace(name) else { continue };
+            let path = crate::recorded_traces::trace(name);
             let read: Vec<TimedRequest> =
                 LoadReplay::open(&path, None).unwrap().map(Result::unwrap).collect();
             let distinct: std::collections::BTreeSet<&str> =

@@ -385,8 +385,9 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_a_scenario() {
-        let Some(path) = recorded_traces::trace("nasa_http_19950801.tsv.zst") else { return };
+    #[ignore = "needs recorded traces"]
+    fn recorded_load_is_a_scenario() {
+        let path = recorded_traces::trace("nasa_http_19950801.tsv.zst");
         let replay = LoadReplay::open(&path, None).unwrap();
         let intervals = interval::cut(replay, Duration::from_secs(900), usize::MAX).unwrap();
         let scenario = Scenario::recorded("nasa", intervals, Fleet::steady(5).unwrap());

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{run, run_with, text};
+use crate::harness::{free_ports, local, run, run_with, text};
 
 fn check(args: &[&str], input: &str, expected: &[&str]) {
     let output = run_with(args, input);
@@ -124,7 +124,7 @@ fn a_node_that_was_told_nothing_says_what_to_tell_it() {
 #[test]
 fn nobody_home_is_said_so() {
     // The port was free a moment ago, so no process listens there.
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = local(free_ports(1)[0]).to_string();
     let expected = ["no assigner could answer", &free, "mandoline dev"];
     check(&["status", "--assigners", &free], "", &expected);
     check(&["job", "get", "kv", "--assigners", &free], "", &expected);
@@ -139,4 +139,27 @@ fn help_is_help() {
         page.contains("churn_budget: 100%") && page.contains("mandoline job apply kv.yaml"),
         "{page}"
     );
+}
+
+#[test]
+fn benches_refuse_sizes_that_make_no_sense() {
+    for (words, why) in [
+        ("bench handoff --moves 0", "0 is not in 1..=10000"),
+        ("bench handoff --state-kib 65537", "65537 is not in 0..=65536"),
+        ("bench moving --tasks 1", "1 is not in 2..=100"),
+        ("bench moving --tasks 101", "101 is not in 2..=100"),
+        ("bench moving --clients 0", "0 is not in 1..=100"),
+        ("bench moving --rate 0", "0 is not in 1..=100000"),
+        ("bench moving --moves 101", "101 is not in 0..=100"),
+        ("bench moving --seconds 0", "0 is not in 1..=3600"),
+        ("bench crash --kills 0", "0 is not in 1..=1000"),
+        ("bench rolling --tasks 1", "1 is not in 2..=50"),
+        ("bench rolling --keys 99", "99 is not in 100..=1000000"),
+        ("bench rolling --rate many", "invalid value 'many'"),
+    ] {
+        let output = run(&words.split(' ').collect::<Vec<_>>());
+        let err = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{words}: {err}");
+        assert!(err.contains(why), "{words}: {err}");
+    }
 }

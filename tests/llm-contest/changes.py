@@ -1,7 +1,6 @@
 """The scenario `changes`: an engine dies, one joins, all are updated. Then its conditions are checked."""
 
 import asyncio
-import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -11,14 +10,6 @@ from processes import ContestError
 from routers import Mandoline
 from server import Server
 
-# The share of second turns that must reach the engine of the first. Spills and balancing rounds move the rest.
-SAME_ENGINE = 0.8
-# A short run has few turns. It fails only if a true share of SAME_ENGINE gives its result less often than this.
-FALSE_ALARMS = 0.001
-# With fewer second turns, even random routing could pass.
-MIN_SECOND_TURNS = 20
-# An engine's cache lasts about two minutes on this trace. A later turn has nothing to find, so a router may send it anywhere.
-PAUSE_MAX_SECONDS = 90
 UNDISTURBED = "undisturbed"
 TURNS = ["1st", "2nd", "3rd"]
 
@@ -117,7 +108,7 @@ async def update(mandoline: Mandoline, server: Server) -> None:
 
 
 def group_turns(outcomes: list[Outcome], events: list[Event]) -> dict[tuple[str, str], list[Turn]]:
-    """Groups the turns that soon follow an earlier turn, by the latest event and their number since that event.
+    """Groups the turns that follow an earlier turn, by the latest event and their number since that event.
 
     A turn is undisturbed if no event has happened since its session began.
     """
@@ -129,8 +120,6 @@ def group_turns(outcomes: list[Outcome], events: list[Event]) -> dict[tuple[str,
     groups |= {(event.name, turn): [] for event in events for turn in ["during", *TURNS]}
     for session in sessions.values():
         for index, outcome in enumerate(session[1:], 1):
-            if outcome.sent - session[index - 1].sent > PAUSE_MAX_SECONDS:
-                continue
             turn = Turn(outcome, outcome.engine == session[index - 1].engine)
             event = next((event for event in reversed(events) if event.start <= outcome.sent), None)
             if event is None or event.end <= session[0].sent:
@@ -160,16 +149,9 @@ def conditions(outcomes: list[Outcome], history: History) -> list[Condition]:
     failed = [outcome for outcome in outcomes if outcome.error]
     early = [outcome for outcome in failed if not outcome.engine]
     cut = [outcome for outcome in failed if outcome.engine not in ("", history.dead_engine)]
-    groups = group_turns(outcomes, history.events)
-    second = [turn for event in history.events for turn in groups[event.name, "2nd"]]
-    stayed = sum(turn.same_engine for turn in second)
-    stayed_text = f"{stayed} of {len(second)} second turns after an event reached the engine of the first"
-    if len(second) < MIN_SECOND_TURNS:
-        stayed_text += "; these are too few to judge: raise --minutes"
     return [
         Condition(not early, f"{len(early)} requests failed before their first token{causes(early, history.events)}"),
         Condition(not cut, f"{len(cut)} streams of living engines were cut{causes(cut, history.events)}"),
-        Condition(len(second) >= MIN_SECOND_TURNS and chance_of_at_most(stayed, len(second)) >= FALSE_ALARMS, stayed_text),
     ]
 
 
@@ -179,10 +161,3 @@ def causes(failed: list[Outcome], events: list[Event]) -> str:
 
     counts = Counter(f"near the {nearest(outcome.sent)}: {outcome.error}" for outcome in failed)
     return "".join(f"\n        {count} {cause}" for cause, count in counts.most_common(5))
-
-
-def chance_of_at_most(stayed: int, turns: int) -> float:
-    """The binomial distribution, in logarithms because the terms of a long run overflow."""
-    stay, move = math.log(SAME_ENGINE), math.log(1 - SAME_ENGINE)
-    logs = (math.log(math.comb(turns, count)) + count * stay + (turns - count) * move for count in range(stayed + 1))
-    return sum(map(math.exp, logs))

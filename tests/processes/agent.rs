@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv, my_turn, program};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv, program};
 use crate::harness::{Process, free_ports, local, run, text, until};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess};
 
@@ -301,7 +301,6 @@ async fn a_process_that_is_no_child_is_told_to_stop_after_the_drain() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         report_every: Duration::from_millis(500),

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tonic::transport::Endpoint;
 
 use crate::callers::{PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
+use crate::harness::{Process, ask, free_ports, local, needed_path, run, text, until};
 use crate::processes::{self, Cluster, page};
 use crate::web_page::page_data;
 
@@ -152,18 +152,6 @@ async fn a_node_that_runs_out_of_descriptors_is_an_alarm() {
     assert_eq!(alarm["node"], 1);
 }
 
-/// Returns the library that changes the time of a process. Without it the test is skipped, unless every test is
-/// required.
-fn faketime() -> Option<PathBuf> {
-    let named = std::env::var_os("MANDOLINE_FAKETIME").map(PathBuf::from);
-    let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-    assert!(named.is_some() || !required, "MANDOLINE_FAKETIME names no libfaketime.so.1");
-    if named.is_none() {
-        println!("skipped: MANDOLINE_FAKETIME names no libfaketime.so.1");
-    }
-    named
-}
-
 fn in_other_time(library: &PathBuf, offset: &str) -> Command {
     let mut command = Command::new(program());
     command.env("LD_PRELOAD", library).env("FAKETIME", offset);
@@ -172,8 +160,9 @@ fn in_other_time(library: &PathBuf, offset: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs libfaketime"]
 async fn a_clock_that_is_wrong_is_an_alarm() {
-    let Some(library) = faketime() else { return };
+    let library = needed_path("MANDOLINE_FAKETIME");
     let mut cluster = Cluster::describe(program(), 3).unwrap();
     for index in 0..2 {
         cluster.start_node(index).unwrap();
@@ -193,8 +182,9 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
 fn a_certificate_that_expires_is_an_alarm() {
-    let Some(library) = faketime() else { return };
+    let library = needed_path("MANDOLINE_FAKETIME");
     let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
     let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
     let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Process, ask, free_ports, local, until};
+use crate::harness::{Process, ask, free_ports, local, needed_path, until};
 
 /// A browser without a window.
 pub(crate) struct Browser {
@@ -29,14 +29,13 @@ pub(crate) enum BrowserKind {
 }
 
 impl Browser {
-    /// Starts a browser. If the environment does not name its driver the test prints that and passes, unless
-    /// `MANDOLINE_REQUIRE_ALL=1` is set.
-    pub(crate) fn start(kind: BrowserKind) -> Option<Self> {
+    /// Starts a browser.
+    pub(crate) fn start(kind: BrowserKind) -> Self {
         let variable = match kind {
             BrowserKind::Firefox => "MANDOLINE_GECKODRIVER",
             _ => "MANDOLINE_CHROMEDRIVER",
         };
-        let program = named(variable)?;
+        let program = needed_path(variable);
         let port = free_ports(1)[0];
         let mut command = Command::new(program);
         command.arg(format!("--port={port}"));
@@ -48,7 +47,7 @@ impl Browser {
         let answer: Value = serde_json::from_str(&answer.body).unwrap();
         let session = answer["value"]["sessionId"].as_str();
         let session = session.unwrap_or_else(|| panic!("{kind:?} did not start: {answer}"));
-        Some(Self { _driver: driver, address, session: session.to_owned() })
+        Self { _driver: driver, address, session: session.to_owned() }
     }
 
     fn call(&self, method: &str, command: &str, body: &Value) -> Value {
@@ -87,7 +86,7 @@ impl Browser {
 
     /// Returns the problems that axe finds in the page, of all kinds that it knows.
     pub(crate) fn barriers(&self) -> Vec<String> {
-        let Some(axe) = named("MANDOLINE_AXE") else { return Vec::new() };
+        let axe = needed_path("MANDOLINE_AXE");
         self.run(&fs::read_to_string(axe).unwrap());
         let script = "const done = arguments[0]; axe.run().then(({violations, passes}) => \
             done([passes.length, violations.map(({help, nodes}) => `${help}: ${nodes[0].html}`)]))";
@@ -102,17 +101,6 @@ impl Drop for Browser {
         // Without this, the browser would outlive its driver.
         ask(self.address, "DELETE", &format!("/session/{}", self.session), "");
     }
-}
-
-/// Returns the file that a variable of the environment names.
-fn named(variable: &str) -> Option<String> {
-    let file = std::env::var(variable).ok();
-    if file.is_none() {
-        let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-        assert!(!required, "{variable} is not set");
-        println!("skipped: {variable} is not set");
-    }
-    file
 }
 
 fn capabilities(kind: BrowserKind) -> Value {

@@ -1,5 +1,4 @@
 //! Callers of the sample service. Each requests one key after another on its own connection, and records the answers.
-//! Also a lock, so that tests that measure run one at a time.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -188,21 +187,6 @@ pub(crate) async fn at_rest(clerk: &Clerk, tasks: usize) -> Generation {
     let known = known.unwrap_or_else(|_| panic!("slices still move: {:?}", clerk.assignment()));
     known.unwrap().as_ref().expect("it rests").generation
 }
-
-/// Waits for the lock of tests that measure time, so that they do not disturb each other.
-pub(crate) async fn my_turn() -> Turn {
-    TURN.lock().await
-}
-
-/// [`my_turn`] for tests without a runtime.
-pub(crate) fn my_turn_blocking() -> Turn {
-    TURN.blocking_lock()
-}
-
-/// The lock of one test that measures time.
-pub(crate) type Turn = tokio::sync::MutexGuard<'static, ()>;
-
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Returns a number from the environment, for longer runs by hand.
 pub(crate) fn number(variable: &str, usual: u64) -> u64 {

@@ -8,9 +8,7 @@ use std::time::Duration;
 use mandoline::clerk::Clerk;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{
-    Callers, PATIENCE, ask, assert_none, at_rest, bytes_of, kv, my_turn, number, program,
-};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, at_rest, bytes_of, kv, number, program};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
 
 const KEYS: usize = 120;
@@ -41,7 +39,6 @@ async fn routes(cluster: &Cluster, proxy: &ProxyProcess, what: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_go_on_and_new_ones_start_while_every_assigner_is_gone() {
-    let _turn = my_turn().await;
     let away = Duration::from_secs(number("MANDOLINE_AWAY_SECONDS", 10));
     let mut service = Service::start().await;
     let callers = Callers::start(service.proxy.address, KEYS);

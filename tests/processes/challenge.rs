@@ -50,10 +50,11 @@ fn shop(browser: &Browser) -> Option<()> {
 }
 
 #[test]
+#[ignore = "needs browsers"]
 fn browsers_answer_the_challenge_by_themselves() {
     let (_folder, _proxy, address) = start(300_000);
     for kind in [BrowserKind::Chromium, BrowserKind::Firefox] {
-        let Some(browser) = Browser::start(kind) else { return };
+        let browser = Browser::start(kind);
         let began = Instant::now();
         browser.open(&format!("http://{address}/cart?id=1"));
         until("the shop", || shop(&browser));
@@ -65,11 +66,12 @@ fn browsers_answer_the_challenge_by_themselves() {
 }
 
 #[test]
+#[ignore = "needs browsers"]
 fn everybody_can_read_the_challenge() {
     // The page stays for a while.
     let (_folder, _proxy, address) = start(10_000_000);
     for kind in [BrowserKind::Chromium, BrowserKind::DarkChromium, BrowserKind::Firefox] {
-        let Some(browser) = Browser::start(kind) else { return };
+        let browser = Browser::start(kind);
         browser.open(&format!("http://{address}/"));
         assert_eq!(browser.title(), "One moment, please");
         assert_eq!(browser.barriers(), Vec::<String>::new(), "{kind:?}");
@@ -77,9 +79,10 @@ fn everybody_can_read_the_challenge() {
 }
 
 #[test]
+#[ignore = "needs browsers"]
 fn a_browser_without_cookies_is_told_so() {
     let (_folder, _proxy, address) = start(1_000);
-    let Some(browser) = Browser::start(BrowserKind::ChromiumWithoutCookies) else { return };
+    let browser = Browser::start(BrowserKind::ChromiumWithoutCookies);
     browser.open(&format!("http://{address}/"));
     let text = || browser.run("return document.body.innerText");
     until("the advice", || text().to_string().contains("keeps no cookies").then_some(()));
@@ -89,9 +92,10 @@ fn a_browser_without_cookies_is_told_so() {
 }
 
 #[test]
+#[ignore = "needs browsers"]
 fn a_form_without_a_pass_has_to_be_sent_again() {
     let (_folder, _proxy, address) = start(1_000);
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
+    let browser = Browser::start(BrowserKind::Chromium);
     browser.open(&format!("http://{address}/"));
     until("the shop", || shop(&browser));
     browser.forget_cookies();

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::callers::{Callers, PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, text, until};
+use crate::harness::{Process, ask, free_ports, local, needed_path, text, until};
 use crate::processes::{Cluster, ProxyOptions};
 
 fn deploy(file: &str) -> PathBuf {
@@ -16,17 +16,6 @@ fn deploy(file: &str) -> PathBuf {
 
 fn read(file: &str) -> String {
     std::fs::read_to_string(deploy(file)).unwrap()
-}
-
-/// Returns the folder with `prometheus` and `promtool`. Without it the test is skipped, unless every test is required.
-fn prometheus() -> Option<PathBuf> {
-    let named = std::env::var_os("MANDOLINE_PROMETHEUS").map(PathBuf::from);
-    let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-    assert!(named.is_some() || !required, "MANDOLINE_PROMETHEUS names no folder");
-    if named.is_none() {
-        println!("skipped: MANDOLINE_PROMETHEUS names no folder with prometheus and promtool");
-    }
-    named
 }
 
 #[test]
@@ -42,8 +31,9 @@ fn each_alert_has_its_paragraph() {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn each_alert_fires_when_it_should() {
-    let Some(programs) = prometheus() else { return };
+    let programs = needed_path("MANDOLINE_PROMETHEUS");
     let mut command = Command::new(programs.join("promtool"));
     let tested = command.args(["test", "rules"]).arg(deploy("prometheus/rules.test.yaml")).output();
     let tested = tested.unwrap();
@@ -74,8 +64,9 @@ fn series(prometheus: SocketAddr, query: &str) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus"]
 async fn each_panel_finds_data() {
-    let Some(programs) = prometheus() else { return };
+    let programs = needed_path("MANDOLINE_PROMETHEUS");
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();

@@ -13,7 +13,7 @@ use mandoline_core::spec::{Band, JobSpec, Ratio};
 use mandoline_proto::pb;
 
 use crate::alarms::raised;
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::ask;
 use crate::processes::{Cluster, Process};
 
@@ -84,7 +84,6 @@ async fn the_metrics_show_the_space_that_the_file_takes_and_not_its_length() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
-    let _turn = my_turn().await;
     let mut cluster = Cluster::describe(program(), 3).unwrap();
     let data: Vec<PathBuf> = cluster.nodes.iter().map(|node| node.data.clone()).collect();
     let disks: Vec<SmallDisk> = data.iter().filter_map(|at| SmallDisk::mount(at)).collect();

@@ -13,25 +13,24 @@ use crate::callers::{PATIENCE, program};
 use crate::disk_full::job;
 use crate::harness::ask;
 use crate::processes::{Cluster, Process};
-use crate::released::needed;
 
 /// The time for a node to catch up, and for a change. It allows for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
 /// Builds the library that slows down the syncs of a process.
-fn slow_syncs(dir: &Path) -> Option<PathBuf> {
+fn slow_syncs(dir: &Path) -> PathBuf {
     let library = dir.join("slow_syncs.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/processes/slow_syncs.c");
     let mut build = Command::new("cc");
     build.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library);
-    let is_built = build.status().is_ok_and(|status| status.success());
-    needed(is_built.then_some(library), "a library that `cc` builds")
+    assert!(build.status().expect("`cc` is installed").success());
+    library
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     let mut cluster = Cluster::describe(program(), 3).unwrap();
-    let Some(library) = slow_syncs(cluster.dir()) else { return };
+    let library = slow_syncs(cluster.dir());
     let delay = |node: usize| cluster.nodes[node].data.with_extension("delay");
     let delays = [0, 1, 2].map(delay);
     for (index, delay) in delays.iter().enumerate() {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, my_turn, number, program};
+use crate::callers::{PATIENCE, number, program};
 use crate::processes::{Cluster, NodeProcess};
 
 /// Acknowledged changes of all writers.
@@ -229,7 +229,6 @@ fn seeded() -> SplitMix64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_the_death_of_every_node() {
-    let _turn = my_turn().await;
     let (kills, mut prng) = (number("MANDOLINE_KILLS", 12), seeded());
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     // A task counts as lost only after an hour, so every acknowledged session must stay.

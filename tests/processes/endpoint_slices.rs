@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::agent::{ANY, Plain};
 use crate::callers::{PATIENCE, at_rest, bytes_of, kv, program};
-use crate::harness::{Process, mandoline, text};
+use crate::harness::{Process, mandoline, needed_path, text};
 use crate::processes::Cluster;
 
 /// A Kubernetes API server. It ends with this.
@@ -28,23 +28,15 @@ struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Starts a server. Without its programs the test is skipped, unless every test is required.
-    fn start() -> Option<Self> {
-        let Some(programs) = std::env::var_os("MANDOLINE_KUBERNETES").map(PathBuf::from) else {
-            let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-            assert!(!required, "MANDOLINE_KUBERNETES names no folder");
-            println!(
-                "skipped: MANDOLINE_KUBERNETES names no folder with kube-apiserver, etcd and kubectl"
-            );
-            return None;
-        };
+    fn start() -> Self {
+        let programs = needed_path("MANDOLINE_KUBERNETES");
         let folder = tempfile::tempdir().unwrap();
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/kubernetes/api-server");
         let mut command = Command::new(script);
         command.arg(folder.path());
         let mut server = Process::spawn(command);
         let address = server.line("https://");
-        Some(Self { programs, folder, address, _server: server })
+        Self { programs, folder, address, _server: server }
     }
 
     fn kubectl(&self, args: &[&str], input: &str) -> String {
@@ -92,8 +84,9 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a Kubernetes API server"]
 async fn the_pods_of_a_service_are_tasks() {
-    let Some(kubernetes) = Kubernetes::start() else { return };
+    let kubernetes = Kubernetes::start();
     let cluster = Cluster::start(program(), 1).await.unwrap();
     // The next agent has one heartbeat to take over, and this machine may be busy.
     let job = pb::JobSpec { heartbeat_ms: 4_000, ..kv() };

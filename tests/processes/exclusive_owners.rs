@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{PATIENCE, ask, my_turn, program};
-use crate::harness::{run, text};
+use crate::callers::{PATIENCE, ask, program};
+use crate::harness::run;
 use crate::processes::{Cluster, ProxyOptions, TaskProcess, page};
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -72,7 +72,6 @@ async fn until_served(task: &TaskProcess, key: usize, since: Instant) -> Duratio
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
-    let _turn = my_turn().await;
     let (_cluster, mut owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
     let key = key_of(&owner).await;
     assert!(!serves(other.address, key).await, "it has one owner");
@@ -87,7 +86,6 @@ async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
-    let _turn = my_turn().await;
     let (_cluster, owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
     let key = key_of(&owner).await;
     owner.process.signal(Signal::STOP).unwrap();
@@ -129,7 +127,6 @@ async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
-    let _turn = my_turn().await;
     for consistency in [Consistency::Exclusive, Consistency::Affinity] {
         // Longer than any restart on a busy machine.
         let grace_ms = Some(600_000);
@@ -186,24 +183,8 @@ async fn values_left(consistency: Consistency) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_survive_a_rolling_restart() {
-    let _turn = my_turn().await;
     assert_eq!(values_left(Consistency::Exclusive).await, KEYS);
     assert_eq!(values_left(Consistency::Affinity).await, KEYS);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slice_that_moves_to_and_fro_has_one_owner_and_its_state() {
-    let _turn = my_turn().await;
-    let bench = tokio::process::Command::new(program())
-        .args(["bench", "handoff", "--moves", "5", "--json"])
-        .kill_on_drop(true)
-        .output();
-    let output = timeout(PATIENCE * 2, bench).await.expect("the bench ends in time").unwrap();
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
-    println!("{out}{err}");
-    assert!(output.status.success(), "{out}{err}");
-    let found: Value = serde_json::from_str(out.lines().last().unwrap()).unwrap();
-    assert_eq!((&found["moves"], &found["both"]), (&5.into(), &0.into()), "{out}{err}");
 }
 
 /// Asks the tasks for a key one after another, and returns the owner's status and value.
@@ -222,7 +203,6 @@ async fn look_up(tasks: &[&TaskProcess], method: &str, key: usize) -> Option<(u1
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn owners_keep_what_they_hold_while_no_assigner_answers_for_longer_than_their_lease() {
-    let _turn = my_turn().await;
     // The default lease gives a busy machine enough time to restart all tasks.
     let spec = pb::JobSpec { lease_ms: Some(5_000), ..job(Consistency::Exclusive) };
     let (mut cluster, one, two) = two_tasks(&spec).await;

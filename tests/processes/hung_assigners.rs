@@ -54,7 +54,7 @@ fn a_node_that_does_not_answer_is_passed_over_and_a_lone_survivor_says_why() {
     // Accepts connections, but never answers.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let mute = mute.local_addr().map(|address| (mute, address.to_string())).unwrap();
-    let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let gone = local(free_ports(1)[0]).to_string();
     let apply = |assigners: &str| {
         let args = ["job", "apply", "-", "--if-version", "0", "--timeout", "1m"];
         run_with(&[&args[..], &["--assigners", assigners]].concat(), "name: kv\n")

@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::until;
 use crate::processes::{Cluster, memory_kib};
 use crate::web_page::page_data;
@@ -123,9 +123,9 @@ fn open_page(node: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs browsers"]
 async fn ten_thousand_tasks_are_explained_and_shown() {
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
-    let _turn = my_turn().await;
+    let browser = Browser::start(BrowserKind::Chromium);
     let measured = std::env::var_os("MANDOLINE_BIN").map(PathBuf::from);
     let tasks = if measured.is_some() { TASKS } else { TASKS / 20 };
     let program = measured.unwrap_or_else(|| program().to_owned());

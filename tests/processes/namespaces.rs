@@ -85,15 +85,9 @@ fn file(name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs the right to create network namespaces"]
 fn a_drain_over_a_network_loses_nothing() {
-    let spaces = match Spaces::new() {
-        Ok(spaces) => spaces,
-        Err(why) => {
-            let required = std::env::var_os("MANDOLINE_NAMESPACES").is_some();
-            assert!(!required, "no network namespaces: {why}");
-            return println!("skipped: no network namespaces: {why}");
-        }
-    };
+    let spaces = Spaces::new().expect("this user may create network namespaces");
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let token = path("token");

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
 
 /// An assigner, a task and a proxy, with an operator's calls.
@@ -96,7 +96,6 @@ fn of_job() -> PauseScope {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_by_time_lets_go_when_it_has_lasted_with_nobody_left_to_say_so() {
-    let _turn = my_turn().await;
     let mut scene = Scene::start().await;
     // The request must arrive before the end, even on a slow machine.
     let id = scene.pause(of_job(), Duration::from_secs(10)).await;
@@ -109,7 +108,6 @@ async fn a_pause_by_time_lets_go_when_it_has_lasted_with_nobody_left_to_say_so()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_by_flag_holds_over_a_restart_of_the_task_until_it_is_ended() {
-    let _turn = my_turn().await;
     let mut scene = Scene::start().await;
     let scope = PauseScope { methods: vec!["PUT".into()], ..of_job() };
     let id = scene.pause(scope, Duration::from_secs(300)).await;
@@ -125,7 +123,6 @@ async fn a_pause_by_flag_holds_over_a_restart_of_the_task_until_it_is_ended() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_order() {
-    let _turn = my_turn().await;
     let mut scene = Scene::start().await;
     let id = scene.pause(of_job(), Duration::from_secs(300)).await;
     let mut all = JoinSet::new();

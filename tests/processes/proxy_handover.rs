@@ -14,7 +14,7 @@ use hyper_util::rt::TokioExecutor;
 use mandoline_core::spec::JobSpec;
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::{Process, ask, free_ports, local, until};
 use crate::processes::Cluster;
 
@@ -52,7 +52,6 @@ async fn keep_asking(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_processes_hand_over_under_load_and_no_request_fails() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
@@ -120,7 +119,6 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
 /// stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();

@@ -10,7 +10,7 @@ use std::thread;
 use mandoline_core::spec::JobSpec;
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::{Answer, Process, ask, free_ports, local, run, text, try_ask, until};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 
@@ -106,7 +106,6 @@ fn keep_asking(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_reloads_of_a_proxy_fail_no_request() {
-    let _turn = my_turn().await;
     let scene = Scene::start().await;
     let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let callers: Vec<_> = (0..2)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, my_turn, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::{Answer, Process, ask, free_ports, local, run, until};
 use crate::processes::{Cluster, ProxyOptions};
 
@@ -28,7 +28,6 @@ fn ask_held(proxy: SocketAddr, admin: SocketAddr, meanwhile: impl FnOnce()) -> A
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_is_named() {
-    let _turn = my_turn().await;
     let mut cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         consistency: Consistency::Exclusive,
@@ -60,7 +59,6 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_moved() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     // Unlike `kv()`, this job has rounds, which carry out pins.
     cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();

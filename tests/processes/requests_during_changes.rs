@@ -25,7 +25,7 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt};
 
-use crate::callers::{PATIENCE, my_turn, my_turn_blocking, program};
+use crate::callers::{PATIENCE, program};
 use crate::harness::{self, Process, free_ports, local, until};
 use crate::processes::{Cluster, ProxyOptions};
 use crate::two_tasks::Scene;
@@ -134,7 +134,6 @@ async fn at(hand: Hand, address: SocketAddr) -> Told {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         heartbeat: Duration::from_millis(500),
@@ -218,7 +217,6 @@ fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<Stri
 
 #[test]
 fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
-    let _turn = my_turn_blocking();
     let scene = Scene::start();
     let ports = free_ports(2);
     let (proxy, admin) = (local(ports[0]), local(ports[1]).to_string());

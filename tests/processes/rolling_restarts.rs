@@ -1,5 +1,5 @@
-//! Real tasks restart one after another under load, each when the gate allows it. No request fails, and little more
-//! load moves than necessary.
+//! Real tasks restart one after another under load, each when the gate allows it.
+//! No request fails. `core/src/leader/tests/rollouts.rs` checks how much load moves.
 
 use std::time::Duration;
 
@@ -8,22 +8,15 @@ use mandoline_proto::pb;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, PATIENCE, assert_none, my_turn, program};
+use crate::callers::{Callers, PATIENCE, assert_none, program};
 use crate::harness;
 use crate::processes::{Cluster, ProxyOptions, TaskProcess};
 
 const TASKS: usize = 6;
 /// Number of keys: enough that their distribution is not mere chance.
 const KEYS: usize = 240;
-/// The load that must move. Each slice moves once. Those of the first task move twice, since no restarted task exists
-/// yet that could keep them. The last task then gets its part back. The latter two matter with six tasks; with twenty
-/// they are a tenth.
-const MUST: f64 = (TASKS + 2) as f64 / TASKS as f64;
-/// Allowance for moves that balance measured load, which is noisy with so few requests. If each restarted task got its
-/// slices back, 1.5 times as much as necessary would move.
-const MORE: f64 = 1.3;
 
-/// Returns a spec with frequent balancing, so that moves between two restarts show.
+/// Returns a spec with frequent balancing, so that keys also move between two restarts.
 fn job() -> JobSpec {
     JobSpec {
         heartbeat: Duration::from_millis(500),
@@ -48,8 +41,8 @@ fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
     (output.status.code(), harness::text(&output.stdout) + &harness::text(&output.stderr))
 }
 
-/// Restarts every task once, and returns the share of all load that moved.
-async fn restarted(spec: &JobSpec) -> f64 {
+/// Restarts every task once.
+async fn check(spec: &JobSpec) {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&pb::JobSpec::from(spec), PATIENCE).await.unwrap();
     let mut tasks: Vec<TaskProcess> =
@@ -57,9 +50,7 @@ async fn restarted(spec: &JobSpec) -> f64 {
     cluster.served("kv", TASKS, PATIENCE).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let callers = Callers::start(proxy.address, KEYS);
-    let job = until_all_carry(&cluster, "all to carry something").await;
-    let before = job.churn.unwrap_or_default().load;
-    let began = Instant::now();
+    until_all_carry(&cluster, "all to carry something").await;
     for (index, task) in tasks.iter_mut().enumerate() {
         let name = task.name.clone();
         let look = async |cluster: &Cluster| (gate(cluster, &name).0 == 200).then_some(());
@@ -73,18 +64,9 @@ async fn restarted(spec: &JobSpec) -> f64 {
         *task = cluster.start_task(&name).unwrap();
         cluster.served("kv", TASKS, PATIENCE).await.unwrap();
     }
-    let took = began.elapsed();
-    let job = until_all_carry(&cluster, "the last one to be filled").await;
-    let moved = (job.churn.unwrap_or_default().load - before) as f64 / 1e6;
+    until_all_carry(&cluster, "the last one to be filled").await;
     let outcomes = callers.stop().await;
-    println!(
-        "{TASKS} tasks restarted within {:.1} s: {} requests, {moved:.2} of all load moved, {:.2} of what had to",
-        took.as_secs_f64(),
-        outcomes.len(),
-        moved / MUST
-    );
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
-    moved
 }
 
 /// A task got permission a moment ago, so the others get none.
@@ -118,7 +100,6 @@ async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_task_does_not_wait_for_nobody() {
-    let _turn = my_turn().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&pb::JobSpec::from(&job()), PATIENCE).await.unwrap();
     let mut task = cluster.start_task("kv-0").unwrap();
@@ -136,15 +117,11 @@ async fn the_last_task_does_not_wait_for_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_restart_one_after_another_and_nothing_fails() {
-    let _turn = my_turn().await;
-    let moved = restarted(&job()).await;
-    assert!(moved <= MORE * MUST, "{moved:.2} of all load moved, where {MUST:.2} had to");
+    check(&job()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn owners_restart_one_after_another_and_nothing_fails() {
-    let _turn = my_turn().await;
     let spec = JobSpec { consistency: Consistency::Exclusive, ..job() };
-    let moved = restarted(&spec).await;
-    assert!(moved <= MORE * MUST, "{moved:.2} of all load moved, where {MUST:.2} had to");
+    check(&spec).await;
 }

@@ -2,39 +2,46 @@
 
 use std::fs;
 
-use serde_json::Value;
+use mandoline_core::internal_jobs::LIMITS_JOB;
 
-use crate::callers::my_turn_blocking;
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
+use crate::callers::{PATIENCE, kv, program};
+use crate::harness::{Process, ask, free_ports, local, until};
+use crate::processes::{Cluster, ProxyOptions, ProxyProcess};
 
-/// `mandoline bench limits` measures this exactly, on an idle machine.
-#[test]
-fn a_limit_holds_over_proxies_also_when_one_is_killed() {
-    let _turn = my_turn_blocking();
-    let sizes = ["--proxies", "4", "--clients", "100", "--seconds", "15"];
-    let output = run(&[&["bench", "limits", "--json"], &sizes[..]].concat());
-    let found: Value = serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
-    // Without a common limit, four proxies would admit all that is sent: three times as much.
-    for (phase, most) in [("before", 0.05), ("after_kill", 0.25)] {
-        let error = found[phase]["error"].as_f64().unwrap();
-        assert!((-0.25..=most).contains(&error), "{phase}: {found}");
-        let in_flight = &found[phase]["at_a_time"];
-        let [mean, beyond] = ["mean", "beyond"].map(|what| in_flight[what].as_f64().unwrap());
-        assert!(mean > 0.3 && beyond <= most, "{phase}: {found}");
+/// The requests that a key may have in an hour.
+const LIMIT: usize = 6;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_holds_over_proxies_also_when_one_is_killed() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    let _task = cluster.start_task("kv-0").unwrap();
+    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    let file = cluster.dir().join("shield.yaml");
+    let rule = format!("{{name: each-key, rate: {LIMIT}/h, by: key}}");
+    fs::write(&file, format!("{{routes: [{{job: kv}}], shield: {{rules: [{rule}]}}}}")).unwrap();
+    let mut proxies = Vec::new();
+    for name in ["proxy-0", "proxy-1", "proxy-2"] {
+        let flags = vec!["--config".to_owned(), file.display().to_string()];
+        let options = ProxyOptions { flags, ..ProxyOptions::default() };
+        proxies.push(cluster.start_proxy(name, options).await.unwrap());
+    }
+    let mut keys = 0..;
+    while proxies.len() > 1 {
+        cluster.served(LIMITS_JOB, proxies.len(), PATIENCE).await.unwrap();
+        // Proxies count for themselves until they know each other. Ten keys have several owners.
+        until("the proxies to share the limit", || {
+            keys.by_ref().take(10).all(|key| share_the_limit(&proxies, key)).then_some(())
+        });
+        proxies.pop();
     }
 }
 
-/// `mandoline bench overload` measures this exactly, on an idle machine.
-#[test]
-fn a_flood_does_not_keep_others_from_a_slow_service() {
-    let _turn = my_turn_blocking();
-    let output = run(&["bench", "overload", "--json", "--seconds", "5", "--times", "10"]);
-    let found: Value = serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr)));
-    // Behind a proxy without protection, all would wait for longer than the ten seconds that clients have.
-    let (success, p99) = (&found["mandoline"]["success"], &found["mandoline"]["p99_ms"]);
-    assert!(success.as_f64() > Some(0.99) && p99.as_f64() < Some(3_000.0), "{found}");
+/// Returns true if the first proxy admits the whole limit of a new key, and then none admits more.
+fn share_the_limit(proxies: &[ProxyProcess], key: u32) -> bool {
+    let path = format!("/kv/key-{key}");
+    let status = |proxy: &ProxyProcess| ask(proxy.address, "GET", &path, "").unwrap().status;
+    (0..LIMIT).all(|_| status(&proxies[0]) == 404) && proxies.iter().all(|it| status(it) == 429)
 }
 
 #[test]

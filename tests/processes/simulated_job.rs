@@ -25,8 +25,10 @@ use mandoline_core::task::{SessionId, TaskInfo, TaskPhase};
 use mandoline_core::time::Time;
 use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
+use rand::{RngExt, SeedableRng};
+use rand_xoshiro::SplitMix64;
 
-use crate::simulator_matches_dev::trace;
+use crate::recorded_traces::trace;
 
 /// The time between two checks of deadlines and reports.
 const STEP: Duration = Duration::from_millis(50);
@@ -333,8 +335,9 @@ fn imbalances(service: &mut SimulatedJob, events: &[TimedRequest], seconds: u32)
 }
 
 #[test]
-fn a_real_trace_stays_even_for_little_churn() {
-    let Some(path) = trace("nasa_http_19950801.tsv.zst") else { return };
+#[ignore = "needs recorded traces"]
+fn recorded_load_stays_even_for_little_churn() {
+    let path = trace("nasa_http_19950801.tsv.zst");
     let events: Vec<_> = LoadReplay::open(&path, None).unwrap().map(Result::unwrap).collect();
     let mut spec = JobSpec::new("kv".parse().unwrap());
     spec.report_every = Duration::from_millis(500);
@@ -363,4 +366,33 @@ fn a_drained_task_gets_nothing_more() {
     (0..1_000_u64).for_each(|key| service.request(SliceKey::of(&key.to_le_bytes()), 1.0));
     assert_eq!(service.totals()[&leaving], 0.0);
     assert_eq!(service.totals().values().sum::<f64>(), 1_000.0);
+}
+
+/// The short rounds of `mandoline dev` on a busy machine: few requests, which arrive in bursts.
+#[test]
+fn noisy_load_leaves_most_keys_in_place_when_a_task_joins() {
+    let spec = JobSpec {
+        report_every: Duration::from_millis(500),
+        balance_every: Duration::from_secs(1),
+        ..JobSpec::new("kv".parse().unwrap())
+    };
+    for seed in 0..200 {
+        let mut prng = SplitMix64::seed_from_u64(seed);
+        let mut service = SimulatedJob::new(spec.clone(), 4);
+        let before = service.churn().keys;
+        for request in 0..300 {
+            if prng.random_ratio(1, 30) {
+                service.advance(Time::ZERO + Duration::from_millis(10 * request));
+            }
+            if request == 100 {
+                service.add_task();
+            }
+            // About Zipf 1, over 100,000 keys.
+            let key = 100_000_f64.powf(prng.random()) as u64;
+            service.request(SliceKey::of(&key.to_le_bytes()), 1.0);
+        }
+        service.advance(Time::ZERO + Duration::from_secs(3));
+        let moved = service.churn().keys - before;
+        assert!((1..500_000).contains(&moved), "seed {seed}: {moved} millionths of the keys moved");
+    }
 }

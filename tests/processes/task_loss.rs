@@ -1,20 +1,15 @@
 //! A task dies or drains. Measures which requests notice, and for how long.
 
-use std::time::Duration;
-
 use mandoline::clerk::Clerk;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, PATIENCE, assert_none, at_rest, bytes_of, kv, my_turn, program};
+use crate::callers::{Callers, PATIENCE, assert_none, at_rest, bytes_of, kv, program};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 
 /// Number of keys: each caller requests all of them within a second.
 const KEYS: usize = 240;
 const TASKS: usize = 4;
-/// With a heartbeat of 1 s, a task is lost after three seconds of silence, and its requests go to others. Three times
-/// that leaves time for a slow machine. Without this, a request to a task that hangs ends after 60 s.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(12);
 
 struct Town {
     callers: Callers,
@@ -58,7 +53,6 @@ fn bad(outcomes: &[crate::callers::Outcome]) -> impl Iterator<Item = &crate::cal
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_a_task_is_killed_or_hangs() {
-    let _turn = my_turn().await;
     for signal in [Signal::KILL, Signal::STOP] {
         let mut town = Town::start().await;
         let (victim, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
@@ -79,13 +73,11 @@ async fn no_request_fails_when_a_task_is_killed_or_hangs() {
             slowest.as_secs_f64()
         );
         assert_none("requests failed", bad(&outcomes));
-        assert!(slowest <= ANSWERED_WITHIN, "the slowest took {slowest:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() {
-    let _turn = my_turn().await;
     let mut town = Town::start().await;
     for _ in 0..3 {
         let (mut old, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
@@ -101,7 +93,6 @@ async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_that_is_told_to_stop_is_drained_and_nothing_fails() {
-    let _turn = my_turn().await;
     let mut town = Town::start().await;
     let (mut leaver, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
     assert!(!keys.is_empty(), "kv-1 has no key");

@@ -2,7 +2,8 @@
 
 use std::process::Output;
 
-use crate::harness::{Process, ask, free_row, json, local, mandoline, run, run_with, text, until};
+use crate::harness::{Process, ask, json, local, mandoline, run, run_with, text, until};
+use crate::processes::free_ports_in_a_row;
 
 /// Waits for this text on standard error.
 fn says(process: &Process, what: &str) {
@@ -40,7 +41,7 @@ fn is_ready(port: u16) {
 fn whoever_waits_for_an_assigner_or_a_job_says_so_and_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
     let data = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let port = free_row(7);
+    let port = free_ports_in_a_row(7).unwrap();
     let [client, listen, served] = [port, port + 4, port + 5].map(|port| local(port).to_string());
     let task = ["demo", "task", "--name", "kv-0", "--listen", &served, "--assigners", &client];
     let task = Process::start(&task);
@@ -81,7 +82,7 @@ fn whoever_waits_for_an_assigner_or_a_job_says_so_and_what_to_do() {
 #[test]
 fn a_task_whose_values_no_other_can_fetch_says_so_wherever_one_looks() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_row(3);
+    let port = free_ports_in_a_row(3).unwrap();
     let client = local(port).to_string();
     let _node = assigner_with(port, dir.path(), "name: kv\nconsistency: exclusive\n");
     // The task listens for other hosts, without TLS or a token.
@@ -104,7 +105,7 @@ fn a_task_whose_values_no_other_can_fetch_says_so_wherever_one_looks() {
 
 #[test]
 fn the_server_behind_an_agent_is_not_told_the_clusters_token() {
-    let port = free_row(2);
+    let port = free_ports_in_a_row(2).unwrap();
     let [server, client] = [port, port + 1].map(|port| local(port).to_string());
     let mut agent = mandoline(&["agent", "--job", "kv", "--for", &server, "--assigners", &client]);
     agent.args(["--", "sh", "-c", "echo \"token [$MANDOLINE_TOKEN], other [$OTHER]\""]);
@@ -117,7 +118,7 @@ fn the_server_behind_an_agent_is_not_told_the_clusters_token() {
 #[test]
 fn a_job_as_it_is_shown_can_be_applied_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let port = free_row(2);
+    let port = free_ports_in_a_row(2).unwrap();
     let client = local(port).to_string();
     let _node = assigner_with(port, dir.path(), "name: kv\nband: 20%\n");
     let get = || json(&["job", "get", "kv", "-o", "json", "--assigners", &client]);

@@ -9,8 +9,9 @@ use crate::challenge::serve_pages;
 use crate::harness::{Process, free_ports, local};
 
 #[test]
+#[ignore = "needs browsers"]
 fn a_page_of_another_origin_reads_responses_refusals_and_limits() {
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
+    let browser = Browser::start(BrowserKind::Chromium);
     let folder = tempfile::tempdir().unwrap();
     let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap().map(local);
     let (app, api) = (serve_pages(), serve_pages());

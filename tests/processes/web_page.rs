@@ -38,9 +38,10 @@ const IS_DRAWN: &str = "const canvas = document.querySelector('.heat');
     return new Set(pixels).size > 8;";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs browsers"]
 async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
-    let Some(dark) = Browser::start(BrowserKind::DarkChromium) else { return };
+    let browser = Browser::start(BrowserKind::Chromium);
+    let dark = Browser::start(BrowserKind::DarkChromium);
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();
     let _tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
@@ -113,8 +114,9 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs browsers"]
 async fn a_job_is_found_among_many_and_is_no_problem_before_its_first_task() {
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
+    let browser = Browser::start(BrowserKind::Chromium);
     let cluster = Cluster::start(program(), 1).await.unwrap();
     for number in 1..=11 {
         let spec = pb::JobSpec { name: format!("job-{number}"), ..kv() };
@@ -169,8 +171,9 @@ fn strangers_and_mistakes_get_a_clear_answer() {
 }
 
 #[test]
+#[ignore = "needs browsers"]
 fn a_cluster_with_a_token_asks_for_it() {
-    let Some(browser) = Browser::start(BrowserKind::Chromium) else { return };
+    let browser = Browser::start(BrowserKind::Chromium);
     let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
     let (token, kept) = (data.path().join("token"), data.path().join("a"));
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();

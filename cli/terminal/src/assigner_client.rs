@@ -357,7 +357,7 @@ mod tests {
     #[tokio::test]
     async fn each_assigner_that_does_not_answer_is_named() {
         let hangs = TcpListener::bind("127.0.0.1:0").unwrap();
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let gone = "127.0.0.1:1".parse().unwrap();
         let both = [hangs.local_addr().unwrap(), gone].map(|at| at.to_string().parse().unwrap());
         let failure = transfer(both.to_vec(), Duration::from_millis(500)).await;
         assert!(failure.contains("no assigner could answer"), "{failure}");

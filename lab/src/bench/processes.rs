@@ -4,11 +4,13 @@
 //! The benches use this module, and the integration tests include it by path. So it must not use the rest of the
 //! binary.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -17,7 +19,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
@@ -551,25 +553,72 @@ fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
-/// Finds a free port of loopback, below the range for outgoing connections. Otherwise such a connection could take the
-/// port while its process restarts.
+/// Finds a free port of loopback.
 pub(crate) fn free_port() -> anyhow::Result<SocketAddr> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..PORTS {
-        // Processes begin at different ports, so that two of them seldom try the same one at the same time.
-        let step = NEXT.fetch_add(1, Ordering::Relaxed) + std::process::id().wrapping_mul(61);
-        let port = u16::try_from(u32::from(FIRST_PORT) + step % PORTS).expect("the range fits");
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if TcpListener::bind(address).is_ok() {
-            return Ok(address);
-        }
-    }
-    bail!("no port from {FIRST_PORT} to 32767 is free on loopback")
+    free_ports_in_a_row(1).map(loopback)
 }
 
-const FIRST_PORT: u16 = 18_500;
-/// Up to 32,767: Linux uses the ports from 32,768 for outgoing connections.
-const PORTS: u32 = 32_768 - FIRST_PORT as u32;
+/// Returns the first of `count` free ports in a row. Other benches and test runs leave them alone,
+/// even while nothing listens there.
+pub(crate) fn free_ports_in_a_row(count: u16) -> anyhow::Result<u16> {
+    static BLOCKS: Mutex<VecDeque<PortBlock>> = Mutex::new(VecDeque::new());
+    let mut blocks = BLOCKS.lock().expect("nothing panics with this lock");
+    // Each process begins elsewhere, so it seldom gets the ports of one that has just ended.
+    let firsts = PORTS.step_by(BLOCK_PORTS.into());
+    let total = firsts.len();
+    let mut firsts = firsts.cycle().skip(std::process::id() as usize % total).take(total);
+    loop {
+        if let Some(first) = blocks.back_mut().and_then(|block| block.take(count)) {
+            return Ok(first);
+        }
+        let block = firsts.find_map(PortBlock::claim);
+        blocks.push_back(block.with_context(|| format!("the ports {PORTS:?} are all taken"))?);
+        if blocks.len() > BLOCKS_MAX {
+            blocks.pop_front();
+        }
+    }
+}
+
+/// TCP ports that only this process hands out.
+struct PortBlock {
+    unused: Range<u16>,
+    /// The UDP port with the block's first number is a lock that ends with the process.
+    _lock: UdpSocket,
+}
+
+impl PortBlock {
+    fn claim(first: u16) -> Option<Self> {
+        let lock = UdpSocket::bind(loopback(first)).ok()?;
+        Some(Self { unused: first..first + BLOCK_PORTS, _lock: lock })
+    }
+
+    fn take(&mut self, count: u16) -> Option<u16> {
+        let mut firsts = self.unused.start..=self.unused.end - count;
+        let first = firsts.find(|first| (*first..first + count).all(is_free))?;
+        self.unused.start = first + count;
+        Some(first)
+    }
+}
+
+/// Binds without listening. A child that another thread is starting shares the socket for a moment,
+/// and would keep a listener alive.
+fn is_free(port: u16) -> bool {
+    TcpSocket::new_v4().is_ok_and(|socket| {
+        socket.set_reuseaddr(true).is_ok() && socket.bind(loopback(port)).is_ok()
+    })
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+/// Linux uses the ports from 32,768 for outgoing connections. Such a connection could take a port
+/// while its process restarts.
+const PORTS: Range<u16> = 18_432..32_768;
+/// More than the longest row, which `mandoline dev` needs.
+const BLOCK_PORTS: u16 = 64;
+/// A long bench gives its oldest blocks back, so that three of them fit on one machine.
+const BLOCKS_MAX: usize = 64;
 /// A start takes a second or two, and several times as long on a busy machine. After this time something is wrong, and
 /// more waiting does not help.
 pub(crate) const START_WITHIN: Duration = Duration::from_secs(120);

@@ -503,8 +503,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_not_answered_has_failed_and_is_told_why() {
-        // Bound and dropped, so that the port is closed.
-        let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let nobody = "127.0.0.1:1".parse().unwrap();
         let file = trace("0 a\n0 b\n");
         let load = recorded(&file, ReplayPace::Speed("1".parse().unwrap()));
         let stop = CancellationToken::new();

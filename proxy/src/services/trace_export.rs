@@ -260,10 +260,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_collector_that_is_not_there_costs_a_counter() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let nobody = listener.local_addr().unwrap();
-        drop(listener);
-        let endpoint = Endpoint::from_shared(format!("http://{nobody}")).unwrap();
+        let endpoint = Endpoint::from_static("http://127.0.0.1:1");
         let mut collector = TraceServiceClient::new(endpoint.connect_lazy());
         let refused = within("an error", export(&mut collector, Vec::new(), "p1")).await;
         assert!(refused.is_err());

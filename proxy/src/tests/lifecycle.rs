@@ -201,13 +201,14 @@ async fn a_client_is_served_again_after_a_quiet_while_and_closed_when_it_stays_q
         config.timeouts.client_idle = idle;
     });
     let mut wire = stage.connect().await;
+    let mut before = Instant::now();
     for _ in 0..2 {
         // By then the connection has given back what it needs for a request.
         sleep(Duration::from_millis(2_300)).await;
+        before = Instant::now();
         wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
         wire.read_to("[]").await;
     }
-    let before = Instant::now();
     assert_eq!(wire.rest().await, "");
     assert!(before.elapsed() >= idle - Duration::from_millis(100), "{:?}", before.elapsed());
 }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::harness::{Backend, Owners, Stage, Wire, key_at, talk, text, until, within};
+use super::harness::{Backend, DEADLINE, Owners, Stage, Wire, key_at, talk, text, until, within};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const SHORT: Duration = Duration::from_millis(200);
@@ -100,7 +100,7 @@ async fn a_connection_that_is_kept_may_be_idle_for_longer_than_a_head_may_take()
     let backend = Backend::echo("task").await;
     let stage = Stage::with(Owners::all(backend.address).await, |config| {
         config.timeouts.header = SHORT;
-        config.timeouts.client_idle = 4 * SHORT;
+        config.timeouts.client_idle = 10 * DEADLINE;
     });
     let mut wire = stage.connect().await;
     let mut pause = tokio::time::interval(2 * SHORT);
@@ -114,15 +114,21 @@ async fn a_connection_that_is_kept_may_be_idle_for_longer_than_a_head_may_take()
         wire.read_to(&format!("[{body}]")).await;
     }
     // An incomplete head still has the shorter timeout.
-    let before = Instant::now();
     wire.send("GET").await;
     assert_eq!(wire.rest().await, "");
-    assert!(before.elapsed() < 3 * SHORT, "{:?}", before.elapsed());
+}
 
+#[tokio::test]
+async fn a_connection_that_is_kept_ends_after_its_idle_timeout() {
+    let backend = Backend::echo("task").await;
+    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        config.timeouts.header = 10 * DEADLINE;
+        config.timeouts.client_idle = 4 * SHORT;
+    });
     let mut wire = stage.connect().await;
+    let before = Instant::now();
     wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
     wire.read_to("[]").await;
-    let before = Instant::now();
     assert_eq!(wire.rest().await, "");
     assert!(before.elapsed() >= 3 * SHORT, "{:?}", before.elapsed());
 }
@@ -256,10 +262,8 @@ async fn a_task_that_does_not_accept_is_given_up() {
     let stage = Stage::with(Owners::all(address).await, |config| {
         (config.timeouts.connect, config.timeouts.hold) = (SHORT, SHORT);
     });
-    let before = Instant::now();
     let answer = stage.talk(GET).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("cannot be reached"), "{answer}");
-    assert!(before.elapsed() < Duration::from_secs(2), "{:?}", before.elapsed());
 }
 
 #[tokio::test]

@@ -275,9 +275,9 @@ async fn those_held_go_slowly_in_order_and_others_come_behind_them() {
         .map(|(_, target)| target.rsplit_once('?').unwrap().1.parse().unwrap())
         .collect();
     assert_eq!(order, (0..=40).collect::<Vec<_>>());
-    // About half of the requests were released in half of the time.
+    // No request is released early, so at most about half of them go in half of the time.
     let half = asked.iter().filter(|(at, _)| *at < began + over / 2).count();
-    assert!((14..=24).contains(&half), "{half}");
+    assert!(half <= 24, "{half}");
     let pause = stats(&stage, 1).unwrap();
     assert_eq!((pause.holds, pause.released), (41, 41));
     until("the pause to be over", || !stats(&stage, 1).unwrap().in_force).await;

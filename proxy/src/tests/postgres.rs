@@ -41,20 +41,15 @@ struct Server {
 }
 
 impl Server {
-    /// Starts a server with a table of shops. Without a directory of PostgreSQL's programs the test prints a note and
-    /// passes, unless `MANDOLINE_REQUIRE_ALL=1` is set.
-    async fn start() -> Option<Self> {
+    /// Starts a server with a table of shops.
+    async fn start() -> Self {
         Self::start_with(5432, &["listen_addresses="]).await
     }
 
     /// Does the same with further server settings.
-    async fn start_with(port: u16, settings: &[&str]) -> Option<Self> {
-        let Some(programs) = std::env::var_os("MANDOLINE_POSTGRES") else {
-            let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-            assert!(!required, "MANDOLINE_POSTGRES does not name PostgreSQL's programs");
-            println!("skipped: MANDOLINE_POSTGRES does not name PostgreSQL's programs");
-            return None;
-        };
+    async fn start_with(port: u16, settings: &[&str]) -> Self {
+        let programs = std::env::var_os("MANDOLINE_POSTGRES")
+            .expect("MANDOLINE_POSTGRES names the folder of PostgreSQL's programs");
         let turn = TURN.lock().await;
         let folder = tempfile::tempdir().unwrap();
         let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
@@ -90,7 +85,7 @@ impl Server {
              ('empty', ''), ('null', null); \
              insert into numbers values (1, 10), (2, 20);",
         );
-        Some(server)
+        server
     }
 
     /// Writes a file that only the server may read.
@@ -234,8 +229,9 @@ async fn becomes(lookup: &Lookup, key: &str, answer: Result<&str, LookupError>) 
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
-    let Some(mut server) = Server::start().await else { return };
+    let mut server = Server::start().await;
     let lookup = start(server.shops(), patient());
     for (key, wanted) in [
         (&b"a.org"[..], Ok(&b"7"[..])),
@@ -290,8 +286,9 @@ async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_query_that_hangs_ends_there_too_and_keeps_nobody_waiting() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     let query =
         "select case when $1 = 'hang' then (select 'x' from pg_sleep(600)) else 'at once' end";
     let limits = LookupLimits { within: Duration::from_millis(500), ..patient() };
@@ -312,8 +309,9 @@ async fn a_query_that_hangs_ends_there_too_and_keeps_nobody_waiting() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_login_or_a_query_that_cannot_work_says_why() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     let shops = server.shops();
     for (table, why) in [
         (
@@ -349,8 +347,9 @@ async fn a_login_or_a_query_that_cannot_work_says_why() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_key_that_changes_its_name_and_a_table_that_is_emptied_are_heard_of() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     let lookup = start(server.shops(), patient());
     within("the server to be listened to", async {
         while lookup.stats().flushes == 0 {
@@ -369,8 +368,9 @@ async fn a_key_that_changes_its_name_and_a_table_that_is_emptied_are_heard_of() 
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_table_may_change_its_types_while_it_is_asked() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     // Nothing is cached, so each lookup reaches the server.
     let limits = LookupLimits { ttl: Duration::ZERO, negative_ttl: Duration::ZERO, ..patient() };
     let lookup = start(server.table("select shard from numbers where number = $1"), limits);
@@ -397,8 +397,9 @@ async fn a_table_may_change_its_types_while_it_is_asked() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_password_is_shown_as_the_server_has_prepared_it() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     // The Roman numeral nine as a single character, a no-break space and a soft hyphen. SASLprep turns this into "IX a"
     // (RFC 4013).
     let password = "\u{2168}\u{a0}\u{ad}a";
@@ -414,8 +415,9 @@ async fn a_password_is_shown_as_the_server_has_prepared_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_shard_is_looked_up_in_postgresql() {
-    let Some(server) = Server::start().await else { return };
+    let server = Server::start().await;
     let (owners, _tasks) = halves().await;
     let lookup = start(server.shops(), patient());
     let stage = Stage::with(owners, |config| {
@@ -502,11 +504,12 @@ fn tls(name: &str, authority: &str) -> Option<Arc<UpstreamTls>> {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_server_is_spoken_to_by_tls_if_it_can_and_is_the_right_one() {
     let address = Backend::nobody().await;
     let settings =
         ["ssl=on", "ssl_cert_file=../chain", "ssl_key_file=../key", "listen_addresses=127.0.0.1"];
-    let Some(server) = Server::start_with(address.port(), &settings).await else { return };
+    let server = Server::start_with(address.port(), &settings).await;
     let query = "select version from pg_stat_ssl where pid = pg_backend_pid() and $1 <> ''";
     let by = |tls| {
         let endpoint = address.to_string().parse().unwrap();

@@ -218,10 +218,9 @@ async fn a_request_without_one_usable_key_is_told_what_was_expected() {
 #[tokio::test]
 async fn a_key_that_nobody_serves_gets_a_503_at_once() {
     let stage = Stage::new(Owners::none());
-    let before = tokio::time::Instant::now();
     let answer = stage.talk(GET).await;
     // The proxy does not wait for an owner. The client decides about that.
-    assert!(before.elapsed() < std::time::Duration::from_millis(200), "{:?}", before.elapsed());
+    assert_eq!(stage.stats().holds, 0);
     assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
     assert!(answer.contains("\r\nretry-after: 1\r\n"), "{answer}");
     assert!(

@@ -128,10 +128,9 @@ impl Drop for Node {
     }
 }
 
-/// Returns an address without a listener.
+/// Returns an address without a listener. The system gives this port to no other test.
 fn nobody() -> Address {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string().parse().unwrap()
+    "127.0.0.1:1".parse().unwrap()
 }
 
 fn owner(clerk: &Clerk) -> String {

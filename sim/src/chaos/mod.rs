@@ -255,8 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn the_recording_says_of_dicer_what_is_published_of_it() {
-        let Some(path) = recorded_traces::trace("dicer_chaos_seed1.jsonl.zst") else { return };
+    #[ignore = "needs recorded traces"]
+    fn recorded_rounds_say_of_dicer_what_is_published_of_it() {
+        let path = recorded_traces::trace("dicer_chaos_seed1.jsonl.zst");
         let mut rounds = 0;
         let found = replay(&path, &mut still(), &mut || rounds += 1).unwrap();
         assert_eq!((found.rounds, rounds), (1_000, 1_000));

@@ -281,10 +281,8 @@ mod tests {
         }
     }
 
-    /// `cargo test --release -p mandoline-sim --lib chance_alone -- --ignored`: a hundred million requests. The aim is
-    /// no moves. Measured are 0, 3 and 24 moves at 10, 100 and 1,000 tasks.
     #[test]
-    #[ignore = "takes minutes unless optimised"]
+    #[ignore = "slow: a hundred million requests"]
     fn chance_alone_moves_hardly_anything_in_a_thousand_rounds() {
         for tasks in [10, 100, 1_000] {
             let moves = moves_under_even_load(tasks, 1_000);

@@ -168,7 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn traces_stay_below_the_cap_for_less_churn_than_a_bounded_ring() {
+    #[ignore = "needs recorded traces"]
+    fn recorded_traces_stay_below_the_cap_for_less_churn_than_a_bounded_ring() {
         check(&[
             ("azure_functions_d1", 300, 20),
             ("mooncake_conversation_session", 60, 8),
@@ -178,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes long without optimization: cargo test --release -p mandoline-sim -- --ignored"]
-    fn large_traces_stay_below_the_cap_for_less_churn_than_a_bounded_ring() {
+    #[ignore = "needs recorded traces"]
+    fn recorded_large_traces_stay_below_the_cap_for_less_churn_than_a_bounded_ring() {
         check(&[
             ("mooncake_conversation_kv", 60, 16),
             ("arc_oltp_pages", 30, 20),
@@ -190,9 +191,7 @@ mod tests {
     /// Uses the worst planner, one that never moves a slice, so spill does all the work.
     fn check(traces: &[(&str, u64, u32)]) {
         for (name, seconds, tasks) in traces {
-            let Some(path) = crate::recorded_traces::trace(&format!("{name}.tsv.zst")) else {
-                continue;
-            };
+            let path = crate::recorded_traces::trace(&format!("{name}.tsv.zst"));
             let events = LoadReplay::open(&path, None).unwrap();
             let length = Duration::from_secs(*seconds);
             let intervals = interval::cut(events, length, usize::MAX).unwrap();

@@ -1,13 +1,10 @@
 //! The example of a web application whose tasks forward requests.
 
-use super::{Scene, built};
+use super::Scene;
 use crate::harness::{ask, until};
 
 #[test]
 fn a_web_application_that_forwards_answers_the_same_wherever_it_is_asked() {
-    if built("backhaul").is_none() {
-        return;
-    }
     let scene = Scene::start("name: carts\n");
     let start = |name| scene.task("backhaul", &[name, "127.0.0.1:0"], name);
     let tasks = ["carts-0", "carts-1"].map(start);

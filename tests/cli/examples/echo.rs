@@ -1,13 +1,10 @@
 //! The smallest example, with a protocol of one line.
 
-use super::{Scene, built};
+use super::Scene;
 use crate::harness::json;
 
 #[test]
 fn a_sharded_echo_server_answers_from_whoever_owns_the_key() {
-    if built("echo").is_none() {
-        return;
-    }
     let scene = Scene::start("name: echo\n");
     let serve = |name| scene.task("echo", &["serve", name, "127.0.0.1:0"], name);
     let _servers = ["echo-0", "echo-1"].map(serve);

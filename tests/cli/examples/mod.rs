@@ -67,7 +67,7 @@ impl Scene {
 
     /// Returns the command for an example.
     fn example(&self, name: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(built(name).expect("asked before"));
+        let mut command = Command::new(built(name));
         command.env("MANDOLINE_ASSIGNERS", &self.assigner).args(args).stdin(Stdio::null());
         command
     }
@@ -87,17 +87,12 @@ impl Scene {
     }
 }
 
-/// Returns the path of an example that `cargo test` has built. Returns `None` if only this test was built.
-fn built(name: &str) -> Option<PathBuf> {
-    let test = std::env::current_exe().expect("a test is a file");
-    let built = test.parent()?.parent()?.join("examples").join(name);
-    if !built.exists() {
-        let all = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-        assert!(!all, "{} is missing", built.display());
-        println!("skipped: {} not found", built.display());
-        return None;
-    }
-    Some(built)
+/// Returns the path of an example. `cargo test` builds the examples, unless it is given a target.
+fn built(name: &str) -> PathBuf {
+    let built =
+        PathBuf::from(env!("CARGO_BIN_EXE_mandoline")).with_file_name("examples").join(name);
+    assert!(built.exists(), "{name} is not built; run `cargo build --workspace --examples`");
+    built
 }
 
 /// Sends a signal to a task, and checks that it hands over its slices and exits with 0.
@@ -122,14 +117,12 @@ fn an_example_is_read_at_one_sitting_and_says_how_to_run_it() {
         let run = format!("target/debug/examples/{name} ");
         assert!(commands.any(|command| command.starts_with(&run)), "{name}.rs shows no {run}");
         assert!(page.contains(&run), "docs/examples.md does not run {name}");
-        if let Some(built) = built(&name) {
-            let mut command = Command::new(built);
-            command.arg("--what");
-            let mut process = Process::spawn(command);
-            assert_eq!(process.ended(), Some(1), "{name} takes --what");
-            let said = process.stderr();
-            assert!(said.contains(&format!("usage: {name} ")), "{name} --what says {said}");
-        }
+        let mut command = Command::new(built(&name));
+        command.arg("--what");
+        let mut process = Process::spawn(command);
+        assert_eq!(process.ended(), Some(1), "{name} takes --what");
+        let said = process.stderr();
+        assert!(said.contains(&format!("usage: {name} ")), "{name} --what says {said}");
         seen += 1;
     }
     assert!(seen >= 7, "{seen} examples");

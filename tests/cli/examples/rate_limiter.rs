@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::{Scene, built, stop};
+use super::{Scene, stop};
 use crate::harness::ask;
 
 /// The example's burst, and its tokens per second.
@@ -14,9 +14,6 @@ const PER_SECOND: f64 = 0.5;
 
 #[test]
 fn a_bucket_gives_no_token_twice_while_its_task_is_drained() {
-    if built("rate_limiter").is_none() {
-        return;
-    }
     let scene = Scene::start("name: limits\nconsistency: exclusive\n");
     let folder = tempfile::tempdir().unwrap();
     let database = folder.path().join("buckets.db");

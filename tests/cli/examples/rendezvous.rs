@@ -2,14 +2,11 @@
 
 use rustix::process::Signal;
 
-use super::{Scene, built, stop};
+use super::{Scene, stop};
 use crate::harness::{Process, ask, until};
 
 #[test]
 fn publishers_and_listeners_meet_whichever_task_they_ask_and_meet_again_when_it_has_left() {
-    if built("rendezvous").is_none() {
-        return;
-    }
     let scene = Scene::start("name: topics\n");
     let start = |name| scene.task("rendezvous", &["task", name, "127.0.0.1:0"], name);
     let [(leaves, by), (_stays, other)] = ["topics-0", "topics-1"].map(start);

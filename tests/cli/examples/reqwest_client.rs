@@ -1,13 +1,10 @@
 //! reqwest reaches the tasks of the sample cache without a proxy.
 
-use super::{Scene, built};
+use super::Scene;
 use crate::harness::{Process, text};
 
 #[test]
 fn reqwest_asks_the_owner_of_each_key() {
-    if built("reqwest_client").is_none() {
-        return;
-    }
     let scene = Scene::start("name: kv\n");
     let _tasks = ["kv-0", "kv-1"].map(|name| {
         let place = ["--listen", "127.0.0.1:0", "--assigners", &scene.assigner];

@@ -3,14 +3,11 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{Scene, built, stop};
+use super::{Scene, stop};
 use crate::harness::{Process, ask, text, until};
 
 #[test]
 fn a_page_that_moves_is_made_once_more_and_no_more_than_once() {
-    if built("sharded_cache").is_none() {
-        return;
-    }
     let scene = Scene::start("name: pages\nreport_every: 500ms\nbalance_every: 1s\n");
     let start = |name| scene.task("sharded_cache", &["task", name, "127.0.0.1:0"], name).0;
     let [pages_0, pages_1] = ["pages-0", "pages-1"].map(start);

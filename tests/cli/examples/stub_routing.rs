@@ -2,13 +2,10 @@
 
 use rustix::process::Signal;
 
-use super::{Scene, built, stop};
+use super::{Scene, stop};
 
 #[test]
 fn a_generated_stub_finds_each_keys_owner() {
-    if built("stub_routing").is_none() {
-        return;
-    }
     let scene = Scene::start("name: stubs\n");
     let start = |name| scene.task("stub_routing", &["serve", name, "127.0.0.1:0"], name).0;
     let [leaves, _stays] = ["stubs-0", "stubs-1"].map(start);

@@ -1,13 +1,10 @@
 //! Both regions can read a profile. Without the link between them, only profiles of the other region are out of reach.
 
-use super::{Scene, built};
+use super::Scene;
 use crate::harness::{Answer, ask, free_ports, local, until};
 
 #[test]
 fn a_profile_is_served_where_it_lives_and_found_from_either_region() {
-    if built("two_regions").is_none() {
-        return;
-    }
     let homes = "homes: [{group: eu, region: eu}, {group: us, region: us}]";
     let scene = Scene::start(&format!("name: profiles\n{homes}\nbalance_every: 1s\n"));
     let places: Vec<String> =

@@ -12,12 +12,8 @@ pub(super) const RUST: &str = "rust";
 
 /// Returns the commands of the drivers for other languages.
 pub(super) fn other_drivers() -> Vec<String> {
-    let Ok(drivers) = std::env::var("MANDOLINE_DRIVERS") else {
-        let is_required = std::env::var_os("MANDOLINE_REQUIRE_ALL").is_some();
-        assert!(!is_required, "MANDOLINE_DRIVERS is missing");
-        println!("skipped for other languages: MANDOLINE_DRIVERS names no drivers");
-        return Vec::new();
-    };
+    let drivers = std::env::var("MANDOLINE_DRIVERS")
+        .expect("MANDOLINE_DRIVERS names the drivers; see bindings/README.md");
     drivers.split(',').map(str::to_owned).collect()
 }
 

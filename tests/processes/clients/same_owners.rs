@@ -18,11 +18,9 @@ fn key(nth: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs the drivers of other languages"]
 async fn all_clients_find_the_same_owners() {
     let drivers = other_drivers();
-    if drivers.is_empty() {
-        return;
-    }
     let nodes = Nodes::start(1, &["--autosharding"]);
     nodes.make_patient_job();
     let _tasks = nodes.settled_tasks(&["kv-0", "kv-1", "kv-2"]);

@@ -120,12 +120,13 @@ async fn update_from(commit: &str) {
     );
     for consistency in [Consistency::Affinity, Consistency::Exclusive] {
         println!("updating with a job of the kind {consistency:?}");
-        update(&old, consistency, commit != "0e6fa17").await;
+        update(&old, consistency, commit).await;
     }
 }
 
 /// Updates a cluster of the binary `old`. Only later ones know documents, and limits for all proxies together.
-async fn update(old: &Path, consistency: Consistency, knows_documents: bool) {
+async fn update(old: &Path, consistency: Consistency, commit: &str) {
+    let knows_documents = commit != "0e6fa17";
     let new = program();
     let spec = JobSpec {
         consistency,
@@ -205,11 +206,13 @@ async fn update(old: &Path, consistency: Consistency, knows_documents: bool) {
     for (callers, version) in callers.into_iter().zip(["old", "new"]) {
         until("an answer for every key", || callers.answered(&keys, updated).then_some(()));
         let outcomes = callers.stop().await;
-        // A released proxy gives up if a busy machine holds up the tasks while a key moves.
-        let failed = outcomes.iter().filter(|outcome| !outcome.is_good()).filter(|outcome| {
-            let answer = outcome.answer.as_ref();
-            version == "new" || !answer.is_ok_and(|answer| answer.body.contains("key is moving"))
+        // The first two released proxies give up after half a second while a key moves.
+        let gives_up = version == "old" && ["0e6fa17", "8fcb333"].contains(&commit);
+        let failed = outcomes.iter().filter(|outcome| !outcome.is_good());
+        let (excused, failed): (Vec<_>, Vec<_>) = failed.partition(|outcome| {
+            gives_up && outcome.answer.as_ref().is_ok_and(|it| it.body.contains("key is moving"))
         });
+        assert!(excused.len() * 1_000 <= outcomes.len(), "{excused:?}");
         assert_none(&format!("requests by the {version} proxy failed"), failed);
     }
 }

@@ -37,23 +37,26 @@ async fn each_case_ends_alike_behind_an_empty_line() {
 }
 
 #[tokio::test]
+#[ignore = "needs nginx"]
 async fn nginx_reads_what_was_meant() {
     let recorder = Recorder::start().await;
-    let Some(peer) = Peer::nginx(recorder.address()).await else { return };
+    let peer = Peer::nginx(recorder.address()).await;
     check(recorder, Some(peer), b"").await;
 }
 
 #[tokio::test]
+#[ignore = "needs HAProxy"]
 async fn haproxy_reads_what_was_meant() {
     let recorder = Recorder::start().await;
-    let Some(peer) = Peer::haproxy(recorder.address()).await else { return };
+    let peer = Peer::haproxy(recorder.address()).await;
     check(recorder, Some(peer), b"").await;
 }
 
 #[tokio::test]
+#[ignore = "needs Apache"]
 async fn apache_reads_what_was_meant() {
     let recorder = Recorder::start().await;
-    let Some(peer) = Peer::apache(recorder.address()).await else { return };
+    let peer = Peer::apache(recorder.address()).await;
     check(recorder, Some(peer), b"").await;
 }
 

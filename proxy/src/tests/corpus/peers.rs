@@ -2,13 +2,13 @@
 //! parses the forwarded requests in its own way and logs them.
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use tokio::net::TcpStream;
 
-use crate::tests::harness::within;
+use crate::tests::harness::{Backend, within};
 
 /// A server between the proxy and the recorder. Dropping it kills the process.
 pub(super) struct Peer {
@@ -18,97 +18,85 @@ pub(super) struct Peer {
     child: Child,
 }
 
-/// Returns the path of a program from an environment variable. Without the variable the test prints a note and passes,
-/// unless `MANDOLINE_REQUIRE_ALL=1` is set.
-fn program(variable: &str) -> Option<PathBuf> {
-    if let Some(path) = std::env::var_os(variable) {
-        return Some(path.into());
-    }
-    let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-    assert!(!required, "{variable} does not name a program");
-    println!("skipped: {variable} does not name a program");
-    None
+/// Returns the path of a program from an environment variable.
+fn program(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable);
+    path.unwrap_or_else(|| panic!("this test needs {variable}; see CONTRIBUTING.md")).into()
 }
 
 impl Peer {
-    pub(super) async fn nginx(recorder: SocketAddr) -> Option<Self> {
-        let program = program("MANDOLINE_NGINX")?;
-        Some(
-            Self::start("nginx", |address, folder| {
-                let folder_of = folder.display();
-                let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-                    .map(|what| format!("{what}_temp_path {folder_of}/{what};\n"))
-                    .concat();
-                let config = format!(
-                    "daemon off; master_process off; worker_processes 1;\n\
-                     pid {folder_of}/pid; error_log {folder_of}/errors;\n\
-                     events {{ worker_connections 512; }}\n\
-                     http {{\n\
-                     {temporary}\
-                     log_format one escape=none '$request_method $request_uri $status';\n\
-                     access_log {folder_of}/log one;\n\
-                     client_max_body_size 0; client_header_buffer_size 64k; large_client_header_buffers 4 64k;\n\
-                     upstream recorder {{ server {recorder}; keepalive 8; }}\n\
-                     server {{ listen {address}; location / {{ proxy_pass http://recorder; proxy_http_version 1.1;\n\
-                     proxy_set_header Host $http_host; proxy_set_header Connection ''; }} }}\n\
-                     }}\n"
-                );
-                let mut command = Command::new(program);
-                command.arg("-p").arg(folder).arg("-e").arg(folder.join("errors")).arg("-c");
-                command.arg(write(folder, &config));
-                command
-            })
-            .await,
-        )
+    pub(super) async fn nginx(recorder: SocketAddr) -> Self {
+        let program = program("MANDOLINE_NGINX");
+        Self::start("nginx", |address, folder| {
+            let folder_of = folder.display();
+            let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+                .map(|what| format!("{what}_temp_path {folder_of}/{what};\n"))
+                .concat();
+            let config = format!(
+                "daemon off; master_process off; worker_processes 1;\n\
+                 pid {folder_of}/pid; error_log {folder_of}/errors;\n\
+                 events {{ worker_connections 512; }}\n\
+                 http {{\n\
+                 {temporary}\
+                 log_format one escape=none '$request_method $request_uri $status';\n\
+                 access_log {folder_of}/log one;\n\
+                 client_max_body_size 0; client_header_buffer_size 64k; large_client_header_buffers 4 64k;\n\
+                 upstream recorder {{ server {recorder}; keepalive 8; }}\n\
+                 server {{ listen {address}; location / {{ proxy_pass http://recorder; proxy_http_version 1.1;\n\
+                 proxy_set_header Host $http_host; proxy_set_header Connection ''; }} }}\n\
+                 }}\n"
+            );
+            let mut command = Command::new(program);
+            command.arg("-p").arg(folder).arg("-e").arg(folder.join("errors")).arg("-c");
+            command.arg(write(folder, &config));
+            command
+        })
+        .await
     }
 
-    pub(super) async fn haproxy(recorder: SocketAddr) -> Option<Self> {
-        let program = program("MANDOLINE_HAPROXY")?;
-        Some(
-            Self::start("haproxy", |address, folder| {
-                let config = format!(
-                    "global\n  log stdout format raw local0\n  tune.bufsize 65536\n  tune.http.maxhdr 200\n\
-                     defaults\n  mode http\n  log global\n  option dontlognull\n  timeout connect 5s\n  timeout client 10s\n  timeout server 10s\n\
-                     frontend proxy\n  bind {address}\n  log-format '%HM %HU %ST'\n  default_backend recorder\n\
-                     backend recorder\n  server recorder {recorder}\n"
-                );
-                let mut command = Command::new(program);
-                command.args(["-db", "-f"]).arg(write(folder, &config));
-                command.stdout(File::create(folder.join("log")).unwrap());
-                command
-            })
-            .await,
-        )
+    pub(super) async fn haproxy(recorder: SocketAddr) -> Self {
+        let program = program("MANDOLINE_HAPROXY");
+        Self::start("haproxy", |address, folder| {
+            let config = format!(
+                "global\n  log stdout format raw local0\n  tune.bufsize 65536\n  tune.http.maxhdr 200\n\
+                 defaults\n  mode http\n  log global\n  option dontlognull\n  timeout connect 5s\n  timeout client 10s\n  timeout server 10s\n\
+                 frontend proxy\n  bind {address}\n  log-format '%HM %HU %ST'\n  default_backend recorder\n\
+                 backend recorder\n  server recorder {recorder}\n"
+            );
+            let mut command = Command::new(program);
+            command.args(["-db", "-f"]).arg(write(folder, &config));
+            command.stdout(File::create(folder.join("log")).unwrap());
+            command
+        })
+        .await
     }
 
-    pub(super) async fn apache(recorder: SocketAddr) -> Option<Self> {
-        let program = program("MANDOLINE_APACHE")?;
-        Some(
-            Self::start("apache", |address, folder| {
-                let modules = modules(&program);
-                let load: String = ["mpm_event", "authz_core", "proxy", "proxy_http"]
-                    .map(|name| format!("LoadModule {name}_module {modules}/mod_{name}.so\n"))
-                    .concat();
-                let folder_of = folder.display();
-                let config = format!(
-                    "{load}ServerName recorder\nServerRoot {folder_of}\nDefaultRuntimeDir {folder_of}\n\
-                     PidFile {folder_of}/pid\nErrorLog {folder_of}/errors\nListen {address}\n\
-                     <IfModule unixd_module>\nUser www-data\nGroup www-data\n</IfModule>\n\
-                     LogFormat '%r %>s' one\nCustomLog {folder_of}/log one\n\
-                     LimitRequestFields 200\nMergeSlashes Off\nLimitRequestFieldSize 65536\nLimitRequestLine 65536\nAllowEncodedSlashes NoDecode\n\
-                     ProxyPreserveHost On\nProxyPass / http://{recorder}/ nocanon\n"
-                );
-                let mut command = Command::new(&program);
-                // A single process, so that none is left after it is killed.
-                command.args(["-X", "-f"]).arg(write(folder, &config));
-                command
-            })
-            .await,
-        )
+    pub(super) async fn apache(recorder: SocketAddr) -> Self {
+        let program = program("MANDOLINE_APACHE");
+        Self::start("apache", |address, folder| {
+            let modules = modules(&program);
+            let load: String = ["mpm_event", "authz_core", "proxy", "proxy_http"]
+                .map(|name| format!("LoadModule {name}_module {modules}/mod_{name}.so\n"))
+                .concat();
+            let folder_of = folder.display();
+            let config = format!(
+                "{load}ServerName recorder\nServerRoot {folder_of}\nDefaultRuntimeDir {folder_of}\n\
+                 PidFile {folder_of}/pid\nErrorLog {folder_of}/errors\nListen {address}\n\
+                 <IfModule unixd_module>\nUser www-data\nGroup www-data\n</IfModule>\n\
+                 LogFormat '%r %>s' one\nCustomLog {folder_of}/log one\n\
+                 LimitRequestFields 200\nMergeSlashes Off\nLimitRequestFieldSize 65536\nLimitRequestLine 65536\nAllowEncodedSlashes NoDecode\n\
+                 ProxyPreserveHost On\nProxyPass / http://{recorder}/ nocanon\n"
+            );
+            let mut command = Command::new(&program);
+            // A single process, so that none is left after it is killed.
+            command.args(["-X", "-f"]).arg(write(folder, &config));
+            command
+        })
+        .await
     }
 
     async fn start(name: &'static str, command: impl FnOnce(SocketAddr, &Path) -> Command) -> Self {
-        let address = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).unwrap();
+        let address = Backend::nobody().await;
         let own = format!("mandoline-corpus-{name}-{}", std::process::id());
         let folder = std::env::temp_dir().join(own);
         fs::create_dir_all(&folder).unwrap();

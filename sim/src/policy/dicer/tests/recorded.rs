@@ -120,8 +120,9 @@ fn figures(round: &Recorded, before: &Layout, after: &Layout, seen: &Interval) -
 }
 
 #[test]
-fn answers_are_like_those_of_the_original() {
-    let Some(path) = crate::recorded_traces::trace("dicer_chaos_seed1.jsonl.zst") else { return };
+#[ignore = "needs recorded traces"]
+fn recorded_answers_are_like_those_of_the_original() {
+    let path = crate::recorded_traces::trace("dicer_chaos_seed1.jsonl.zst");
     let text = zstd::decode_all(std::fs::File::open(path).unwrap()).unwrap();
     let text = String::from_utf8(text).unwrap();
     let (mut ours, mut theirs): (Vec<Figures>, Vec<Figures>) = (Vec::new(), Vec::new());

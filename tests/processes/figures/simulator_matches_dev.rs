@@ -11,8 +11,7 @@
 //! Whether that key moves at the start depends on the phase of the round, and single runs differ by a quarter.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::thread;
+use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
@@ -23,17 +22,14 @@ use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
 use serde_json::Value;
 
-use crate::callers::my_turn_blocking;
+use crate::figures::rehearsal::{Rehearsal, RehearsalFigures};
 use crate::harness::{Process, json, mandoline, until};
-use crate::rehearsal::{Rehearsal, RehearsalFigures};
+use crate::recorded_traces::trace;
 
 const TASKS: usize = 5;
-/// All runs together stay well below the capacity of two cores. The simulator could not match a proxy that falls
+/// The run stays well below the capacity of two cores. The simulator could not match a proxy that falls
 /// behind.
 const RATE: f64 = 200.0;
-/// Number of real runs at the same time. The one with the fewest moves counts. On a busy machine, a late heartbeat
-/// sometimes causes additional moves, and nothing causes fewer.
-const RUNS: usize = 3;
 /// One task joins and one drains before balance is measured. Together with the start, this causes enough churn to make
 /// chance small beside it.
 const JOIN_AT: Duration = Duration::from_secs(8);
@@ -41,22 +37,16 @@ const DRAIN_AT: Duration = Duration::from_secs(14);
 const LENGTH: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "a measurement: needs an idle machine"]
 fn a_trace_does_to_the_simulator_what_it_does_to_the_real_thing() {
-    let Some(path) = trace("arc_oltp_pages.tsv.zst") else { return };
-    let _turn = my_turn_blocking();
-    let runs: Vec<(Value, Start)> = thread::scope(|scope| {
-        let runs: Vec<_> = (0..RUNS).map(|_| scope.spawn(|| real(&path))).collect();
-        runs.into_iter().map(|run| run.join().unwrap()).collect()
-    });
+    let path = trace("arc_oltp_pages.tsv.zst");
+    let (sums, start) = real(&path);
     // Some more than are sent, since the rate is not exact.
     let sent = (RATE * LENGTH.as_secs_f64() * 1.2) as usize;
     let events: Vec<TimedRequest> =
         LoadReplay::open(&path, None).unwrap().take(sent).map(Result::unwrap).collect();
-    let simulated: Vec<RehearsalFigures> =
-        runs.iter().flat_map(|(_, start)| simulated(&events, start)).collect();
-    let churn = |(sums, _): &&(Value, Start)| sums["load_churn"].as_f64().unwrap();
-    let calmest = runs.iter().min_by(|a, b| churn(a).total_cmp(&churn(b))).unwrap();
-    let of_real = |figure: &str| calmest.0[figure].as_f64().unwrap();
+    let simulated = simulated(&events, &start);
+    let of_real = |figure: &str| sums[figure].as_f64().unwrap();
     for (what, real, simulated) in [
         ("imbalance", of_real("imbalance_p50"), range(simulated.iter().map(|s| s.imbalance_p50))),
         ("load churn", of_real("load_churn"), range(simulated.iter().map(|s| s.load_churn))),
@@ -161,17 +151,4 @@ fn real(path: &Path) -> (Value, Start) {
     let sums: Value = serde_json::from_str(out.lines().last().unwrap()).unwrap();
     println!("{sums}");
     (sums, Start { layout, leaves })
-}
-
-pub(crate) fn trace(name: &str) -> Option<PathBuf> {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let folder = std::env::var("MANDOLINE_TRACES").unwrap_or_else(|_| "../shared/data".to_owned());
-    let path = workspace.join(folder).join(name);
-    if path.exists() {
-        return Some(path);
-    }
-    let required = std::env::var("MANDOLINE_REQUIRE_ALL").as_deref() == Ok("1");
-    assert!(!required, "{} is missing", path.display());
-    println!("skipped: {} not found", path.display());
-    None
 }

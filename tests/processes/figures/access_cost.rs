@@ -20,7 +20,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, my_turn, number, program};
+use crate::callers::{PATIENCE, number, program};
 use crate::large_cluster::processor_time;
 use crate::processes::Cluster;
 use crate::session::scripted_task::{Raw, info, register};
@@ -164,9 +164,8 @@ fn mean(ratios: &[f64]) -> (f64, f64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes minutes"]
+#[ignore = "a measurement: needs an idle machine"]
 async fn names_and_rights_cost_the_leader_next_to_nothing() {
-    let _turn = my_turn().await;
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
     let (mut heartbeats, mut watches) = (vec![], vec![]);

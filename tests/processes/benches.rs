@@ -1,0 +1,206 @@
+//! One small run of each bench, so that none breaks unnoticed.
+//!
+//! No test judges a time or a rate. Some benches also count failed requests, lost changes or second
+//! owners, and these counts must be zero on any machine.
+
+use serde_json::Value;
+
+use crate::harness::{Process, free_ports, json, local, run, text, until};
+
+/// Runs a bench, and returns its results. The exit code 1 can mean that a figure misses its goal.
+fn bench(flags: &str) -> Value {
+    let line = format!("bench {flags} --json");
+    let output = run(&line.split(' ').collect::<Vec<_>>());
+    eprintln!("{}", text(&output.stderr));
+    assert!(matches!(output.status.code(), Some(0 | 1)), "{line}: {}", output.status);
+    serde_json::from_str(text(&output.stdout).lines().last().expect("there are results")).unwrap()
+}
+
+/// Runs a bench, and checks the figures at these JSON pointers.
+pub(crate) fn check(flags: &str, zero: &[&str], positive: &[&str]) -> Value {
+    let found = bench(flags);
+    let figure = |pointer: &str| found.pointer(pointer).and_then(Value::as_f64);
+    for pointer in zero {
+        assert_eq!(figure(pointer), Some(0.0), "{pointer}: {found}");
+    }
+    for pointer in positive {
+        assert!(figure(pointer) > Some(0.0), "{pointer}: {found}");
+    }
+    found
+}
+
+#[test]
+fn failover_fails_no_request_and_loses_no_change() {
+    check(
+        "failover --kills 3 --polite 3 --rate 200",
+        &["/failed", "/lost"],
+        &["/requests", "/kills", "/polite"],
+    );
+}
+
+#[test]
+fn handoff_never_finds_two_owners() {
+    check("handoff --moves 5", &["/both"], &["/moves"]);
+}
+
+#[test]
+fn moving_fails_no_request() {
+    let flags = "moving --tasks 4 --clients 3 --rate 150 --moves 5 --seconds 4";
+    check(flags, &["/failed"], &["/requests", "/moves_per_s/mean"]);
+}
+
+#[test]
+fn rolling_fails_no_request() {
+    let failed = ["/exclusive/failed", "/affinity/failed"];
+    check("rolling --tasks 2 --rate 100 --keys 100", &failed, &["/exclusive/requests"]);
+}
+
+#[test]
+fn pause_fails_no_request() {
+    check("pause --requests 20 --down 1 --over 1 --leaves 2", &["/failed"], &["/asked"]);
+}
+
+#[test]
+fn crash_finds_no_new_owner_before_the_lease_ends() {
+    check("crash --kills 2", &["/early"], &["/first_s"]);
+}
+
+#[test]
+fn reaction_fails_no_request() {
+    let flags = "reaction --runs 1 --report-every 1s --balance-every 2s --tasks 2 --rate 150";
+    check(flags, &["/failed"], &[]);
+}
+
+#[test]
+fn route_gives_figures() {
+    check("route --batches 3 --slices 10", &[], &["/slices"]);
+}
+
+#[test]
+fn same_finds_one_owner_by_proxy_stub_and_application() {
+    check("same --keys 20000 --calls 200", &["/differ_total"], &["/slices", "/tasks"]);
+}
+
+/// The bench fails if a body is incomplete, or if a request outlives one of its sides.
+#[test]
+fn backhaul_forwards_a_large_body_in_little_memory() {
+    let found = bench("backhaul --mib 64");
+    assert!(found["more_kib_max"].as_u64().unwrap() <= 4 << 10, "{found}");
+    for way in ["http1_request", "http1_response", "http2_request", "http2_response"] {
+        assert!(found["owner_hears_ms"][way].is_f64(), "{way}: {found}");
+        assert!(found["client_hears_ms"][way].is_f64(), "{way}: {found}");
+    }
+}
+
+#[test]
+fn stub_gives_figures() {
+    check("stub --pairs 3 --calls 10", &[], &["/plain_us", "/sharded_us"]);
+}
+
+#[test]
+#[ignore = "needs HAProxy, wrk and h2load"]
+fn proxy_fails_no_request() {
+    let flags = "proxy --quick --only browser,haproxy-browser,tls";
+    check(flags, &["/failed"], &["/requests"]);
+}
+
+#[test]
+fn flood_leaves_memory_bounded_and_other_clients_served() {
+    let positive = ["/asked", "/floods/h1_bad_heads/ended"];
+    let found = check("flood --rounds 1 --window-ms 150", &["/failed"], &positive);
+    let floods = found["floods"].as_object().unwrap();
+    assert!(floods.len() >= 19, "{found}");
+    for (name, effect) in floods {
+        assert!(effect["more_kib"].as_u64().unwrap() <= 64 << 10, "{name}: {found}");
+    }
+}
+
+#[test]
+fn limits_gives_figures() {
+    let positive = ["/before/admitted", "/after_kill/admitted", "/before/at_a_time/mean"];
+    check("limits --proxies 2 --clients 20 --seconds 10", &[], &positive);
+}
+
+#[test]
+fn overload_gives_figures() {
+    check("overload --seconds 5 --times 1", &[], &["/mandoline/success"]);
+}
+
+#[test]
+fn fleet_registers_tasks_that_keep_their_sessions() {
+    let flags = "fleet --only leader,registrations --tasks 20 --seconds 2 --at-once 20";
+    let found = check(flags, &[], &["/leader/0/heartbeats", "/leader/0/reports"]);
+    assert_eq!(found["leader"][0]["slices"], 640, "{found}");
+    assert!(found["registrations"][0]["updates"].as_u64() >= Some(20), "{found}");
+}
+
+#[test]
+fn fleet_gets_all_changes_beside_a_watcher_that_does_not_read() {
+    let found =
+        bench("fleet --only slow-watchers,connects --watchers 20 --changes 20 --at-once 20");
+    assert_eq!(found["slow_watchers"][0]["lagging"], 1.0, "{found}");
+    for (index, kind) in ["grpc", "sse"].into_iter().enumerate() {
+        assert_eq!(found["slow_watchers"][index]["kind"], kind, "{found}");
+        assert_eq!(found["connects"][index]["opened"], 20.0, "{found}");
+    }
+}
+
+#[test]
+fn fleet_gets_server_sent_events_for_more_than_a_thousand_watchers() {
+    let found = bench("fleet --only sse --watchers 1100 --changes 1");
+    assert_eq!(found["sse"][0]["watchers"], 1_100, "{found}");
+}
+
+#[test]
+fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    let (token, data) = (path("token"), path("data"));
+    std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
+    let ports = free_ports(2);
+    let (assigner, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
+    let access = ["--tls-ca", &authority, "--token-file", &token];
+    let node = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
+    let own = ["--data-dir", &data, "--tls-cert", &certificate, "--tls-key", &key];
+    let _node = Process::start(&[&node[..], &own, &access].concat());
+    let to_cluster = [&["--assigners", &assigner], &access[..]].concat();
+    let output_of = |args: &[&str]| run(&[args, &to_cluster].concat());
+    until("a leader", || {
+        let status = output_of(&["status", "-o", "json"]);
+        serde_json::from_slice::<Value>(&status.stdout).ok()?["leader"].as_u64()
+    });
+
+    let found = json(&[&["bench", "soak", "--for", "10s", "--json"], &to_cluster[..]].concat());
+    assert!(found["no_verdict"].is_string(), "{found}");
+    let measured = |process: &str, resource: &str| {
+        let is_it = |it: &&Value| it["process"] == process && it["resource"] == resource;
+        found["usage"].as_array().unwrap().iter().find(is_it).and_then(|it| it["end"].as_f64())
+    };
+    for process in ["assigner-1", "proxy", "library"] {
+        for resource in ["memory_mib", "files", "threads"] {
+            assert!(measured(process, resource) > Some(1.0), "{resource} of {process}: {found}");
+        }
+    }
+    assert!(measured("assigner-1", "disk_mib") > Some(0.0), "{found}");
+    assert!(found["requests"].as_u64() > found["failed_requests"].as_u64(), "{found}");
+    assert!(found["events"]["purges"].as_u64() > Some(0), "{found}");
+    assert_eq!(found["events"]["new_leaders"], 0, "the user's leader stays");
+
+    let is_clean = |what: &str| {
+        let listed = output_of(&[what, "list"]);
+        listed.status.success() && !text(&listed.stdout).contains("soak-")
+    };
+    until("jobs and document to be gone", || (is_clean("job") && is_clean("config")).then_some(()));
+}
+
+#[test]
+fn soak_refuses_a_run_that_cannot_work() {
+    let nobody = local(free_ports(1)[0]).to_string();
+    for (length, expected) in [("1s", "choose from 10s"), ("10s", "no assigner could")] {
+        let output = run(&["bench", "soak", "--for", length, "--assigners", &nobody]);
+        assert_eq!(output.status.code(), Some(2));
+        assert!(text(&output.stderr).contains(expected), "{}", text(&output.stderr));
+    }
+}

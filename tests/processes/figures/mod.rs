@@ -1,0 +1,7 @@
+//! Measurements that need the helpers of these tests. Their results depend on the machine, so CI
+//! only compiles them. Run one at a time, on an idle machine.
+
+mod access_cost;
+mod fleet_sizes;
+mod rehearsal;
+mod simulator_matches_dev;
