@@ -6,7 +6,7 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
-# The same flags as in `.ci/run`, which runs the result in an empty folder. Databases for lookups: --features postgres,sqlite
+# The same flags as in `.ci/steps/packages`, which runs the result in an empty folder. Databases for lookups: --features postgres,sqlite
 RUN cargo rustc --locked --profile dist -p mandoline-cli --bin mandoline -- -C target-feature=+crt-static
 # `mandoline dev` writes to /tmp.
 RUN install -D -t /image target/dist/mandoline && install -d -m 1777 /image/tmp && \
