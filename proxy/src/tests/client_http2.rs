@@ -272,12 +272,17 @@ async fn streams_that_are_reset_as_they_are_opened_cost_no_task_a_request() {
 async fn slow_and_idle_clients_are_let_go() {
     let backend = Backend::echo("task").await;
     let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.header = Duration::from_millis(100);
         config.timeouts.client_idle = Duration::from_secs(1);
     });
     let mut client = Client::connect(stage.proxy.local_addr()).await;
     client.get("/k/a").await;
     within("the idle connection's end", &mut client.connection).await.unwrap();
+    assert_eq!(stage.stats().malformed, 0);
+
+    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        config.timeouts.header = Duration::from_millis(100);
+        config.timeouts.client_idle = Duration::from_secs(1);
+    });
     // The last frame claims to contain the whole head, but ends within it.
     let cut = frame(1, 4, 1, &[0x82; 20]);
     for begun in [

@@ -147,9 +147,9 @@ async fn a_pause_holds_what_is_in_its_scope_and_nothing_else() {
 async fn a_pause_ends_by_the_proxys_own_clock_and_does_not_begin_anew() {
     let backend = Backend::echo("task").await;
     let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
+    let before = Instant::now();
     operator.add(7, order("job=kv", 2 * SHORT));
     in_force(&stage, 7).await;
-    let before = Instant::now();
     // The pause ends although nobody reports it: the source is gone, or its flags still list the pause.
     let answer = stage.talk(GET).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");

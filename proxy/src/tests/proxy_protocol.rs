@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::harness::{Backend, Owners, Stage, until};
+use super::harness::{Backend, DEADLINE, Owners, Stage, until};
 
 const GET: &str = "GET /k/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
-async fn behind(networks: &[&str]) -> (Backend, Stage) {
+async fn behind(networks: &[&str], header_timeout: Duration) -> (Backend, Stage) {
     let backend = Backend::echo("task").await;
     let stage = Stage::with(Owners::all(backend.address).await, |config| {
         config.listeners[0].proxy_protocol =
             networks.iter().map(|network| network.parse().unwrap()).collect();
-        config.timeouts.header = Duration::from_millis(200);
+        config.timeouts.header = header_timeout;
     });
     (backend, stage)
 }
@@ -25,7 +25,7 @@ async fn told(stage: &Stage, bytes: &[u8]) -> String {
 
 #[tokio::test]
 async fn trusted_senders_say_whom_they_speak_for() {
-    let (_backend, stage) = behind(&["10.0.0.0/8", "127.0.0.0/8"]).await;
+    let (_backend, stage) = behind(&["10.0.0.0/8", "127.0.0.0/8"], DEADLINE).await;
     let v2 = |command: u8, family: u8, body: &[u8]| {
         let length = [0, u8::try_from(body.len()).unwrap()];
         [SIGNATURE, &[command, family], &length, body, GET.as_bytes()].concat()
@@ -47,7 +47,7 @@ async fn trusted_senders_say_whom_they_speak_for() {
 
 #[tokio::test]
 async fn what_comes_with_the_header_is_read_whole_however_much_it_is() {
-    let (_backend, stage) = behind(&["127.0.0.1"]).await;
+    let (_backend, stage) = behind(&["127.0.0.1"], DEADLINE).await;
     for length in [100, 2_000, 2_048, 3_500, 10_000] {
         let body: String = (0..length).map(|n| char::from(b'a' + (n % 23) as u8)).collect();
         let head = "POST /k/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n";
@@ -63,7 +63,7 @@ async fn what_comes_with_the_header_is_read_whole_however_much_it_is() {
 
 #[tokio::test]
 async fn trusted_senders_that_say_nothing_or_nonsense_are_let_go() {
-    let (_backend, stage) = behind(&["127.0.0.1"]).await;
+    let (_backend, stage) = behind(&["127.0.0.1"], Duration::from_millis(200)).await;
     let bad: [&[u8]; 6] = [
         GET.as_bytes(),
         b"PROXY TCP4 nobody 198.51.100.1 5000 80\r\n",
@@ -81,7 +81,7 @@ async fn trusted_senders_that_say_nothing_or_nonsense_are_let_go() {
 
 #[tokio::test]
 async fn from_others_it_is_a_bad_request() {
-    let (_backend, stage) = behind(&["10.0.0.0/8"]).await;
+    let (_backend, stage) = behind(&["10.0.0.0/8"], DEADLINE).await;
     let line = format!("PROXY TCP4 192.0.2.7 198.51.100.1 5000 80\r\n{GET}");
     let bytes = [SIGNATURE, &[0x20, 0, 0, 0], GET.as_bytes()].concat();
     for bad in [line.as_bytes(), &bytes] {

@@ -5,14 +5,14 @@ use std::time::Duration;
 use http::StatusCode;
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Owners, Stage, Wire};
+use super::harness::{Backend, DEADLINE, Owners, Stage, Wire};
 
 const HEAD_TIMEOUT: Duration = Duration::from_millis(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-async fn stage(backend: &Backend) -> Stage {
+async fn stage(backend: &Backend, head_timeout: Duration) -> Stage {
     Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.header = HEAD_TIMEOUT;
+        config.timeouts.header = head_timeout;
         config.timeouts.response = ANSWER_TIMEOUT;
         config.timeouts.stall = ANSWER_TIMEOUT;
     })
@@ -26,18 +26,18 @@ fn head_length(message: &str) -> usize {
 #[tokio::test]
 async fn a_client_that_stops_at_any_byte_gets_its_timeout() {
     let backend = Backend::echo("task").await;
-    let stage = stage(&backend).await;
+    let for_cut_heads = stage(&backend, HEAD_TIMEOUT).await;
+    let for_whole_heads = stage(&backend, DEADLINE).await;
     for message in [
         "PUT /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 5\r\n\r\nhello",
         "PUT /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     ] {
         let mut clients = JoinSet::new();
         for sent in 0..=message.len() {
+            let stage = if sent < head_length(message) { &for_cut_heads } else { &for_whole_heads };
             let mut wire = stage.connect().await;
-            clients.spawn(async move {
-                wire.send(&message[..sent]).await;
-                (sent, wire.rest().await)
-            });
+            wire.send(&message[..sent]).await;
+            clients.spawn(async move { (sent, wire.rest().await) });
         }
         while let Some(ended) = clients.join_next().await {
             let (sent, answer) = ended.unwrap();
@@ -70,7 +70,7 @@ async fn a_task_that_stops_at_any_byte_gets_its_timeout() {
         wire.rest().await;
     })
     .await;
-    let stage = stage(&backend).await;
+    let stage = stage(&backend, DEADLINE).await;
     for (which, message) in MESSAGES.into_iter().enumerate() {
         let mut clients = JoinSet::new();
         for sent in 0..=message.len() {
