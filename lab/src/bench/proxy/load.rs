@@ -100,6 +100,9 @@ pub(crate) async fn run(
         if load.requests > 0 || load.failed > 0 || seconds >= SILENCE_MAX_SECONDS {
             return Ok(load);
         }
+        eprintln!(
+            "no response in {seconds} s: the machine is busy, so this round counts too much CPU time"
+        );
         seconds *= 2;
     }
 }
