@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(first.seeds, 1);
     }
 
-    /// These flaws show quickly. `--self-test` covers all of them, but needs a release build.
+    /// These flaws show quickly. `--self-test` covers all of them, but takes longer.
     #[test]
     fn what_is_broken_on_purpose_is_caught() {
         for flaw in [
