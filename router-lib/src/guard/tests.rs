@@ -1,15 +1,18 @@
-//! Guards while slices come, split, leave and return: with a real lease holder, a real clock, and no leader.
+//! Guards while slices come, split, leave and return: with a real lease holder, a manual clock, and no leader.
 
+use std::pin::pin;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::hand_off::{HandOffPhase, Transit};
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskInfo};
+use tokio::time::timeout;
 
 use super::*;
-use crate::boot_clock;
+use crate::boot_clock::LeaseClock;
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::pending_holdings::AfterSession;
 
@@ -58,11 +61,13 @@ struct Scene {
     owned: Arc<OwnedSlices>,
     holder: LeaseHolder,
     lease_end: Arc<LeaseEnd>,
+    /// The time of the lease clock.
+    nanos: Arc<AtomicU64>,
     told: Arc<Mutex<Vec<String>>>,
 }
 
 impl Scene {
-    fn new(lease: Duration) -> Self {
+    fn new() -> Self {
         let told: Arc<Mutex<Vec<String>>> = Arc::default();
         let note = |what: &'static str| {
             let told = Arc::clone(&told);
@@ -74,16 +79,19 @@ impl Scene {
         };
         let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
         let owned = Arc::new(OwnedSlices::new(start.clone(), note("added"), note("removed")));
-        let lease_end = Arc::new(LeaseEnd::leased(A));
+        // The first nanoseconds mean that there is no lease.
+        let nanos = Arc::new(AtomicU64::new(1_000_000_000));
+        let lease_end = Arc::new(LeaseEnd::leased_by(LeaseClock::manual(Arc::clone(&nanos)), A));
         owned.begin(Arc::clone(&lease_end), Arc::new(start));
-        let mut scene = Self { owned, holder: LeaseHolder::new(Margin::STANDARD), lease_end, told };
-        scene.happen(LeaseEvent::Connected { session: A, lease: Some(lease) });
+        let holder = LeaseHolder::new(Margin::STANDARD);
+        let mut scene = Self { owned, holder, lease_end, nanos, told };
+        scene.happen(LeaseEvent::Connected { session: A, lease: Some(LEASE) });
         scene
     }
 
     /// Returns a task that has owned everything since generation 2.
-    fn serving(lease: Duration) -> Self {
-        let mut scene = Self::new(lease);
+    fn serving() -> Self {
+        let mut scene = Self::new();
         scene.know(assignment(2, &[(0, A, 2, None)]));
         scene.grant(2);
         scene.owned.announce_changes(|_| ());
@@ -96,7 +104,7 @@ impl Scene {
             _ => Arc::clone(self.owned.view().assignment()),
         };
         let mut out = Vec::new();
-        self.holder.handle(boot_clock::now(), event, &mut out);
+        self.holder.handle(self.lease_end.now(), event, &mut out);
         for action in out {
             match action {
                 LeaseAction::Hold(held) => self.owned.hold(Arc::clone(&known), held),
@@ -111,7 +119,7 @@ impl Scene {
     }
 
     fn grant(&mut self, generation: u64) {
-        self.holder.heartbeat(boot_clock::now(), &mut Vec::new());
+        self.holder.heartbeat(self.lease_end.now(), &mut Vec::new());
         let (request, generation) = (self.holder.last_request(), number(generation));
         self.happen(LeaseEvent::Granted { session: A, request, generation });
     }
@@ -128,7 +136,7 @@ impl Scene {
 
 #[test]
 fn no_guard_is_given_before_the_first_grant_and_the_callback() {
-    let mut scene = Scene::new(LEASE);
+    let mut scene = Scene::new();
     scene.know(assignment(2, &[(0, A, 2, None)]));
     // The slice is not ready: callers with the new assignment must see an older generation here.
     assert_eq!(
@@ -145,7 +153,7 @@ fn no_guard_is_given_before_the_first_grant_and_the_callback() {
 
 #[test]
 fn a_guard_survives_a_split_and_a_merge_that_move_nothing() {
-    let mut scene = Scene::serving(LEASE);
+    let mut scene = Scene::serving();
     let guard = scene.take(700).unwrap();
     scene.know(assignment(3, &[(0, A, 2, None), (500, A, 2, None)]));
     assert!(guard.still_owned());
@@ -157,7 +165,7 @@ fn a_guard_survives_a_split_and_a_merge_that_move_nothing() {
 
 #[test]
 fn a_guard_ends_where_its_slice_goes_and_does_not_come_back_with_it() {
-    let mut scene = Scene::serving(LEASE);
+    let mut scene = Scene::serving();
     let (stays, goes) = (scene.take(7).unwrap(), scene.take(700).unwrap());
     scene.know(assignment(3, &[(0, A, 2, None), (500, B, 3, None)]));
     assert!(stays.still_owned() && !goes.still_owned());
@@ -175,7 +183,7 @@ fn a_guard_ends_where_its_slice_goes_and_does_not_come_back_with_it() {
 
 #[test]
 fn a_release_refuses_newcomers_and_waits_for_those_inside() {
-    let mut scene = Scene::serving(LEASE);
+    let mut scene = Scene::serving();
     let (before, elsewhere) = (scene.take(700).unwrap(), scene.take(7).unwrap());
     // Split first: the guard from before may belong to either half.
     scene.know(assignment(3, &[(0, A, 2, None), (500, A, 2, None)]));
@@ -195,37 +203,38 @@ fn a_release_refuses_newcomers_and_waits_for_those_inside() {
 
 #[test]
 fn a_lapse_ends_every_guard_for_good() {
-    let mut scene = Scene::serving(LEASE);
+    let mut scene = Scene::serving();
     let guard = scene.take(7).unwrap();
     scene.owned.end_lease(Arc::clone(scene.owned.view().assignment()), AfterSession::Release);
     assert!(!guard.still_owned());
     scene.owned.announce_changes(|_| ());
     assert_eq!(*scene.told.lock().unwrap(), ["added 0", "removed 0"]);
     // The same process serves again, in a new session.
-    let again = Scene { owned: Arc::clone(&scene.owned), ..Scene::new(LEASE) };
+    let again = Scene { owned: Arc::clone(&scene.owned), ..Scene::new() };
     again.owned.begin(Arc::new(LeaseEnd::leased(B)), assignment(6, &[(0, B, 6, None)]));
     assert!(!guard.still_owned());
-    scene.holder.handle(boot_clock::now(), LeaseEvent::Ended, &mut Vec::new());
+    scene.holder.handle(scene.lease_end.now(), LeaseEvent::Ended, &mut Vec::new());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_fires_when_the_lease_runs_out_though_nobody_says_so() {
-    let mut scene = Scene::new(Duration::from_millis(50));
-    scene.know(assignment(2, &[(0, A, 2, None)]));
-    scene.owned.announce_changes(|_| ());
-    scene.grant(2);
+    let scene = Scene::serving();
     let guard = scene.take(7).unwrap();
-    tokio::time::timeout(Duration::from_secs(20), guard.lost()).await.expect("it fires");
+    let mut lost = pin!(guard.lost());
+    assert!(timeout(LEASE / 2, &mut lost).await.is_err(), "the lease still runs");
+    scene.nanos.fetch_add(LEASE.as_nanos() as u64, Ordering::SeqCst);
+    timeout(LEASE, lost).await.expect("it fires");
     assert!(!guard.still_owned());
     assert_eq!(scene.take(7).unwrap_err(), NotOwner::NoLease { generation: number(2) });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_fires_when_the_slice_goes() {
-    let mut scene = Scene::serving(LEASE);
+    let mut scene = Scene::serving();
     let guard = scene.take(7).unwrap();
     let lost = tokio::spawn(async move { guard.lost().await });
     tokio::task::yield_now().await;
     scene.know(assignment(3, &[(0, B, 3, None)]));
-    tokio::time::timeout(Duration::from_secs(20), lost).await.expect("it fires").unwrap();
+    // No timer of the guard is due so soon.
+    timeout(Duration::from_millis(1), lost).await.expect("it fires").unwrap();
 }

@@ -13,9 +13,11 @@ fn halves() -> (Slice, Slice) {
 #[tokio::test]
 async fn a_minute_passes_without_sleeping_and_nobody_is_lost() {
     let service = TestService::builder("kv").tasks(3).start().await.unwrap();
+    // A sleep would advance this paused clock.
+    tokio::time::pause();
     let began = tokio::time::Instant::now();
     service.advance(60 * SECOND).await;
-    assert!(began.elapsed() < 30 * SECOND, "{:?}", began.elapsed());
+    assert_eq!(began.elapsed(), Duration::ZERO);
     assert_eq!(service.assignment().tasks.len(), 3);
 }
 
