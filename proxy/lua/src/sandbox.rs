@@ -257,10 +257,6 @@ impl Drop for ScriptCall {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use rustix::time::{ClockId, clock_gettime};
-
     use super::*;
 
     const LIMITS: CallLimits = CallLimits { instructions: 100_000, bytes: 1 << 20 };
@@ -383,17 +379,27 @@ mod tests {
             ),
             ("a finaliser", "setmetatable({}, {__gc = function() while true do end end})"),
         ] {
-            let sandbox = load(&format!("function f() {body} end")).unwrap();
-            let f = sandbox.function("f").unwrap();
-            let processor = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
-            let before = processor();
-            let fault = sandbox.call(&f).unwrap().begin(()).unwrap_err().to_string();
-            // Ten times the goal, for slow machines and for Lua without optimisation.
-            assert!(processor() - before < Duration::from_millis(100), "{what}: {fault}");
+            let fault = fault(&format!("function f() {body} end"));
             assert!(
                 ["was stopped", "cannot use the metamethod"].iter().any(|why| fault.contains(why)),
                 "{what}: {fault}"
             );
+        }
+    }
+
+    #[test]
+    fn slow_instructions_end_at_the_limit_of_cpu_time() {
+        // With so many instructions, each of these loops would run for hours.
+        let limits = CallLimits { instructions: u32::MAX, ..LIMITS };
+        for work in ["x:upper()", "local y = x .. 'y'", "local y = ('xxxx'):rep(99999)"] {
+            let text = format!(
+                "function f() local x = ('xxxxxxxx'):rep(25000) while true do {work} end end"
+            );
+            let sandbox = Sandbox::load("shop.lua", &text, limits, &[], |_, _| Ok(()));
+            let sandbox = Rc::new(sandbox.unwrap());
+            let f = sandbox.function("f").unwrap();
+            let fault = sandbox.call(&f).unwrap().begin(()).unwrap_err().to_string();
+            assert!(fault.contains("it had used a processor for 3 ms"), "{work}: {fault}");
         }
     }
 
