@@ -10,7 +10,8 @@ from pathlib import Path
 
 from wire import HOST
 
-PORTS = range(21000, 24000)
+# The Rust tests use the ports from 18432.
+PORTS = range(12000, 15000)
 # Nine engines, an assigner with two ports, and five routers with two ports each fit in here.
 PORTS_PER_CONTENDER = 25
 # In real seconds. Dozens of routers may start at once on a busy machine.
