@@ -16,9 +16,11 @@ use mandoline_identity::token::{AssertionSigner, Claims, TokenRules};
 use prost::Message;
 use serde_json::json;
 
+use super::clock::Clock;
 use super::harness::{Backend, Body, Owners, Setup, Stage, show, status, text, until};
 use super::keys::{halves, owner};
 use crate::config::auth::CredentialSource;
+use crate::config::timeouts::TIMEOUT_MAX;
 use crate::identity::auth_method::{AuthMethod, Proof, TokenKeys};
 use crate::messages::verified_headers::VerifiedHeaders;
 use crate::services::auth_client::{self, AuthServiceConfig};
@@ -218,10 +220,11 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
     let task = Backend::echo("t1").await;
     let (keys, fetcher) = TokenKeys::fetched(Duration::ZERO);
     let other = by_token(TokenKeys::fixed(keys_of(&signer(2))));
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let (stage, clock) = Clock::stage(Owners::all(task.address).await, |config| {
         // Another issuer, in front, does not know the key either.
         require(config, [AuthMethod { name: "other".into(), ..other }, by_token(keys.clone())]);
-    });
+    })
+    .await;
     let ask = async |nth| {
         let token = token(&signer(nth));
         stage.talk(&get(&format!("authorization: Bearer {token}\r\n"))).await
@@ -233,10 +236,12 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
             fetcher.publish(Some(keys_of(&signer(nth))));
         }
     };
-    let asking = async { [ask(0).await, ask(1).await, ask(0).await] };
-    let ([first, second, _], ()) = tokio::join!(asking, fetching);
+    let asking = async { [ask(0).await, ask(1).await] };
+    let ([first, second], ()) = tokio::join!(asking, fetching);
     assert!(first.starts_with("HTTP/1.1 200"), "{first}");
     assert!(second.starts_with("HTTP/1.1 200"), "{second}");
+    // The old key is withdrawn, and no newer keys come.
+    assert!(!clock.run_until(ask(0)).await.starts_with("HTTP/1.1 200"));
     // A failure leaves the keys in force.
     fetcher.publish(None);
     assert!(ask(1).await.starts_with("HTTP/1.1 200"));
@@ -290,21 +295,23 @@ async fn keys_come_from_the_issuers_address() {
     let task = Backend::echo("t1").await;
     let url = format!("http://{}/keys", issuer.address).parse().unwrap();
     let keys = key_set_client::start(url, None);
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    // A request waits only a moment for the keys, so the clock stands still.
+    let (stage, _clock) = Clock::stage(Owners::all(task.address).await, |config| {
         require(config, [by_token(keys)]);
-    });
+    })
+    .await;
     let bearer = get(&format!("authorization: Bearer {}\r\n", token(&signer(0))));
     let answer = stage.talk(&bearer).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 /// Returns the method of an auth service, which names the caller in `x-user`.
-fn by_service(url: &str) -> AuthMethod {
+fn by_service(url: &str, within: Duration) -> AuthMethod {
     let config = AuthServiceConfig {
         url: url.parse().unwrap(),
         tls: None,
         subject: Some(HeaderName::from_static("x-user")),
-        within: Duration::from_millis(500),
+        within,
     };
     let proof = Proof::Service(auth_client::start(&config).unwrap());
     AuthMethod { name: "sso".into(), from: CredentialSource::Bearer, proof }
@@ -326,7 +333,6 @@ async fn a_service_can_decide_about_each_request() {
                     &[("x-user", "zoë"), ("email", "zoe@a.org"), ("set-cookie", "session=2")],
                 )
             }
-            () if seen.contains("\ncookie: hang\n") => std::future::pending().await,
             () if seen.contains("\ncookie: fail\n") => status(503, &[]),
             () => status(302, &[("location", "https://login.a.org/"), ("set-cookie", "next=/k/a")]),
         }
@@ -335,7 +341,7 @@ async fn a_service_can_decide_about_each_request() {
     let task = Backend::echo("t1").await;
     let url = format!("http://{}/check?a=b", service.address);
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        require(config, [by_api_key(), by_service(&url)]);
+        require(config, [by_api_key(), by_service(&url, TIMEOUT_MAX)]);
     });
     let forged =
         "mandoline-subject: evil\r\nx-user-email: evil\r\nx_original_url: http://evil/\r\n";
@@ -353,15 +359,23 @@ async fn a_service_can_decide_about_each_request() {
         "{answer}"
     );
     assert!(answer.contains("\r\nlocation: https://login.a.org/\r\n"), "{answer}");
-    for cookie in ["fail", "hang"] {
-        let answer = stage.talk(&get(&format!("cookie: {cookie}\r\n"))).await;
-        assert!(
-            answer.starts_with("HTTP/1.1 503") && answer.contains("sso cannot decide"),
-            "{answer}"
-        );
-    }
+    let answer = stage.talk(&get("cookie: fail\r\n")).await;
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("sso cannot decide"), "{answer}");
     let stats = stage.stats();
-    assert_eq!((stats.unauthenticated, stats.auth_unavailable), (1, 2));
+    assert_eq!((stats.unauthenticated, stats.auth_unavailable), (1, 1));
+}
+
+#[tokio::test]
+async fn a_service_that_does_not_answer_is_given_up() {
+    let service = Backend::serve(|_| std::future::pending()).await;
+    let task = Backend::echo("t1").await;
+    let url = format!("http://{}/check", service.address);
+    let stage = Stage::with(Owners::all(task.address).await, |config| {
+        require(config, [by_service(&url, Duration::from_millis(50))]);
+    });
+    let answer = stage.talk(&get("")).await;
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("sso cannot decide"), "{answer}");
+    assert_eq!(stage.stats().auth_unavailable, 1);
 }
 
 /// The parts of Envoy's messages that the test reads and writes, with the numbers of its `.proto` files.
@@ -493,7 +507,7 @@ async fn a_service_can_speak_envoys_protocol() {
     let (service, task) = (Backend::serve_http2(check).await, Backend::echo("t1").await);
     let url = format!("grpc://{}", service.address);
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        require(config, [by_service(&url)]);
+        require(config, [by_service(&url, TIMEOUT_MAX)]);
     });
     let answer = stage.talk(&get("cookie: session=1\r\n")).await;
     assert!(answer.contains("\nmandoline-subject: zoe\n"), "{answer}");
@@ -506,7 +520,7 @@ async fn a_task_does_not_get_the_headers_that_the_service_removes() {
     let (service, task) = (Backend::serve_http2(check).await, Backend::echo("t1").await);
     let url = format!("grpc://{}", service.address);
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        require(config, [by_service(&url)]);
+        require(config, [by_service(&url, TIMEOUT_MAX)]);
     });
     let secrets = "authorization: Basic YTpi\r\nX-Secret: 1\r\nx-secret: 2\r\nx-other: 3\r\n";
     let answer = stage.talk(&get(&format!("cookie: session=1\r\n{secrets}"))).await;

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Body, Owners, Stage, Wire, status, text, until, within};
 use super::tunnels;
 
@@ -271,18 +272,18 @@ async fn streams_that_are_reset_as_they_are_opened_cost_no_task_a_request() {
 #[tokio::test]
 async fn slow_and_idle_clients_are_let_go() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.client_idle = Duration::from_secs(1);
-    });
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.client_idle = LIMIT).await;
     let mut client = Client::connect(stage.proxy.local_addr()).await;
     client.get("/k/a").await;
-    within("the idle connection's end", &mut client.connection).await.unwrap();
+    clock.run_until(within("the idle connection's end", &mut client.connection)).await.unwrap();
     assert_eq!(stage.stats().malformed, 0);
 
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.header = Duration::from_millis(100);
-        config.timeouts.client_idle = Duration::from_secs(1);
-    });
+    let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
+        config.timeouts.header = LIMIT / 4;
+        config.timeouts.client_idle = LIMIT;
+    })
+    .await;
     // The last frame claims to contain the whole head, but ends within it.
     let cut = frame(1, 4, 1, &[0x82; 20]);
     for begun in [
@@ -292,7 +293,7 @@ async fn slow_and_idle_clients_are_let_go() {
     ] {
         let mut wire = stage.connect().await;
         wire.send(begun).await;
-        wire.rest().await;
+        clock.run_until(wire.rest()).await;
     }
     assert_eq!(stage.stats().malformed, 3);
 }

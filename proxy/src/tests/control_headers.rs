@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::harness::{Backend, Owners, Stage, text};
+use super::clock::Clock;
+use super::harness::{Backend, Owners, Stage, text, until};
 use crate::response_cache::{CacheLimits, ResponseCache};
 
 /// Starts a proxy in front of a task that answers each request with the header `mandoline-hold`.
-async fn start(value: &'static str, is_trusted: bool) -> (Stage, Backend) {
+async fn start(value: &'static str, is_trusted: bool) -> (Stage, Clock, Backend) {
     let task = Backend::serve(move |_| async move {
         let mut answer = text("done");
         answer.headers_mut().insert("mandoline-hold", value.parse().unwrap());
@@ -16,30 +15,34 @@ async fn start(value: &'static str, is_trusted: bool) -> (Stage, Backend) {
     })
     .await;
     let owners = Owners::all(task.address).await;
-    let stage = Stage::with(owners, |config| {
+    let (stage, clock) = Clock::stage(owners, |config| {
         config.routes[0].options.control_headers = Some(is_trusted);
-    });
-    (stage, task)
+    })
+    .await;
+    (stage, clock, task)
 }
 
-async fn ask(stage: &Stage, path: &str) -> Duration {
-    let began = Instant::now();
+async fn ask(stage: &Stage, path: &str) {
     let request = format!("GET {path} HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n\r\n");
     let answer = stage.talk(&request).await;
     assert!(answer.ends_with("done") && !answer.contains("mandoline-hold"), "{answer}");
-    began.elapsed()
 }
 
 #[tokio::test]
 async fn a_task_holds_the_requests_for_a_key() {
-    let (stage, _task) = start("2.5", true).await;
+    let (stage, clock, _task) = start("2.5", true).await;
     ask(&stage, "/k/a").await;
     ask(&stage, "/k/b").await;
     assert_eq!(stage.stats().holds, 0, "another key does not wait");
-    let waited = ask(&stage, "/k/a/next").await;
+    let waiting = async {
+        until("the request to be held", || stage.stats().held == 1).await;
+        clock.advance(Duration::from_secs(2)).await;
+        assert_eq!(stage.stats().held, 1);
+        clock.advance(Duration::from_secs(3)).await;
+    };
+    tokio::join!(ask(&stage, "/k/a/next"), waiting);
     let stats = stage.stats();
     assert_eq!((stats.holds, stats.control_headers_ignored), (1, 0));
-    assert!(waited > Duration::from_millis(500), "{waited:?}");
 }
 
 #[tokio::test]
@@ -79,7 +82,7 @@ async fn a_change_elsewhere_makes_stored_responses_invalid() {
 #[tokio::test]
 async fn control_headers_without_trust_or_sense_do_nothing() {
     for (value, is_trusted) in [("60", false), ("a minute", true), ("-1", true)] {
-        let (stage, _task) = start(value, is_trusted).await;
+        let (stage, _clock, _task) = start(value, is_trusted).await;
         for expected in 1..=2 {
             ask(&stage, "/k/a").await;
             let stats = stage.stats();

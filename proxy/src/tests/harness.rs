@@ -27,6 +27,7 @@ use mandoline_core::spec::Ratio;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +35,7 @@ use crate::active_config::{ActiveConfig, RunningServices};
 use crate::config::auth::AcceptedAuth;
 use crate::config::error::ProxyConfigError;
 use crate::config::route::RouteDestination;
+use crate::config::timeouts::TIMEOUT_MAX;
 use crate::config::transport::UpstreamTransport;
 use crate::config::{CheckedConfig, DebugHeader, ProxyConfig};
 use crate::identity::auth_method::AuthMethod;
@@ -61,6 +63,11 @@ pub(super) async fn until(what: &str, mut so: impl FnMut() -> bool) {
         }
     })
     .await;
+}
+
+/// Waits until a proxy that stops has closed its port.
+pub(super) async fn port_closed(address: SocketAddr) {
+    until("the port to be closed", || std::net::TcpStream::connect(address).is_err()).await;
 }
 
 pub(super) fn generation(number: u64) -> Generation {
@@ -326,6 +333,9 @@ pub(super) fn config(owners: &Owners, change: impl FnOnce(&mut Setup)) -> Setup 
     let mut config = Setup { config, services: RunningServices::new([router]) };
     config.workers = NonZeroUsize::MIN;
     config.id = "p1".parse().unwrap();
+    // These defaults are so short that a stall of the machine could reach them.
+    config.timeouts.connect = TIMEOUT_MAX;
+    config.timeouts.idle = TIMEOUT_MAX;
     change(&mut config);
     config
 }
@@ -370,12 +380,14 @@ impl Wire {
 
     /// Reads up to and including `end`.
     pub(super) async fn read_to(&mut self, end: &str) -> String {
+        let mut searched = 0;
         loop {
-            let found = self.read.windows(end.len()).position(|window| window == end.as_bytes());
-            if let Some(at) = found {
-                let rest = self.read.split_off(at + end.len());
+            let mut windows = self.read[searched..].windows(end.len());
+            if let Some(at) = windows.position(|window| window == end.as_bytes()) {
+                let rest = self.read.split_off(searched + at + end.len());
                 return String::from_utf8(std::mem::replace(&mut self.read, rest)).unwrap();
             }
+            searched = self.read.len().saturating_sub(end.len());
             let mut buffer = [0; 4096];
             let got = within(&format!("{end:?}"), self.stream.read(&mut buffer)).await.unwrap();
             assert!(got > 0, "closed before {end:?}: {}", String::from_utf8_lossy(&self.read));
@@ -500,6 +512,17 @@ impl Backend {
             }
         });
         Self { address, _tasks: tasks }
+    }
+
+    /// A task that the test plays itself, and a function that returns its next connection.
+    pub(super) async fn played() -> (Self, impl AsyncFnMut() -> Wire) {
+        let (hand, mut handed) = mpsc::unbounded_channel();
+        let backend = Self::raw(move |stream| {
+            // The test may have ended.
+            drop(hand.send(Wire::of(stream)));
+            async {}
+        });
+        (backend.await, async move || within("a connection", handed.recv()).await.unwrap())
     }
 
     /// A task that reads the head of a request, sends these bytes and closes the connection.

@@ -13,8 +13,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{
-    Backend, Body, Owners, Stage, Wire, config, generation, show, status, talk, text, until, within,
+    Backend, Body, Owners, Stage, Wire, config, generation, port_closed, show, status, talk, text,
+    until, within,
 };
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -240,16 +242,16 @@ async fn a_new_owner_that_lags_is_waited_for_while_a_hundred_assignments_come() 
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(new.address).await);
+    let (stage, clock) = Clock::stage(Owners::all(new.address).await, |_| {}).await;
     stage.owners.give(2, &[(0, 1, new.address)]).await;
-    let other_moves = async {
-        for number in 3..=102 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            stage.owners.give(number, &[(0, 1, new.address)]).await;
-        }
-        is_ready.store(true, SeqCst);
-    };
-    let (answer, ()) = tokio::join!(stage.talk(GET), other_moves);
+    let mut wire = stage.connect().await;
+    wire.send(GET).await;
+    for number in 3..=102 {
+        clock.advance(Duration::from_millis(10)).await;
+        stage.owners.give(number, &[(0, 1, new.address)]).await;
+    }
+    is_ready.store(true, SeqCst);
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.ends_with("mine now"), "{answer}");
 }
 
@@ -424,17 +426,14 @@ async fn holding_a_request_has_an_end() {
 #[tokio::test]
 async fn the_time_in_which_a_request_is_held_is_not_the_tasks() {
     let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
-    let stage = Stage::with(Owners::all(old.address).await, |config| {
-        config.timeouts.response = SHORT;
-    });
+    let owners = Owners::all(old.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
     let mut wire = stage.connect().await;
     wire.send(GET).await;
     held(&stage, 1).await;
-    let mut pause = tokio::time::interval(2 * SHORT);
-    pause.tick().await;
-    pause.tick().await;
+    clock.advance(2 * LIMIT).await;
     stage.owners.give(3, &[(0, 2, new.address)]).await;
-    let answer = wire.rest().await;
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
@@ -526,10 +525,7 @@ async fn a_proxy_that_stops_lets_those_it_holds_go_on() {
     let tally = proxy.totals();
     until("the request to be held", || tally.stats().held == 1).await;
     let moves = async {
-        until("the port to be closed", || {
-            std::net::TcpStream::connect(wire.stream.peer_addr().unwrap()).is_err()
-        })
-        .await;
+        port_closed(wire.stream.peer_addr().unwrap()).await;
         owners.give(3, &[(0, 2, new.address)]).await;
         wire.rest().await
     };

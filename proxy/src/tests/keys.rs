@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use mandoline_core::key_hash::SliceKey;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Owners, Stage, key_at, talk};
 use crate::stages::compression::Encoder;
 
@@ -115,11 +116,14 @@ async fn a_request_is_sharded_by_a_field_of_its_body_which_the_task_gets_whole()
 #[tokio::test]
 async fn a_body_that_does_not_come_is_not_waited_for_for_ever() {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let (stage, clock) = Clock::stage(owners, |config| {
         key_at(config, "json(/id)");
-        config.timeouts.header = std::time::Duration::from_millis(200);
-    });
-    let answer = stage.talk("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 9\r\n\r\n{\"id\"").await;
+        config.timeouts.header = LIMIT;
+    })
+    .await;
+    let mut wire = stage.connect().await;
+    wire.send("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 9\r\n\r\n{\"id\"").await;
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
 
+use super::clock::{Clock, LIMIT, STEP};
 use super::harness::{Backend, Owners, Stage, Wire, config, talk, text, until, within};
 use crate::listeners::sockets::SocketsError;
 use crate::proxy::ProxyStartError;
@@ -196,19 +196,15 @@ async fn a_proxy_that_was_told_nothing_yet_says_so() {
 #[tokio::test]
 async fn a_client_is_served_again_after_a_quiet_while_and_closed_when_it_stays_quiet() {
     let backend = Backend::echo("task").await;
-    let idle = Duration::from_secs(3);
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.client_idle = idle;
-    });
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.client_idle = LIMIT).await;
     let mut wire = stage.connect().await;
-    let mut before = Instant::now();
-    for _ in 0..2 {
-        // By then the connection has given back what it needs for a request.
-        sleep(Duration::from_millis(2_300)).await;
-        before = Instant::now();
+    for _ in 0..3 {
         wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
         wire.read_to("[]").await;
+        // By then the connection has given back what it needs for a request.
+        clock.advance(LIMIT - STEP).await;
+        assert_eq!(stage.stats().connections, 1);
     }
-    assert_eq!(wire.rest().await, "");
-    assert!(before.elapsed() >= idle - Duration::from_millis(100), "{:?}", before.elapsed());
+    assert_eq!(clock.run_until(wire.rest()).await, "");
 }

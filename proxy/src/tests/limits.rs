@@ -8,9 +8,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+use super::clock::{Clock, LIMIT, REFUSED_AT_START};
 use super::harness::{Backend, DEADLINE, Owners, Stage, Wire, key_at, talk, text, until, within};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 const SHORT: Duration = Duration::from_millis(200);
 
 #[tokio::test]
@@ -83,39 +85,36 @@ async fn an_answer_whose_head_is_too_large_is_refused() {
 #[tokio::test]
 async fn a_slow_head_ends_the_connection() {
     let backend = Backend::echo("task").await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.header = SHORT);
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.header = LIMIT).await;
     for begun in ["", "GET /kv/a HT", "GET /kv/a HTTP/1.1\r\nhost: a\r\n"] {
         let mut wire = stage.connect().await;
         wire.send(begun).await;
-        assert_eq!(wire.rest().await, "", "{begun}");
+        assert_eq!(clock.run_until(wire.rest()).await, "", "{begun}");
     }
     until("the connections to be counted", || stage.stats().connections == 0).await;
     // A connection without any bytes does not count as a malformed head.
-    assert_eq!((stage.stats().requests, stage.stats().malformed), (0, 2));
+    assert_eq!((stage.stats().requests, stage.stats().malformed), (REFUSED_AT_START, 2));
 }
 
 #[tokio::test]
 async fn a_connection_that_is_kept_may_be_idle_for_longer_than_a_head_may_take() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.header = SHORT;
-        config.timeouts.client_idle = 10 * DEADLINE;
-    });
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.header = LIMIT).await;
     let mut wire = stage.connect().await;
-    let mut pause = tokio::time::interval(2 * SHORT);
     for body in ["", "hello"] {
-        pause.tick().await;
         let length = body.len();
         wire.send(format!(
             "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
         ))
         .await;
         wire.read_to(&format!("[{body}]")).await;
+        clock.advance(2 * LIMIT).await;
     }
     // An incomplete head still has the shorter timeout.
     wire.send("GET").await;
-    assert_eq!(wire.rest().await, "");
+    assert_eq!(clock.run_until(wire.rest()).await, "");
 }
 
 #[tokio::test]
@@ -155,32 +154,31 @@ async fn a_task_that_accepts_and_never_answers_gets_a_504() {
 
 #[tokio::test]
 async fn an_answer_that_stops_coming_breaks_off() {
-    let backend = Backend::raw(|stream| async {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
-        let mut beat = tokio::time::interval(SHORT / 2);
-        for _ in 0..6 {
-            beat.tick().await;
-            wire.send("1\r\nx\r\n").await;
-        }
-        wire.rest().await;
-    })
-    .await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.stall = SHORT);
-    let answer = stage.talk(GET).await;
-    // All pieces arrived in time, although the total exceeds the limit.
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.matches("x\r\n").count() == 6, "{answer}");
-    assert!(!answer.ends_with("0\r\n\r\n"), "{answer}");
+    let (backend, mut accept) = Backend::played().await;
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.stall = LIMIT).await;
+    let mut client = stage.connect().await;
+    client.send(GET).await;
+    let mut task = accept().await;
+    task.head().await;
+    task.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
+    assert!(client.head().await.starts_with("HTTP/1.1 200"));
+    // Each piece arrives in time, although the total exceeds the limit.
+    for _ in 0..6 {
+        clock.advance(LIMIT / 2).await;
+        task.send("1\r\nx\r\n").await;
+        client.read_to("x\r\n").await;
+    }
+    assert_eq!(clock.run_until(client.rest()).await, "", "the last chunk must not come");
     assert_eq!((stage.stats().failed, stage.stats().answered), (1, 0));
 }
 
 #[tokio::test]
 async fn a_client_that_takes_nothing_is_given_up() {
     let backend = Backend::serve(|_| async { text(vec![0; 64 << 20]) }).await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.stall = 2 * SHORT);
+    let owners = Owners::all(backend.address).await;
+    // The kernel times the client. The same timeout must not fire for the task.
+    let (stage, _clock) = Clock::stage(owners, |config| config.timeouts.stall = 2 * SHORT).await;
     let mut wire = stage.connect().await;
     wire.send(GET).await;
     until("the client to be given up", || stage.stats().abandoned == 1).await;
@@ -188,64 +186,75 @@ async fn a_client_that_takes_nothing_is_given_up() {
 
 #[tokio::test]
 async fn a_body_that_keeps_coming_is_not_late() {
-    let backend = Backend::echo("task").await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.response = SHORT);
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\nconnection: close\r\n\r\n")
-        .await;
-    let mut beat = tokio::time::interval(SHORT / 4);
-    for _ in 0..10 {
-        beat.tick().await;
-        wire.send([b'x'; 100]).await;
+    let (backend, mut accept) = Backend::played().await;
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
+    // One piece in a quarter of the limit is twice the lowest rate.
+    let piece = "x".repeat(7999) + "\n";
+    let mut client = stage.connect().await;
+    client.send(format!("{PUT}content-length: {}\r\n\r\n{piece}", 10 * piece.len())).await;
+    let mut task = accept().await;
+    task.head().await;
+    assert_eq!(task.read_to("\n").await, piece);
+    for _ in 1..10 {
+        clock.advance(LIMIT / 4).await;
+        client.send(&piece).await;
+        assert_eq!(task.read_to("\n").await, piece);
     }
-    let answer = wire.rest().await;
-    assert!(
-        answer.starts_with("HTTP/1.1 200") && answer.ends_with(&format!("[{}]", "x".repeat(1000))),
-        "{answer}"
-    );
+    task.send(OK).await;
+    let answer = client.rest().await;
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 #[tokio::test]
 async fn a_body_that_stops_coming_gets_a_408() {
-    let backend = Backend::echo("task").await;
+    let (backend, mut accept) = Backend::played().await;
     for rate in [256, 0] {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
-            config.timeouts.response = SHORT;
+        let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
+            config.timeouts.response = LIMIT;
             config.limits.body_rate = rate;
-        });
+        })
+        .await;
         let mut wire = stage.connect().await;
         wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 10\r\n\r\nabc").await;
-        let answer = wire.rest().await;
+        let mut task = accept().await;
+        task.read_to("abc").await;
+        let answer = clock.run_until(wire.rest()).await;
         assert!(answer.starts_with("HTTP/1.1 408 Request Timeout\r\n"), "{rate}: {answer}");
-        assert_eq!((stage.stats().refused, stage.stats().failed), (1, 0));
+        assert_eq!((stage.stats().refused, stage.stats().failed), (REFUSED_AT_START + 1, 0));
         assert_eq!(stage.stats().slow_bodies, 1);
     }
 }
 
 #[tokio::test]
 async fn a_body_that_trickles_gets_a_408_and_a_call_of_grpc_does_not() {
-    let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.response = 2 * SHORT;
-        // A busy machine stays far below this limit, and so does a client that sends single bytes.
-        config.limits.body_rate = 1000;
-    });
-    // Longer than two of these windows, and never idle for a whole one.
-    let bytes = 24;
+    let (backend, mut accept) = Backend::played().await;
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
+    // The body takes longer than two limits, and is never idle for a whole one.
+    let bytes = 12;
     for (kind, status) in [("text/plain", "408"), ("application/grpc", "200")] {
-        let mut wire = stage.connect().await;
-        wire.send(format!("{PUT}content-type: {kind}\r\ncontent-length: {bytes}\r\n\r\n")).await;
-        let mut beat = tokio::time::interval(SHORT / 4);
-        for _ in 0..bytes {
-            beat.tick().await;
-            // The proxy may have closed the connection.
-            drop(wire.stream.write_all(b"x").await);
+        let mut client = stage.connect().await;
+        client.send(format!("{PUT}content-type: {kind}\r\ncontent-length: {bytes}\r\n\r\n!")).await;
+        let mut task = accept().await;
+        task.read_to("\r\n\r\n!").await;
+        let mut arrived = 1;
+        while arrived < bytes {
+            clock.advance(LIMIT / 4).await;
+            // The proxy may have closed both connections.
+            drop(client.stream.write_all(b"!").await);
+            if within("a byte or the end", task.stream.read_u8()).await.is_err() {
+                break;
+            }
+            arrived += 1;
         }
-        let answer = wire.rest().await;
+        if arrived == bytes {
+            task.send(OK).await;
+        }
+        let answer = client.rest().await;
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{kind}: {answer}");
     }
-    assert_eq!((stage.stats().slow_bodies, stage.stats().refused), (1, 1));
+    assert_eq!((stage.stats().slow_bodies, stage.stats().refused), (1, REFUSED_AT_START + 1));
 }
 
 #[tokio::test]

@@ -1,13 +1,12 @@
 //! Requests to model servers: their sessions, long bodies, queues, and servers that die.
 
-use std::time::Duration;
-
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mandoline_core::key_hash::SliceKey;
 use tokio::sync::mpsc;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{
     Backend, Owners, Setup, Stage, Wire, debug, key_at, status, text, until, within,
 };
@@ -203,7 +202,11 @@ async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_sta
     let ((dying, mut waiting), next) = (queueing().await, model("next").await);
     let owners = Owners::none();
     owners.give(1, &[(0, 1, dying.address)]).await;
-    let stage = stage(owners, |config| config.timeouts.response = Duration::from_millis(50));
+    let (stage, clock) = Clock::stage(owners, |config| {
+        key_at(config, "llm-session");
+        config.timeouts.response = LIMIT;
+    })
+    .await;
     let body = "x".repeat(400_000) + "END";
     let mut ask = async |path: &str| {
         let mut client = stage.connect().await;
@@ -215,8 +218,7 @@ async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_sta
     let (created, mut preamble) = ask("/v1/responses").await;
     preamble.send("19\r\nevent: response.created\n\n\r\n").await;
     let (upload, stored) = ask("/v1/files").await;
-    // Longer than `timeouts.response`.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    clock.advance(2 * LIMIT).await;
     stream.send("5\r\nfirst\r\n").await;
     streaming.read_to("first").await;
     drop((queue, preamble, stored));

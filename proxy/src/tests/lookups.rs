@@ -29,6 +29,11 @@ use crate::tables::http::HttpTable;
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(600);
 
+/// Returns limits under which no query times out and no answer expires.
+fn patient() -> LookupLimits {
+    LookupLimits { within: LONG, ttl: LONG, negative_ttl: LONG, ..LookupLimits::default() }
+}
+
 /// A service with a table that the test fills. Some names have invalid answers.
 struct Service {
     backend: Backend,
@@ -48,7 +53,7 @@ impl Service {
             let name = name.unwrap_or_default().to_owned();
             let (row, gate) = (table.lock().unwrap().get(&name).cloned(), Arc::clone(&gate));
             async move {
-                match row.as_deref().filter(|row| *row == "hang").unwrap_or(&name) {
+                match row.as_deref().filter(|row| *row == "broken").unwrap_or(&name) {
                     "hang" => gate.notified().await,
                     "broken" => return status(500, &[]),
                     "elsewhere" => return status(302, &[("location", "/")]),
@@ -115,7 +120,7 @@ fn two_shards() -> [String; 2] {
 async fn tasks_are_told_what_stands_for_a_key() {
     let service = Service::start(&[("a.org", "eu 1%\u{e9}")]).await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits::default());
+    let lookup = service.lookup(patient());
     let stage = Stage::with(owners, |config| {
         translate(config, lookup);
         let set = [("x-shard".parse().unwrap(), "{translation}".parse().unwrap())].into();
@@ -141,7 +146,7 @@ async fn whatever_a_service_answers_has_an_outcome_and_is_counted() {
     ])
     .await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits::default());
+    let lookup = service.lookup(patient());
     let stage = Stage::with(owners, |config| translate(config, lookup));
     for (host, wanted) in [("a.org", "low"), ("b.org", "high"), ("A.ORG:80", "low")] {
         assert_eq!(server(&stage.talk(&ask(host)).await), wanted, "{host}");
@@ -193,7 +198,7 @@ async fn an_answer_that_is_no_name_leaves_the_last_good_one_in_force() {
     .await;
     let url = format!("http://{}/{{key}}", service.address).parse().unwrap();
     let http = HttpTable::new(url, Some("/shard".parse().unwrap()), None).unwrap();
-    let limits = LookupLimits { ttl: Duration::ZERO, ..LookupLimits::default() };
+    let limits = LookupLimits { ttl: Duration::ZERO, ..patient() };
     let lookup = LookupTable::Http(Box::new(http)).start("shops", limits).unwrap();
     assert_eq!(lookup.find(b"a.org").await.as_deref(), Ok(low.as_bytes()));
     let gzip = Some(http::HeaderValue::from_static("gzip"));
@@ -217,7 +222,7 @@ async fn a_question_that_hangs_keeps_nobody_else_waiting_and_has_an_end() {
     let [low, high] = two_shards();
     let service = Service::start(&[("a.org", &low), ("b.org", &high), ("hang", &high)]).await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits { within: LONG, ..LookupLimits::default() });
+    let lookup = service.lookup(patient());
     let stage = Stage::with(owners, |config| translate(config, lookup));
     let mut hanging = stage.connect().await;
     hanging.send(ask("hang")).await;
@@ -228,8 +233,7 @@ async fn a_question_that_hangs_keeps_nobody_else_waiting_and_has_an_end() {
     assert_eq!(server(&hanging.rest().await), "high");
 
     let (owners, _tasks) = halves().await;
-    let lookup = service
-        .lookup(LookupLimits { within: Duration::from_millis(50), ..LookupLimits::default() });
+    let lookup = service.lookup(LookupLimits { within: Duration::from_millis(50), ..patient() });
     let stage = Stage::with(owners, |config| translate(config, lookup));
     let answer = stage.talk(&ask("hang")).await;
     assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("in time"), "{answer}");
@@ -248,7 +252,7 @@ async fn a_query_that_hangs_whenever_it_is_asked_leaves_the_file_to_others() {
     let query = "with recursive n(x) as (select 1 union all select x + 1 from n) \
                  select x from n where ?1 <> 'hang' or x < 0 limit 1";
     let table = LookupTable::Sqlite(SqliteTable { file, query: query.to_owned() });
-    let limits = LookupLimits { within: Duration::from_secs(4), ..LookupLimits::default() };
+    let limits = LookupLimits { within: Duration::from_secs(4), ..patient() };
     let lookup = table.start("shops", limits).unwrap();
     let (owners, _tasks) = halves().await;
     let stage = Stage::with(owners, |config| translate(config, lookup));
@@ -275,7 +279,7 @@ async fn a_query_that_hangs_whenever_it_is_asked_leaves_the_file_to_others() {
 async fn a_service_that_is_gone_is_asked_again_once_it_is_back_and_old_answers_serve_meanwhile() {
     let nobody = Backend::nobody().await;
     let (owners, _tasks) = halves().await;
-    let lookup = lookup_at(nobody, LookupLimits { ttl: Duration::ZERO, ..LookupLimits::default() });
+    let lookup = lookup_at(nobody, LookupLimits { ttl: Duration::ZERO, ..patient() });
     let stage = Stage::with(owners, |config| translate(config, lookup));
     let answer = stage.talk(&ask("a.org")).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
@@ -283,7 +287,7 @@ async fn a_service_that_is_gone_is_asked_again_once_it_is_back_and_old_answers_s
     let [low, _] = two_shards();
     let service = Service::start(&[("a.org", &low)]).await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits { ttl: Duration::ZERO, ..LookupLimits::default() });
+    let lookup = service.lookup(LookupLimits { ttl: Duration::ZERO, ..patient() });
     let stage = Stage::with(owners, |config| translate(config, lookup));
     assert_eq!(server(&stage.talk(&ask("a.org")).await), "low");
     drop(service);
@@ -299,7 +303,7 @@ async fn where_a_table_is_and_what_it_said_is_told_to_the_log_and_not_to_clients
     let path = folder.path().join("access.log");
     let writer = LogWriter::open(LogOutput::File(path.clone())).unwrap();
     let (owners, _tasks) = halves().await;
-    let lookup = lookup_at(free, LookupLimits::default());
+    let lookup = lookup_at(free, patient());
     let stage = Stage::with(owners, |config| {
         translate(config, lookup);
         config.access_log = Some(AccessLog::new("{status} {reason}".parse().unwrap()));
@@ -330,7 +334,7 @@ async fn an_operator_has_a_lookup_forget_one_key_or_all() {
     let [low, high] = two_shards();
     let service = Service::start(&[("a.org", &low), ("b.org", &low)]).await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits { ttl: LONG, ..LookupLimits::default() });
+    let lookup = service.lookup(patient());
     let stage = Stage::with(owners, |config| translate(config, lookup));
     let who = async |host: &str| server(&stage.talk(&ask(host)).await).to_owned();
     assert_eq!([who("a.org").await, who("b.org").await], ["low", "low"]);
@@ -359,7 +363,7 @@ async fn a_request_that_was_held_goes_to_where_its_key_stands_for_by_then() {
     let [low, high] = two_shards();
     let service = Service::start(&[("a.org", &low)]).await;
     let (owners, _tasks) = halves().await;
-    let lookup = service.lookup(LookupLimits { ttl: LONG, ..LookupLimits::default() });
+    let lookup = service.lookup(patient());
     let (operator, told) = Operator::new();
     let stage = Stage::with(owners, |config| {
         config.services.flags = told;
@@ -390,9 +394,7 @@ async fn after_a_pause_no_answer_of_before_it_serves() {
     let [low, high] = two_shards();
     let service = Service::start(&[("a.org", &low), ("b.org", &low), ("c.com", &low)]).await;
     let (owners, _tasks) = halves().await;
-    let within = Duration::from_millis(300);
-    let limits = LookupLimits { ttl: LONG, negative_ttl: LONG, within, ..LookupLimits::default() };
-    let lookup = service.lookup(limits);
+    let lookup = service.lookup(patient());
     let (operator, told) = Operator::new();
     let stage = Stage::with(owners, |config| {
         config.services.flags = told;
@@ -424,14 +426,13 @@ async fn after_a_pause_no_answer_of_before_it_serves() {
     // A negative answer from before the pause is outdated as well.
     assert_eq!(who("new.a.org").await, "high");
     assert!(stage.talk(&ask("new.c.com")).await.starts_with("HTTP/1.1 404 "));
-    // The table does not answer, and its previous answer may be wrong.
-    service.set("b.org", "hang");
+    // The table fails, and its previous answer may be wrong.
+    service.set("b.org", "broken");
     let answer = stage.talk(&ask("b.org")).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
     assert!(answer.contains("retry-after: "), "{answer}");
     let stats = stats(&stage);
-    assert_eq!((stats.questions, stats.late, stats.stale), (8, 1, 0));
-    service.go_on.notify_one();
+    assert_eq!((stats.questions, stats.down, stats.stale), (8, 1, 0));
 }
 
 #[tokio::test]
@@ -462,7 +463,7 @@ async fn a_service_is_asked_by_tls_if_it_is_the_right_one() {
         let url = format!("https://{}/{{key}}", service.address).parse().unwrap();
         let http =
             HttpTable::new(url, Some("/shard".parse().unwrap()), Some(Arc::new(tls))).unwrap();
-        LookupTable::Http(Box::new(http)).start("shops", LookupLimits::default()).unwrap()
+        LookupTable::Http(Box::new(http)).start("shops", patient()).unwrap()
     };
     assert_eq!(by("first.example").find(b"a.org").await.as_deref(), Ok(&b"7"[..]));
     let Err(LookupError::Unavailable(said)) = by("second.example").find(b"a.org").await else {

@@ -1,6 +1,7 @@
 //! The proxy from the point of view of clients and tasks: real sockets, real hyper tasks, and raw bytes for framing.
 
 mod harness;
+mod clock;
 mod reloads;
 mod routing;
 mod observability;

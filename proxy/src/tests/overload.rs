@@ -8,8 +8,8 @@ use mandoline_input::units::HumanDuration;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::sleep;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Owners, Stage, Wire, text, until, within};
 use super::shield::{challenge, decisions};
 use crate::config::shield::{OverloadConfig, ShieldConfig};
@@ -20,6 +20,7 @@ use crate::explain::explain_request::ExplainRequest;
 struct BusyTask {
     _task: Backend,
     stage: Stage,
+    clock: Clock,
     gate: Arc<Semaphore>,
     /// The paths of the requests that the task has got.
     seen: Arc<Mutex<Vec<String>>>,
@@ -38,7 +39,7 @@ impl BusyTask {
             }
         })
         .await;
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let (stage, clock) = Clock::stage(Owners::all(task.address).await, |config| {
             let mut shield = ShieldConfig::new(vec![], vec![], challenge());
             shield.overload = Some(overload);
             config.shield = Some(Arc::new(shield));
@@ -46,8 +47,9 @@ impl BusyTask {
                 trusted: vec!["127.0.0.0/8".parse().unwrap()],
                 ..TrustedProxies::default()
             };
-        });
-        Self { _task: task, stage, gate, seen }
+        })
+        .await;
+        Self { _task: task, stage, clock, gate, seen }
     }
 
     /// Sends a request of a client, and waits until the proxy has so many in its queue.
@@ -105,12 +107,12 @@ async fn a_busy_client_does_not_delay_others() {
 
 #[tokio::test]
 async fn a_request_whose_turn_does_not_come_is_refused() {
-    let wait = Some(Duration::from_millis(50));
+    let wait = Some(LIMIT);
     let busy =
         BusyTask::start(OverloadConfig { wait: wait.map(HumanDuration), ..one_at_a_time() }).await;
     let first = busy.send(1, "/k/a", "", 0).await;
-    let refused =
-        busy.stage.talk("GET /k/b HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let second = busy.send(2, "/k/b", "", 1).await;
+    let refused = busy.clock.run_until(second.rest()).await;
     assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
     assert!(refused.contains("retry-after: 5\r\n") && refused.contains("overloaded"), "{refused}");
     assert_eq!(decisions(&busy.stage), ["rule=overload,decision=limited 1"]);
@@ -139,8 +141,8 @@ async fn a_wait_leaves_a_call_the_rest_of_its_time() {
     let first = busy.send(1, "/k/a", "", 0).await;
     let grpc = "content-type: application/grpc\r\ngrpc-timeout: 2S\r\n";
     let call = busy.send(2, "/k/b", grpc, 1).await;
-    // More than half of its time, which only a real clock can take from it.
-    sleep(Duration::from_millis(1_100)).await;
+    // More than half of its time.
+    busy.clock.advance(Duration::from_millis(1_100)).await;
     busy.gate.add_permits(2);
     assert!(first.rest().await.ends_with("done"));
     assert!(call.rest().await.ends_with("done"));

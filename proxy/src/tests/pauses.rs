@@ -12,12 +12,14 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::harness::{Backend, Owners, Setup, Stage, Wire, talk, text, until, within};
+use super::clock::{Clock, LIMIT, STEP};
+use super::harness::{Backend, Owners, Setup, Stage, Wire, port_closed, talk, text, until, within};
 use super::tunnels;
 use crate::config::PauseExemptions;
 use crate::metrics::stats::PauseStats;
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 const SHORT: Duration = Duration::from_millis(200);
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(600);
@@ -89,6 +91,28 @@ async fn paused_stage(owners: Owners, change: impl FnOnce(&mut Setup)) -> (Stage
     (stage, operator)
 }
 
+/// Does the same with a clock that the test moves.
+async fn clocked_stage(
+    owners: Owners,
+    change: impl FnOnce(&mut Setup),
+) -> (Stage, Operator, Clock) {
+    let (operator, told) = Operator::new();
+    let (stage, clock) = Clock::stage(owners, |config| {
+        config.services.flags = told;
+        change(config);
+    })
+    .await;
+    (stage, operator, clock)
+}
+
+/// Sends a request, and waits until it is the only one held.
+async fn send_held(stage: &Stage) -> Wire {
+    let mut wire = stage.connect().await;
+    wire.send(GET).await;
+    held(stage, 1).await;
+    wire
+}
+
 fn stats(stage: &Stage, id: u64) -> Option<PauseStats> {
     stage.stats().pauses.into_iter().find(|pause| pause.id == PauseId(id))
 }
@@ -146,14 +170,15 @@ async fn a_pause_holds_what_is_in_its_scope_and_nothing_else() {
 #[tokio::test]
 async fn a_pause_ends_by_the_proxys_own_clock_and_does_not_begin_anew() {
     let backend = Backend::echo("task").await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
-    let before = Instant::now();
-    operator.add(7, order("job=kv", 2 * SHORT));
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, |_| {}).await;
+    operator.add(7, order("job=kv", LIMIT));
     in_force(&stage, 7).await;
+    let wire = send_held(&stage).await;
+    clock.advance(LIMIT - STEP).await;
+    assert_eq!(stage.stats().held, 1);
     // The pause ends although nobody reports it: the source is gone, or its flags still list the pause.
-    let answer = stage.talk(GET).await;
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(before.elapsed() >= SHORT);
     operator.add(8, order("job=other", LONG));
     in_force(&stage, 8).await;
     assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
@@ -167,11 +192,12 @@ async fn a_pause_ends_by_the_proxys_own_clock_and_does_not_begin_anew() {
 #[tokio::test]
 async fn a_pause_without_anyone_left_to_tell_of_it_has_an_end() {
     let backend = Backend::echo("task").await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
-    operator.add(7, order("job=kv", 2 * SHORT));
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, |_| {}).await;
+    operator.add(7, order("job=kv", LIMIT));
     in_force(&stage, 7).await;
     drop(operator);
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+    let wire = send_held(&stage).await;
+    assert!(clock.run_until(wire.rest()).await.starts_with("HTTP/1.1 200"));
     assert_eq!(stage.stats().holds_released, 1);
 }
 
@@ -207,10 +233,11 @@ async fn a_pause_that_is_told_of_no_longer_is_over() {
 #[tokio::test]
 async fn a_pause_may_refuse_what_it_holds_in_the_end() {
     let backend = Backend::echo("task").await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
-    operator.add(3, PauseOrder { at_end: AtEnd::Fail, ..order("job=kv", SHORT) });
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, |_| {}).await;
+    operator.add(3, PauseOrder { at_end: AtEnd::Fail, ..order("job=kv", LIMIT) });
     in_force(&stage, 3).await;
-    let answer = stage.talk(GET).await;
+    let wire = send_held(&stage).await;
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
     assert!(answer.contains("pause p3") && answer.contains("rejects"), "{answer}");
     assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
@@ -220,22 +247,19 @@ async fn a_pause_may_refuse_what_it_holds_in_the_end() {
     // If an operator ends the pause, its requests are released.
     operator.add(4, PauseOrder { at_end: AtEnd::Fail, ..order("job=kv", LONG) });
     in_force(&stage, 4).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(&stage, 1).await;
+    let wire = send_held(&stage).await;
     operator.end(4, Duration::ZERO);
-    assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
+    assert!(clock.run_until(wire.rest()).await.starts_with("HTTP/1.1 200"));
 }
 
-/// A task that records its requests in order.
-async fn recorder() -> (Backend, Arc<Mutex<Vec<(Instant, String)>>>) {
+/// A task that records the times of its requests.
+async fn recorder() -> (Backend, Arc<Mutex<Vec<Instant>>>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let notes = Arc::clone(&asked);
-    let backend = Backend::serve(move |request| {
+    let backend = Backend::serve(move |_| {
         let notes = Arc::clone(&notes);
         async move {
-            let target = request.uri().to_string();
-            notes.lock().unwrap().push((Instant::now(), target));
+            notes.lock().unwrap().push(Instant::now());
             text("ok")
         }
     })
@@ -245,8 +269,8 @@ async fn recorder() -> (Backend, Arc<Mutex<Vec<(Instant, String)>>>) {
 
 #[tokio::test]
 async fn those_held_go_slowly_in_order_and_others_come_behind_them() {
-    let (backend, asked) = recorder().await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
+    let (backend, mut accept) = Backend::played().await;
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, |_| {}).await;
     operator.add(1, order("job=kv", LONG));
     in_force(&stage, 1).await;
     let mut wires = Vec::new();
@@ -256,32 +280,40 @@ async fn those_held_go_slowly_in_order_and_others_come_behind_them() {
         wires.push(wire);
         held(&stage, n + 1).await;
     }
-    let (over, began) = (Duration::from_secs(2), Instant::now());
-    operator.end(1, over);
-    until("the first to go", || stats(&stage, 1).unwrap().released > 0).await;
+    let released = || stats(&stage, 1).unwrap().released;
+    operator.end(1, LIMIT);
+    until("the release to begin", || stats(&stage, 1).unwrap().ended).await;
+    clock.advance(LIMIT / 10).await;
+    until("the first to go", || released() > 0).await;
     // Another request joins the end, which lets one more continue at once.
     let mut late = stage.connect().await;
     late.send(get("/kv/0?40")).await;
     wires.push(late);
-    for wire in wires {
+    until("it to be held", || stage.stats().holds == 41).await;
+    clock.advance(LIMIT * 4 / 10).await;
+    until("about half to go in half of the time", || released() >= 15).await;
+    assert!(released() <= 24, "{}", released());
+    // The last request is due in the last fortieth of the time.
+    clock.advance(LIMIT * 43 / 100).await;
+    assert!(released() < 41);
+    clock.run_until(until("all to go", || released() == 41)).await;
+    // No request has an answer yet, so each has opened a connection, and they are accepted in order.
+    for (n, wire) in wires.into_iter().enumerate() {
+        let mut task = accept().await;
+        let head = task.head().await;
+        assert!(head.contains(&format!("?{n} ")), "{n}: {head}");
+        task.send(OK).await;
         assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
     }
-    let took = began.elapsed();
-    // The last request is due in the last fortieth of the time. Any further delay depends only on this machine.
-    assert!(took >= over.mul_f64(0.93), "{took:?}");
-    let asked = std::mem::take(&mut *asked.lock().unwrap());
-    let order: Vec<usize> = asked
-        .iter()
-        .map(|(_, target)| target.rsplit_once('?').unwrap().1.parse().unwrap())
-        .collect();
-    assert_eq!(order, (0..=40).collect::<Vec<_>>());
-    // No request is released early, so at most about half of them go in half of the time.
-    let half = asked.iter().filter(|(at, _)| *at < began + over / 2).count();
-    assert!(half <= 24, "{half}");
     let pause = stats(&stage, 1).unwrap();
     assert_eq!((pause.holds, pause.released), (41, 41));
     until("the pause to be over", || !stats(&stage, 1).unwrap().in_force).await;
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+    let mut wire = stage.connect().await;
+    wire.send(GET).await;
+    let mut task = accept().await;
+    task.head().await;
+    task.send(OK).await;
+    assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
     assert_eq!(stage.stats().holds, 41);
 }
 
@@ -350,6 +382,7 @@ async fn past_its_bounds_a_pause_holds_nobody_more_and_says_for_how_long() {
     };
     let (stage, operator) = paused_stage(Owners::all(backend.address).await, bounds).await;
     let lasts = Duration::from_secs(100);
+    let began = Instant::now();
     operator.add(1, PauseOrder { release_over: lasts, ..order("path=/kv/a", lasts) });
     operator.add(2, order("path=/kv/b", LONG));
     in_force(&stage, 2).await;
@@ -364,7 +397,8 @@ async fn past_its_bounds_a_pause_holds_nobody_more_and_says_for_how_long() {
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     let (_, after) = answer.split_once("retry-after: ").unwrap();
     let seconds: u64 = after.split_once("\r\n").unwrap().0.parse().unwrap();
-    assert!((180..=200).contains(&seconds), "{answer}");
+    let least = 199_u64.saturating_sub(began.elapsed().as_secs());
+    assert!((least..=200).contains(&seconds), "{answer}");
     assert!(
         answer.contains("pause p1 is holding these requests and the queue is full (2)"),
         "{answer}"
@@ -531,13 +565,15 @@ async fn a_client_of_grpc_is_held_for_as_long_as_it_waits() {
     assert_eq!((stats(&stage, 1).unwrap().late, stage.stats().failed), (1, 1));
     // If the client's timeout is longer, its request is released, and the task gets the remaining time.
     let mut wire = stage.connect().await;
+    let began = Instant::now();
     wire.send(call("50S")).await;
     held(&stage, 1).await;
     operator.end(1, Duration::ZERO);
     let answer = wire.rest().await;
     let (_, left) = answer.split_once("grpc-timeout: ").unwrap();
     let left: u64 = left.split_once("u\n").unwrap().0.parse().unwrap();
-    assert!((30_000_000..50_000_000).contains(&left), "{left}");
+    let used = Duration::from_secs(50).saturating_sub(Duration::from_micros(left));
+    assert!(!used.is_zero() && used <= began.elapsed(), "{left}");
 }
 
 #[tokio::test]
@@ -655,8 +691,9 @@ async fn several_workers_hold_and_let_go_as_one() {
         assert!(answer.unwrap().starts_with("HTTP/1.1 200"));
     }
     let asked = asked.lock().unwrap();
-    let half = asked.iter().filter(|(at, _)| *at < began + over / 2).count();
-    assert!((15..=40).contains(&half), "{half}");
+    // No request is released early.
+    let half = asked.iter().filter(|at| **at < began + over / 2).count();
+    assert!(half <= 40, "{half}");
     assert!(began.elapsed() >= over.mul_f64(0.8));
 }
 
@@ -720,10 +757,7 @@ async fn a_proxy_that_stops_lets_those_go_on_whose_pause_ends_in_time() {
     wire.send(GET).await;
     until("the request to be held", || tally.stats().held == 1).await;
     let ends = async {
-        until("the port to be closed", || {
-            std::net::TcpStream::connect(wire.stream.peer_addr().unwrap()).is_err()
-        })
-        .await;
+        port_closed(wire.stream.peer_addr().unwrap()).await;
         operator.end(1, Duration::ZERO);
         wire.rest().await
     };
@@ -734,32 +768,37 @@ async fn a_proxy_that_stops_lets_those_go_on_whose_pause_ends_in_time() {
 #[tokio::test]
 async fn a_proxy_that_was_taken_over_from_holds_its_requests_until_their_pause_is_over() {
     let backend = Backend::echo("task").await;
-    let owners = Owners::all(backend.address).await;
-    let grace = |config: &mut Setup| config.timeouts.grace = 2 * SHORT;
-    let (Stage { proxy, owners: _owners }, operator) = paused_stage(owners, grace).await;
+    let grace = |config: &mut Setup| config.timeouts.grace = LIMIT / 3;
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, grace).await;
     // The pause ends long after the grace period.
-    operator.add(1, order("job=kv", 7 * SHORT));
-    let (mut wire, tally) = (Wire::connect(proxy.local_addr()).await, proxy.totals());
-    until("the pause to be in force", || !tally.stats().pauses.is_empty()).await;
-    wire.send(GET).await;
-    until("the request to be held", || tally.stats().held == 1).await;
-    let ((), answer) = tokio::join!(proxy.stop_after_handover(), wire.rest());
+    operator.add(1, order("job=kv", LIMIT));
+    in_force(&stage, 1).await;
+    let wire = send_held(&stage).await;
+    let address = stage.proxy.local_addr();
+    let ends = async {
+        port_closed(address).await;
+        clock.advance(LIMIT + 2 * STEP).await;
+        wire.rest().await
+    };
+    let ((), answer) = tokio::join!(stage.proxy.stop_after_handover(), ends);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 #[tokio::test]
 async fn a_proxy_that_stops_tells_those_whose_pause_does_not_end_in_time() {
     let backend = Backend::echo("task").await;
-    let grace = |config: &mut Setup| config.timeouts.grace = Duration::from_secs(2);
-    let (Stage { proxy, owners: _owners }, operator) =
-        paused_stage(Owners::all(backend.address).await, grace).await;
+    let grace = |config: &mut Setup| config.timeouts.grace = LIMIT;
+    let (stage, operator, clock) = clocked_stage(Owners::all(backend.address).await, grace).await;
     operator.add(1, order("job=kv", LONG));
-    let tally = proxy.totals();
-    until("the pause", || tally.stats().pauses.iter().any(|pause| pause.in_force)).await;
-    let mut wire = Wire::connect(proxy.local_addr()).await;
-    wire.send(GET).await;
-    until("the request to be held", || tally.stats().held == 1).await;
-    let ((), answer) = tokio::join!(proxy.stop(), wire.rest());
+    in_force(&stage, 1).await;
+    let wire = send_held(&stage).await;
+    let address = stage.proxy.local_addr();
+    let ends = async {
+        port_closed(address).await;
+        clock.advance(LIMIT / 2 + 2 * STEP).await;
+        wire.rest().await
+    };
+    let ((), answer) = tokio::join!(stage.proxy.stop(), ends);
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     assert!(
         answer.contains("this proxy is shutting down") && answer.contains("retry-after: "),

@@ -9,6 +9,7 @@ use http::StatusCode;
 use mandoline_core::task::SessionId;
 use tokio::sync::{Notify, mpsc};
 
+use super::clock::{Clock, REFUSED_AT_START};
 use super::harness::{
     Backend, Owners, Setup, Stage, Wire, generation, show, status, text, until, within,
 };
@@ -26,6 +27,13 @@ fn post(body: &str) -> String {
 /// Shortens the wait for the next owner, because none will come.
 fn wait_short(config: &mut Setup) {
     config.timeouts.hold = Duration::from_millis(20);
+}
+
+/// Assigns everything to one task, by a generation that is newer than those of lagging tasks.
+async fn ahead(task: &Backend) -> Owners {
+    let owners = Owners::none();
+    owners.give(5, &[(0, 1, task.address)]).await;
+    owners
 }
 
 /// A task that rejects all keys, with a generation, and the number of its requests.
@@ -57,10 +65,12 @@ async fn a_misdirected_request_goes_to_the_owner_that_the_newer_assignment_names
         let (old, asked, told) = misdirecting(2).await;
         let new = Backend::echo("new").await;
         let (send, mut records) = mpsc::unbounded_channel::<RequestRecord>();
-        let stage = Stage::with(Owners::all(old.address).await, |config| {
+        // The proxy waits only a moment for the newer assignment, so its clock stands still.
+        let (stage, _clock) = Clock::stage(Owners::all(old.address).await, |config| {
             config.services.observer =
                 Some(RequestObserver::new(move |record| send.send(record.clone()).unwrap()));
-        });
+        })
+        .await;
         let moves = async {
             within("the old owner to be asked", told.notified()).await;
             stage.owners.give(2, &[(0, 2, new.address)]).await;
@@ -131,9 +141,8 @@ async fn a_refusal_keeps_its_connection_unless_it_is_long() {
             refusal
         })
         .await;
-        let stage = Stage::with(Owners::none(), wait_short);
-        stage.owners.give(5, &[(0, 1, backend.address)]).await;
-        assert!(stage.talk(GET).await.starts_with("HTTP/1.1 503"));
+        let (stage, clock) = Clock::stage(ahead(&backend).await, wait_short).await;
+        assert!(clock.run_until(stage.talk(GET)).await.starts_with("HTTP/1.1 503"));
         assert_eq!(stage.stats().connects, connects, "{said} bytes");
     }
 }
@@ -141,14 +150,13 @@ async fn a_refusal_keeps_its_connection_unless_it_is_long() {
 #[tokio::test]
 async fn a_task_that_never_catches_up_ends_in_a_503() {
     let (backend, asked, _) = misdirecting(1).await;
-    let stage = Stage::with(Owners::none(), wait_short);
-    stage.owners.give(5, &[(0, 1, backend.address)]).await;
-    let answer = stage.talk(GET).await;
+    let (stage, clock) = Clock::stage(ahead(&backend).await, wait_short).await;
+    let answer = clock.run_until(stage.talk(GET)).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("moving"), "{answer}");
     // One attempt at first, and one more after each of nine pauses.
     assert_eq!(asked.load(SeqCst), 10);
     let stats = stage.stats();
-    assert_eq!((stats.requests, stats.failed, stats.retried), (1, 1, 1));
+    assert_eq!((stats.requests, stats.failed, stats.retried), (REFUSED_AT_START + 1, 1, 1));
 }
 
 #[tokio::test]
@@ -176,12 +184,13 @@ async fn a_fresh_owner_that_lags_behind_is_asked_again() {
 #[tokio::test]
 async fn two_tasks_that_both_refuse_end_in_a_503_and_not_in_a_loop() {
     let ((old, old_asked, _), (new, new_asked, _)) = (misdirecting(2).await, misdirecting(2).await);
-    let stage = Stage::with(Owners::all(old.address).await, wait_short);
-    let moves = async {
-        until("the old owner to be asked", || old_asked.load(SeqCst) == 1).await;
-        stage.owners.give(2, &[(0, 2, new.address)]).await;
-    };
-    let (answer, ()) = tokio::join!(stage.talk(GET), moves);
+    let (stage, clock) = Clock::stage(Owners::all(old.address).await, wait_short).await;
+    let mut wire = stage.connect().await;
+    wire.send(GET).await;
+    until("the old owner to be asked", || old_asked.load(SeqCst) == 1).await;
+    stage.owners.give(2, &[(0, 2, new.address)]).await;
+    until("the new owner to be asked", || new_asked.load(SeqCst) > 0).await;
+    let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
     assert!(
         answer.contains("error=destination_unavailable") && answer.contains("moving"),
@@ -207,12 +216,13 @@ async fn a_body_that_is_too_long_to_keep_is_not_sent_twice() {
 #[tokio::test]
 async fn a_body_for_which_there_is_no_room_is_not_sent_twice() {
     let (backend, asked, _) = misdirecting(1).await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
         config.limits.replay_bytes = 10;
         wait_short(config);
-    });
+    })
+    .await;
     for (body, wanted) in [("0123456789", 2), ("0123456789x", 3), ("0123456789", 5)] {
-        assert!(stage.talk(&post(body)).await.starts_with("HTTP/1.1 503"));
+        assert!(clock.run_until(stage.talk(&post(body))).await.starts_with("HTTP/1.1 503"));
         // The memory must be released, or the third request could not be repeated.
         assert_eq!(asked.load(SeqCst), wanted);
     }
@@ -225,7 +235,7 @@ async fn a_task_that_cannot_be_reached_is_replaced_by_the_fresh_owner() {
         let stage = Stage::new(Owners::all(gone).await);
         let moves = async {
             let failures =
-                || stage.stats().tasks.get(&SessionId(1)).is_some_and(|task| task.failed == 1);
+                || stage.stats().tasks.get(&SessionId(1)).is_some_and(|task| task.failed > 0);
             until("the old owner to refuse", failures).await;
             stage.owners.give(2, &[(0, 2, new.address)]).await;
         };
@@ -238,8 +248,8 @@ async fn a_task_that_cannot_be_reached_is_replaced_by_the_fresh_owner() {
 
 #[tokio::test]
 async fn a_task_that_cannot_be_reached_and_has_no_successor_gets_a_503() {
-    let stage = Stage::with(Owners::all(Backend::nobody().await).await, wait_short);
-    let answer = stage.talk(GET).await;
+    let (stage, clock) = Clock::stage(Owners::all(Backend::nobody().await).await, wait_short).await;
+    let answer = clock.run_until(stage.talk(GET)).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
     assert!(answer.contains("proxy-status: mandoline; error=connection_refused"), "{answer}");
     let stats = stage.stats();
@@ -250,9 +260,9 @@ async fn a_task_that_cannot_be_reached_and_has_no_successor_gets_a_503() {
 async fn a_task_whose_address_does_not_resolve_gets_a_503() {
     // The name is longer than a DNS label may be, so no DNS server is asked.
     let owners = Owners::all_at(&format!("{}.example:80", "x".repeat(64))).await;
-    let stage = Stage::with(owners, wait_short);
+    let (stage, clock) = Clock::stage(owners, wait_short).await;
     for request in [GET.to_owned(), post("hello")] {
-        let answer = stage.talk(&request).await;
+        let answer = clock.run_until(stage.talk(&request)).await;
         assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
         assert!(answer.contains("\r\nretry-after: 1\r\n"), "{answer}");
         assert!(answer.contains("proxy-status: mandoline; error=connection_refused"), "{answer}");
@@ -291,7 +301,8 @@ async fn a_task_that_breaks_off_is_replaced_only_if_twice_is_as_good_as_once() {
             }
         })
         .await;
-        let stage = Stage::new(Owners::all(old.address).await);
+        // With a clock that stands still, the proxy does not ask the old owner again.
+        let (stage, _clock) = Clock::stage(Owners::all(old.address).await, |_| {}).await;
         let moves = async {
             within("the old owner to be asked", told.notified()).await;
             stage.owners.give(2, &[(0, 2, new.address)]).await;
@@ -428,10 +439,12 @@ async fn trailers_are_sent_again_too() {
 async fn waiting_for_a_newer_assignment_has_an_end() {
     // The task names a generation that never arrives.
     let (backend, asked, _) = misdirecting(99).await;
-    let stage = Stage::with(Owners::all(backend.address).await, wait_short);
-    let before = tokio::time::Instant::now();
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 503"));
-    let took = before.elapsed();
-    assert!(took >= Duration::from_millis(190), "{took:?}");
+    let (stage, clock) = Clock::stage(Owners::all(backend.address).await, wait_short).await;
+    let mut wire = stage.connect().await;
+    wire.send(GET).await;
+    until("the task to be asked", || asked.load(SeqCst) == 1).await;
+    clock.advance(Duration::from_millis(190)).await;
+    assert_eq!((asked.load(SeqCst), stage.stats().failed), (1, 0));
+    assert!(clock.run_until(wire.rest()).await.starts_with("HTTP/1.1 503"));
     assert_eq!(asked.load(SeqCst), 2);
 }

@@ -11,7 +11,8 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{accept_async, client_async};
 
-use super::harness::{Backend, Owners, Setup, Stage, Wire, until, within};
+use super::clock::{Clock, LIMIT};
+use super::harness::{Backend, Owners, Setup, Stage, Wire, port_closed, until, within};
 use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 use crate::explain::explain_request::ExplainRequest;
 use crate::request_record::{RequestObserver, RequestOutcome, RequestRecord};
@@ -270,41 +271,42 @@ async fn only_what_a_route_names_is_asked_for() {
 async fn a_tunnel_in_which_nobody_says_anything_ends() {
     let backend = echo().await;
     let mut records = None;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.tunnel = Duration::from_millis(300);
+    let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
+        config.timeouts.tunnel = LIMIT;
         records = Some(observed(config));
-    });
+    })
+    .await;
     let mut wire = open(&stage).await;
     // A tunnel with traffic lives longer than the timeout.
-    let mut every = tokio::time::interval(Duration::from_millis(20));
-    for _ in 0..30 {
-        every.tick().await;
+    for _ in 0..6 {
+        clock.advance(LIMIT / 2).await;
         says(&mut wire, "x").await;
     }
     assert_eq!(stage.stats().tunnels, 1);
-    assert_eq!(wire.rest().await, "");
+    assert_eq!(clock.run_until(wire.rest()).await, "");
     until("the tunnel to end", || stage.stats().answered == 1).await;
     assert_eq!(stage.stats().tunnels_silent, 1);
     let records = records.unwrap();
     let records = records.lock().unwrap();
-    assert_eq!((records[0].status, records[0].bytes_out), (Some(101), 30));
+    assert_eq!((records[0].status, records[0].bytes_out), (Some(101), 6));
 }
 
 #[tokio::test]
 async fn a_proxy_that_stops_lets_tunnels_end_and_cuts_those_that_do_not() {
     let backend = echo().await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.grace = Duration::from_secs(2);
-    });
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.grace = LIMIT).await;
     let (mut ends, mut stays) = (open(&stage).await, open(&stage).await);
     let tally = stage.proxy.totals();
+    let address = stage.proxy.local_addr();
     let stopping = tokio::spawn(stage.proxy.stop());
-    until("the port to be closed", || tally.stats().connections == 2).await;
+    port_closed(address).await;
+    clock.advance(LIMIT / 2).await;
     says(&mut ends, "still here").await;
     ends.stream.shutdown().await.unwrap();
     assert_eq!(ends.rest().await, "");
     says(&mut stays, "still here").await;
-    assert_eq!(stays.rest().await, "");
+    assert_eq!(clock.run_until(stays.rest()).await, "");
     within("the proxy to stop", stopping).await.unwrap();
     let stats = tally.stats();
     assert_eq!((stats.answered, stats.tunnels, stats.tunnels_cut), (2, 0, 1));
