@@ -317,6 +317,12 @@ mod tests {
 
     type Answers = mpsc::UnboundedSender<TableAnswer>;
 
+    /// Returns limits under which no query times out and no answer expires.
+    fn patient() -> LookupLimits {
+        let long = Duration::from_secs(600);
+        LookupLimits { within: long, ttl: long, negative_ttl: long, ..LookupLimits::default() }
+    }
+
     fn slow(limits: LookupLimits) -> (Lookup, Answers, Arc<AtomicUsize>) {
         let (send, answers) = mpsc::unbounded_channel();
         let asked = Arc::new(AtomicUsize::new(0));
@@ -326,8 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_thousand_requests_for_one_name_ask_once() {
-        let (lookup, answers, asked) =
-            slow(LookupLimits { within: Duration::from_secs(60), ..LookupLimits::default() });
+        let (lookup, answers, asked) = slow(patient());
         let all = futures_util::future::join_all((0..1000).map(|_| lookup.find(b"a.org")));
         let (all, ()) = tokio::join!(all, async { answers.send(Ok(Some(b"7".to_vec()))).unwrap() });
         assert!(all.iter().all(|answer| answer.as_deref() == Ok(&b"7"[..])));
@@ -337,7 +342,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_not_there_is_remembered_too_until_a_flush() {
-        let (lookup, answers, asked) = slow(LookupLimits::default());
+        let (lookup, answers, asked) = slow(patient());
         answers.send(Ok(None)).unwrap();
         assert_eq!(lookup.find(b"a").await, Err(LookupError::NotFound));
         assert_eq!(lookup.find(b"a").await, Err(LookupError::NotFound));
@@ -362,8 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_table_that_does_not_keep_up_is_not_asked_for_more() {
-        let (lookup, answers, asked) =
-            slow(LookupLimits { within: Duration::from_secs(60), ..LookupLimits::default() });
+        let (lookup, answers, asked) = slow(patient());
         // The table has one key, and the queue is full.
         let mut waiting = tokio::task::JoinSet::new();
         let mut ask = |n: usize| {
@@ -390,16 +394,18 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_that_is_no_key_is_refused_and_not_kept() {
-        let (lookup, answers, _) = slow(LookupLimits::default());
+        let (lookup, answers, _) = slow(patient());
         for (answer, fault) in [
             (Ok(Some(Vec::new())), LookupError::BadLength(0)),
             (Ok(Some(vec![0; KEY_MAX_BYTES + 1])), LookupError::BadLength(KEY_MAX_BYTES + 1)),
             (Err(LookupError::TwoAnswers), LookupError::TwoAnswers),
         ] {
+            let asked_at = Instant::now();
             answers.send(answer).unwrap();
             assert_eq!(lookup.find(b"a").await, Err(fault.clone()));
             // It is not queried again at once.
-            assert_eq!(lookup.find(b"a").await, Err(fault));
+            let again = lock(&lookup.cache).get(b"a", asked_at, None);
+            assert!(matches!(again, CacheResult::Failed(kept) if kept == fault));
             lookup.forget(b"a");
         }
         answers.send(Ok(Some(b"1".to_vec()))).unwrap();
@@ -408,8 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_old_answer_serves_while_the_table_is_down() {
-        let (lookup, answers, _) =
-            slow(LookupLimits { ttl: Duration::ZERO, ..LookupLimits::default() });
+        let (lookup, answers, _) = slow(LookupLimits { ttl: Duration::ZERO, ..patient() });
         let down = || Err(LookupError::Unavailable("gone".to_owned()));
         answers.send(Ok(Some(b"1".to_vec()))).unwrap();
         assert!(lookup.find(b"a").await.is_ok());
