@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
 use super::kit::{Cluster, PATIENCE, apply, until};
@@ -9,8 +10,12 @@ use super::relay::Network;
 use crate::raft::config::{SnapshotSchedule, Timings};
 
 async fn apart(count: usize, delay: Duration) -> Cluster {
+    apart_with(count, delay, Timings::default()).await
+}
+
+async fn apart_with(count: usize, delay: Duration, timings: Timings) -> Cluster {
     let mut cluster = Cluster::prepare(count, SnapshotSchedule::default());
-    cluster.timings = Timings::default();
+    cluster.timings = timings;
     cluster.keep_disks_in_memory();
     cluster.network = Some(Network::new(&cluster.places, delay));
     for at in 0..count {
@@ -21,7 +26,7 @@ async fn apart(count: usize, delay: Duration) -> Cluster {
 
 /// Starts nodes at this distance, twice. With the usual timeouts they would abandon each vote before its answer
 /// arrives, so they would never have a leader.
-async fn led_at(delay: Duration) -> Cluster {
+async fn led_at(delay: Duration) {
     let round_trip = 2 * delay;
     let mut cluster = apart(3, delay).await;
     cluster.propose(apply("a")).await;
@@ -37,7 +42,6 @@ async fn led_at(delay: Duration) -> Cluster {
     let all_fit = || cluster.running().all(|(_, node)| fit(node.consensus.node.raft.timings()));
     until("timings that fit the distance", all_fit).await;
     has_a_leader_that_stays(&cluster, round_trip).await;
-    cluster
 }
 
 /// Waits for a leader that stays for two election timeouts, without commands between its heartbeats. If the timeouts
@@ -68,12 +72,43 @@ async fn nodes_150_ms_apart_have_a_leader_that_stays() {
 }
 
 #[tokio::test]
-async fn nodes_300_ms_apart_have_a_leader_that_stays_and_agree_in_one_round_trip() {
-    let delay = Duration::from_millis(300);
-    let cluster = led_at(delay).await;
-    // A busy machine delays some commands. If each needed a second round trip, none would be done in time.
-    let agreed = async { while timeout(4 * delay, cluster.propose(apply("a"))).await.is_err() {} };
-    timeout(PATIENCE, agreed).await.expect("waited for a command that takes one round trip");
+async fn nodes_300_ms_apart_have_a_leader_that_stays() {
+    led_at(Duration::from_millis(300)).await;
+}
+
+#[tokio::test]
+async fn a_command_takes_one_round_trip() {
+    // No heartbeat is due and no call times out during the test.
+    let timings = Timings {
+        heartbeat: 2 * PATIENCE,
+        election_min: 10 * PATIENCE,
+        election_max: 20 * PATIENCE,
+        proposal_timeout: PATIENCE,
+    };
+    let cluster = apart_with(3, Duration::ZERO, timings).await;
+    cluster.propose(apply("a")).await;
+    cluster.all_have("a", 1).await;
+    let led = cluster.leader().await;
+    let followers = [(led + 1) % 3, (led + 2) % 3];
+    let network = cluster.network.as_ref().unwrap();
+    let last_entry = |at| {
+        let metrics = cluster.node(at).consensus.node.raft.current().unwrap().metrics();
+        metrics.borrow_watched().last_log_index
+    };
+    let before = last_entry(led);
+    // Data passes only to the followers at first, and then only back.
+    for follower in followers {
+        network.set_open(&cluster.places, follower, led, false);
+    }
+    let turn_round = async {
+        until("the entry to arrive", || followers.iter().all(|at| last_entry(*at) > before)).await;
+        for follower in followers {
+            network.set_open(&cluster.places, led, follower, false);
+            network.set_open(&cluster.places, follower, led, true);
+        }
+    };
+    let (applied, ()) = tokio::join!(cluster.node(led).propose(apply("a")), turn_round);
+    applied.unwrap();
 }
 
 #[tokio::test]

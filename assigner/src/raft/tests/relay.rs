@@ -1,4 +1,4 @@
-//! The network between nodes. There is one relay for each direction between two nodes, with a delay and a switch.
+//! The network between nodes. There is one relay for each direction between two nodes, with a delay and switches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,9 @@ pub(crate) struct Network {
 #[derive(Clone)]
 struct Way {
     relay: String,
-    open: Arc<watch::Sender<bool>>,
+    /// Whether data passes to the target, and back to the caller.
+    calls: watch::Sender<bool>,
+    replies: watch::Sender<bool>,
 }
 
 impl Network {
@@ -44,9 +46,10 @@ impl Network {
                 let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
                 listener.set_nonblocking(true).unwrap();
                 let relay = listener.local_addr().unwrap().to_string();
-                let open = Arc::new(watch::Sender::new(true));
-                runtime.spawn(relay_all(listener, to.clone(), delay, open.clone()));
-                ways.insert((from, to), Way { relay, open });
+                let open = || watch::Sender::new(true);
+                let way = Way { relay, calls: open(), replies: open() };
+                runtime.spawn(relay_all(listener, to.clone(), delay, way.clone()));
+                ways.insert((from, to), way);
             }
         }
         Self { ways, runtime: Some(runtime) }
@@ -66,9 +69,15 @@ impl Network {
 
     /// Stops all data between two places. It waits, as if it was lost and sent again.
     pub(crate) fn cut(&self, places: &[Place], one: usize, other: usize) {
-        for (from, to) in [(one, other), (other, one)] {
-            self.ways[&(from, places[to].member.peer.clone())].open.send_replace(false);
-        }
+        self.set_open(places, one, other, false);
+        self.set_open(places, other, one, false);
+    }
+
+    /// Stops or resumes the data from one place to another. The opposite direction stays as it is.
+    pub(crate) fn set_open(&self, places: &[Place], from: usize, to: usize, is_open: bool) {
+        let way = |caller, target: usize| &self.ways[&(caller, places[target].member.peer.clone())];
+        way(from, to).calls.send_replace(is_open);
+        way(to, from).replies.send_replace(is_open);
     }
 }
 
@@ -80,22 +89,17 @@ impl Drop for Network {
     }
 }
 
-async fn relay_all(
-    listener: std::net::TcpListener,
-    to: String,
-    delay: Duration,
-    open: Arc<watch::Sender<bool>>,
-) {
+async fn relay_all(listener: std::net::TcpListener, to: String, delay: Duration, way: Way) {
     let listener = TcpListener::from_std(listener).unwrap();
     while let Ok((near, _)) = listener.accept().await {
-        let (to, open) = (to.clone(), open.clone());
+        let (to, way) = (to.clone(), way.clone());
         tokio::spawn(async move {
             let Ok(far) = TcpStream::connect(to).await else { return };
             near.set_nodelay(true).unwrap();
             far.set_nodelay(true).unwrap();
             let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
-            let there = carry(near_in, far_out, delay, open.subscribe());
-            let back = carry(far_in, near_out, delay, open.subscribe());
+            let there = carry(near_in, far_out, delay, way.calls.subscribe());
+            let back = carry(far_in, near_out, delay, way.replies.subscribe());
             tokio::join!(there, back);
         });
     }
