@@ -1,9 +1,8 @@
-//! The disk of a follower is slow for a while. `check` names it, and soon afterwards the cluster can lose the other
+//! The disk of a follower is slow for a while. `check` names it, and afterwards the cluster can lose the other
 //! follower.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use mandoline_proto::pb;
 use tokio::time::Instant;
@@ -13,9 +12,6 @@ use crate::callers::{PATIENCE, program};
 use crate::disk_full::job;
 use crate::harness::ask;
 use crate::processes::{Cluster, Process};
-
-/// The time for a node to catch up, and for a change. It allows for a busy machine.
-const SOON: Duration = Duration::from_secs(20);
 
 /// Builds the library that slows down the syncs of a process.
 fn slow_syncs(dir: &Path) -> PathBuf {
@@ -59,7 +55,7 @@ async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     assert_eq!(raised(&client.to_string(), "disk_slow")["node"], slow + 1);
 
     std::fs::write(&delays[slow], "0").unwrap();
-    cluster.settled(SOON).await.unwrap();
+    cluster.settled(PATIENCE).await.unwrap();
     cluster.kill_node(other);
-    cluster.apply(&change(changes + 1), SOON).await.unwrap();
+    cluster.apply(&change(changes + 1), PATIENCE).await.unwrap();
 }

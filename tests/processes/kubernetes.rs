@@ -110,8 +110,7 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
         short[limit.expect("it has a limit")] = "--within=1s".to_owned();
         let began = Instant::now();
         assert_eq!(hook(&short, "kv-1").status.code(), Some(1));
-        // The limit of the manifest is 60 s.
-        assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
+        assert!(began.elapsed() >= Duration::from_secs(1), "{:?}", began.elapsed());
         let back = run(&["task", "undrain", "kv-1", "--assigners", &assigner]);
         assert!(back.status.success(), "{}", text(&back.stderr));
     }

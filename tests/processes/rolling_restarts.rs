@@ -6,7 +6,6 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_proto::pb;
 use serde_json::Value;
-use tokio::time::Instant;
 
 use crate::callers::{Callers, PATIENCE, assert_none, program};
 use crate::harness;
@@ -100,19 +99,17 @@ async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_task_does_not_wait_for_nobody() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
+    let mut cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&pb::JobSpec::from(&job()), PATIENCE).await.unwrap();
+    // A task that waited for another to take over its slices would not end during this test.
+    cluster.access.task_flags.push("--grace=1h".to_owned());
     let mut task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, PATIENCE).await.unwrap();
-    let told = Instant::now();
     task.process.terminate().unwrap();
     let ended = task.process.wait_ended(PATIENCE).await.unwrap();
-    let took = told.elapsed();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
     let said = task.process.log_tail();
     assert!(said.contains("slices that no other task took over"), "{said}");
-    // A task that waits for another to take over its slices waits for its whole grace period.
-    assert!(took < Duration::from_secs(25), "it took {took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
