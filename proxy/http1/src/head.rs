@@ -2,12 +2,14 @@
 
 use std::cell::RefCell;
 use std::mem::MaybeUninit;
+use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode, Uri, Version};
 use httparse::{Header, ParserConfig, Status};
-use memchr::{memchr, memchr_iter};
+use memchr::memchr;
+use memchr::memmem::Finder;
 
 use crate::encode::percent_encode;
 use crate::framing::{self, BodyLength};
@@ -123,8 +125,8 @@ impl HeadReader {
         read.map(Some)
     }
 
-    /// Takes the next head off the buffer, with its empty line. Looks at each byte once, so that a head that comes byte
-    /// by byte costs no more than one that comes at once.
+    /// Takes the next head off the buffer, with its empty line. The search continues where it
+    /// stopped, so that a head that comes byte by byte costs no more than one that comes at once.
     fn next(
         &mut self,
         buffer: &mut BytesMut,
@@ -154,12 +156,15 @@ impl HeadReader {
 
 /// Returns the length of a head with its empty line.
 fn head_length(buffer: &[u8]) -> Option<usize> {
-    memchr_iter(b'\n', buffer).find_map(|place| match buffer[place + 1..] {
-        [b'\r', b'\n', ..] => Some(place + 3),
-        [b'\n', ..] => Some(place + 2),
-        _ => None,
-    })
+    let length = HEAD_END.find(buffer).map(|place| place + 3);
+    let head = &buffer[..length.unwrap_or(buffer.len())];
+    BARE_HEAD_END.find(head).map(|place| place + 2).or(length)
 }
+
+/// The end of a line, and an empty line.
+static HEAD_END: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\n\r\n"));
+/// The same, but the empty line has no carriage return.
+static BARE_HEAD_END: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\n\n"));
 
 const BARE_LINE_FEED: &str =
     "a header line ends without a carriage return: end each line with CR LF";
