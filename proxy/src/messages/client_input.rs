@@ -30,7 +30,8 @@ pub(crate) struct ClientInput {
     buffers: Rc<BufferPool>,
     // Of the latest request.
     body: RefCell<BodyReader>,
-    has_body: Cell<bool>,
+    // True if that body may have enlarged the buffer.
+    has_long_body: Cell<bool>,
     // Bodies that are not dropped yet. That of an earlier request may go late.
     readers: Cell<usize>,
     // Wakes the connection when the body is over or has no reader.
@@ -136,7 +137,7 @@ impl ClientInput {
             received: RefCell::new(received),
             buffers: Rc::clone(buffers),
             body: RefCell::new(BodyReader::new(BodyLength::Exact(0))),
-            has_body: Cell::new(false),
+            has_long_body: Cell::new(false),
             readers: Cell::new(0),
             connection: Cell::new(None),
             behind: Cell::new(None),
@@ -171,12 +172,17 @@ impl ClientInput {
         self.body.borrow().is_over()
     }
 
-    /// Begins the body of a request.
-    pub(crate) fn begin_body(self: &Rc<Self>, length: BodyLength) -> Http1Body {
-        self.has_body.set(length != BodyLength::Exact(0));
+    /// Begins the body of a request. Returns `None` if it has none.
+    pub(crate) fn begin_body(self: &Rc<Self>, length: BodyLength) -> Option<Http1Body> {
+        let is_short =
+            matches!(length, BodyLength::Exact(bytes) if bytes <= HEAD_READ_BYTES as u64);
+        self.has_long_body.set(!is_short);
+        if length == BodyLength::Exact(0) {
+            return None;
+        }
         self.body.replace(BodyReader::new(length));
         self.readers.set(self.readers.get() + 1);
-        Http1Body(Rc::downgrade(self))
+        Some(Http1Body(Rc::downgrade(self)))
     }
 
     pub(crate) fn presence(self: &Rc<Self>) -> Presence {
@@ -234,7 +240,7 @@ impl ClientInput {
         let room = self.received.borrow().capacity();
         let read = match room {
             // Into the room behind the head, which still uses the buffer.
-            1..=HEAD_READ_BYTES if !self.has_body.get() => {
+            1..=HEAD_READ_BYTES if !self.has_long_body.get() => {
                 let stream = &mut *self.stream.borrow_mut();
                 poll_read_buf(Pin::new(stream), context, &mut *self.received.borrow_mut())
             }

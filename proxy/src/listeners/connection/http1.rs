@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use http::header::{self, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
-use mandoline_http1::framing::{BodyLength, keeps_alive};
+use mandoline_http1::framing::keeps_alive;
 use mandoline_http1::head::{HeadError, HeadLimits, HeadReader, RequestHead};
 use socket2::SockRef;
 use tokio::io::AsyncWrite;
@@ -239,11 +239,8 @@ impl<'a> BusyConnection<'a> {
         head: RequestHead,
         switch: Option<ProtocolSwitch>,
     ) -> impl Future<Output = Response<Download>> + use<> {
-        let body = match head.length {
-            BodyLength::Exact(0) => RequestBody::Empty,
-            length => RequestBody::Http1(self.input.begin_body(length)),
-        };
-        let mut request = Request::new(body);
+        let body = self.input.begin_body(head.length);
+        let mut request = Request::new(body.map_or(RequestBody::Empty, RequestBody::Http1));
         *request.method_mut() = head.method;
         *request.uri_mut() = head.target;
         *request.version_mut() = head.version;

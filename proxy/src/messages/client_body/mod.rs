@@ -336,7 +336,7 @@ mod tests {
         let stream = ClientStream::Left(socket);
         let stream = Rc::new(RefCell::new(stream));
         let input = Rc::new(ClientInput::new(&stream, BytesMut::from("abc"), &Rc::default()));
-        let source = RequestBody::Http1(input.begin_body(BodyLength::Exact(3)));
+        let source = RequestBody::Http1(input.begin_body(BodyLength::Exact(3)).unwrap());
         let body = ClientBody::new(source, &Rc::new(ByteBudget::new(100)), None, false);
         let [mut first, mut second] = [(); 2].map(|()| body.begin_upload().unwrap());
         let next = async |upload: &mut Upload| {
