@@ -54,19 +54,18 @@ impl HeaderSet {
     }
 
     fn add(&mut self, name: &HeaderName) {
-        match *name {
-            header::CONTENT_LENGTH => self.content_length = true,
-            header::TRANSFER_ENCODING => self.transfer_encoding = true,
-            header::EXPECT => self.expect = true,
-            header::TE => self.te = true,
-            header::VIA => self.via = true,
-            ref name if *name == SPILL => self.spill = true,
-            ref name => {
-                self.lookalike |= matches!(name.as_str(), "content_length" | "transfer_encoding");
-            }
+        match name.as_str() {
+            "content-length" => self.content_length = true,
+            "transfer-encoding" => self.transfer_encoding = true,
+            "content_length" | "transfer_encoding" => self.lookalike = true,
+            "expect" => self.expect = true,
+            "te" => self.te = true,
+            "via" => self.via = true,
+            other => self.spill |= other == SPILL.as_str(),
         }
     }
 }
+
 fn method(method: &Method) -> Result<(), ProxyError> {
     match *method {
         Method::CONNECT => Err(ProxyError::Method("CONNECT")),
