@@ -174,6 +174,7 @@ mod tests {
             "count: '1_000'\nhint: '1e3'\non: yes\nnames: a, b\nhost: *.a.org\n",
             "---\ncount: 1_000\nhint: 1_000.0\non: 'true'\nnames:\n- a\n- 'b'\nhost: \"*.a.org\"\n...\n",
             "\u{feff}count: 1000\r\nhint: 1000\r\non: on\r\nnames: [a, b]\r\nhost: '*.a.org'\r\n",
+            "--- &all\ncount: 1000\nhint: 1000\non: true\nnames: [a, b]\nhost: '*.a.org'\n",
             "<<: {count: 1000, on: true, names: [z]}\nhint: 1000\nnames: [a, b]\nhost: *.a.org\n",
         ] {
             assert_eq!(forms(text).value, plain.value, "{text}");
@@ -218,14 +219,22 @@ mod tests {
 
     #[test]
     fn a_file_that_repeats_itself_without_end_is_refused_at_once() {
-        use std::fmt::Write as _;
-        let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
-        for n in 1..12 {
-            let names = vec![format!("*a{}", n - 1); 9].join(", ");
-            writeln!(text, "a{n}: &a{n} [{names}]").unwrap();
+        // Each level is a list of aliases of the level before. The last level is the value of `field`.
+        let file = |first: &str, levels: usize, aliases: usize, field: &str| {
+            let level = |n| format!("a{n}: &a{n} [{}]", format!("*a{}, ", n - 1).repeat(aliases));
+            let later: Vec<String> = (1..=levels).map(level).collect();
+            format!("a0: &a0 {first}\n{}\n{field}: *a{levels}", later.join("\n"))
+        };
+        for (text, says) in [
+            (file("x", 6, 8, "b"), "has more than 250000 values"),
+            (file("x", 12, 9, "b"), "the aliases repeat more than 64 MiB"),
+            (file("[]", 12, 9, "<<"), "the aliases repeat more than 64 MiB"),
+            (file(&"x".repeat(100_000), 1, 100_000, "b"), "the aliases repeat more than 64 MiB"),
+            (file("[]", 40_000, 1, "<<"), "this alias stands for more than 255 levels"),
+        ] {
+            let failure = parse::<serde_json::Value>(&text, "a.yaml").unwrap_err().to_string();
+            assert!(failure.contains(says), "{failure}");
         }
-        let failure = parse::<serde_json::Value>(&text, "a.yaml").unwrap_err().to_string();
-        assert!(failure.contains("has more than 250000 values"), "{failure}");
         let deep = "[".repeat(100_000);
         assert!(parse::<serde_json::Value>(&deep, "a.yaml").is_err());
     }

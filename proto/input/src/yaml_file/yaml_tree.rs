@@ -30,6 +30,14 @@ pub(super) struct YamlField {
 
 /// The limit on values in a file, including those that its aliases repeat. It is far above any configuration.
 pub(super) const VALUES_MAX: usize = 250_000;
+/// The limit on what aliases repeat, since a short file can stand for any amount of text. It is
+/// 64 times the largest file.
+const REPEATED_MAX_BYTES: usize = 64 << 20;
+/// What a repeated value counts beside its text: about its size in memory.
+const VALUE_BYTES: usize = 32;
+/// The limit on the nesting of a repeated value, which keeps readers within their stack. The parser
+/// has the same limit for what is written out.
+const DEPTH_MAX: usize = 255;
 
 impl FilePosition {
     fn of(span: &Span) -> Self {
@@ -59,12 +67,13 @@ impl YamlNode {
 }
 
 /// Parses the only document of a text. An empty text becomes an empty value.
-pub(super) fn parse_tree(text: &str) -> Result<YamlNode, FileProblem> {
+pub(super) fn parse_tree(text: &str) -> Result<Rc<YamlNode>, FileProblem> {
     // A text with an asterisk in front, such as the host *.example.com, is an alias only if the file defines this
     // anchor.
     let options = options! { emit_unresolved_aliases: true, emit_comments: false };
     let events = Parser::new_from_str_with_options(text, options);
-    let mut grower = TreeBuilder { text, events, anchors: HashMap::new(), merged: 0 };
+    let mut grower =
+        TreeBuilder { text, events, anchors: HashMap::new(), merged: 0, repeated_bytes: 0 };
     let mut whole = None;
     loop {
         let (event, at) = grower.next()?;
@@ -89,7 +98,7 @@ pub(super) fn parse_tree(text: &str) -> Result<YamlNode, FileProblem> {
         at: FilePosition { line: 1, column: 1 },
         value: YamlValue::Text { text: String::new(), is_quoted: false },
     };
-    Ok(whole.and_then(Rc::into_inner).unwrap_or_else(nothing))
+    Ok(whole.unwrap_or_else(|| Rc::new(nothing())))
 }
 
 /// The parser's events, and the anchors so far.
@@ -98,6 +107,7 @@ struct TreeBuilder<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Rc<YamlNode>>,
     merged: usize,
+    repeated_bytes: usize,
 }
 
 impl<'a> TreeBuilder<'a> {
@@ -128,7 +138,10 @@ impl<'a> TreeBuilder<'a> {
             }
             Event::Alias(anchor) => {
                 let meant = self.anchors.get(&anchor).cloned();
-                return meant.ok_or_else(|| FileProblem::new("this alias refers to itself").at(at));
+                let meant =
+                    meant.ok_or_else(|| FileProblem::new("this alias refers to itself").at(at))?;
+                self.count_repeated(&meant, 0).map_err(|problem| problem.at(at))?;
+                return Ok(meant);
             }
             Event::SequenceStart(_, anchor, _) => (self.list()?, anchor),
             Event::MappingStart(_, anchor, _) => (self.fields()?, anchor),
@@ -139,6 +152,27 @@ impl<'a> TreeBuilder<'a> {
             self.anchors.insert(anchor, Rc::clone(&node));
         }
         Ok(node)
+    }
+
+    /// Counts a value that an alias repeats, and refuses it beyond a limit.
+    fn count_repeated(&mut self, node: &YamlNode, depth: usize) -> Result<(), FileProblem> {
+        self.repeated_bytes += VALUE_BYTES + node.text().map_or(0, str::len);
+        if self.repeated_bytes > REPEATED_MAX_BYTES {
+            let what = format!("the aliases repeat more than {} MiB", REPEATED_MAX_BYTES >> 20);
+            return Err(FileProblem::new(what).try_this("use fewer aliases, or shorter values"));
+        }
+        if depth > DEPTH_MAX {
+            let what = format!("this alias stands for more than {DEPTH_MAX} levels of values");
+            return Err(FileProblem::new(what).try_this("use fewer aliases within aliases"));
+        }
+        let count = |child: &Rc<YamlNode>| self.count_repeated(child, depth + 1);
+        match &node.value {
+            YamlValue::Text { .. } => Ok(()),
+            YamlValue::List(nodes) => nodes.iter().try_for_each(count),
+            YamlValue::Fields(fields) => {
+                fields.iter().flat_map(|field| [&field.name, &field.value]).try_for_each(count)
+            }
+        }
     }
 
     fn list(&mut self) -> Result<YamlValue, FileProblem> {
