@@ -2,6 +2,6 @@
 //! `mandoline_core::llm_router` decides where a request goes.
 
 pub mod server_load;
-mod usage;
+pub mod usage;
 pub mod job;
 pub mod request;

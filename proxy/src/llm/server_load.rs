@@ -24,7 +24,7 @@ async fn fetch(server: &Address, path: &str, tls: Option<&UpstreamTls>) -> Resul
 }
 
 /// Reads a page in the text format of Prometheus. Servers with several engines have a line for each.
-fn from_page(page: &str) -> Result<ServerLoad, String> {
+pub fn from_page(page: &str) -> Result<ServerLoad, String> {
     let mut reading = Reading::default();
     for line in page.lines() {
         let Some((name, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) else {
@@ -46,7 +46,7 @@ fn from_page(page: &str) -> Result<ServerLoad, String> {
 }
 
 /// Reads the forms `TEXT` and `JSON` of `endpoint-load-metrics`.
-pub(super) fn from_header(value: &str) -> Result<ServerLoad, String> {
+pub fn from_header(value: &str) -> Result<ServerLoad, String> {
     let mut reading = Reading::default();
     if let Some(json) = value.strip_prefix("JSON ") {
         let report: serde_json::Value = serde_json::from_str(json).unwrap_or_default();
@@ -117,9 +117,18 @@ impl Reading {
     }
 }
 
+/// Returns the number in a label. The value of another label may look like a list of labels.
 fn label(labels: &str, name: &str) -> Option<f64> {
-    let mut values = labels.split(['{', ',']).filter_map(|label| label.trim().strip_prefix(name));
-    values.find_map(|value| value.strip_prefix('='))?.trim_matches('"').parse().ok()
+    let unescaped = labels.replace(r"\\", "").replace("\\\"", "");
+    // Between the remaining quotes, names and values alternate.
+    let mut parts = unescaped.split('"');
+    loop {
+        let before = parts.next()?;
+        let value = parts.next()?;
+        if before.trim_matches(['{', ',', '=', ' ']) == name {
+            return value.parse().ok();
+        }
+    }
 }
 
 /// The beginnings of the names of metrics. A `:` or a `_` follows.
@@ -148,7 +157,7 @@ vllm:num_requests_waiting{engine="1",model_name="a b}"} 2.0
 vllm:num_requests_waiting_by_reason{reason="capacity"} 3.0
 vllm:num_requests_running{engine="0"} 5.0 1700000000
 vllm:kv_cache_usage_perc{engine="0"} 2.5e-1
-vllm:cache_config_info{mamba_block_size="4",block_size="16",num_gpu_blocks="1000",num_gpu_blocks_override="None"} 1.0"#;
+vllm:cache_config_info{model=",block_size=\"2\"\\",mamba_block_size="4",block_size="16",num_gpu_blocks="1000",num_gpu_blocks_override="None"} 1.0"#;
         let sglang = "sglang:num_queue_reqs{tp_rank=\"0\"} 3\r\nsglang:num_running_reqs 5\r\n\
             sglang:token_usage 0.25\r\nsglang:cache_config_info{num_pages=\"16000\",page_size=\"1\"} 1";
         let trtllm = "trtllm_num_requests_waiting 3\ntrtllm_num_requests_running 5\n\

@@ -8,13 +8,13 @@ use mandoline_core::text::parse_digits;
 
 /// The beginning and the end of an answer.
 #[derive(Debug, Default)]
-pub(super) struct UsageReader {
+pub struct UsageReader {
     kept: Vec<u8>,
 }
 
 impl UsageReader {
     /// Reads the next piece of the answer.
-    pub(super) fn read(&mut self, piece: &[u8]) {
+    pub fn read(&mut self, piece: &[u8]) {
         let (first, rest) =
             piece.split_at(HEAD_BYTES.saturating_sub(self.kept.len()).min(piece.len()));
         self.kept.extend_from_slice(first);
@@ -25,7 +25,7 @@ impl UsageReader {
     }
 
     /// Returns the tokens, if the answer has named them.
-    pub(super) fn usage(&self) -> Option<TokenUsage> {
+    pub fn usage(&self) -> Option<TokenUsage> {
         let text = String::from_utf8_lossy(&self.kept);
         let mut usages = text.rsplit("\"usage\":").take(text.matches("\"usage\":").count());
         let Some(last) = usages.next() else {
