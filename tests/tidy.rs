@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each other.
-const EDGES: [(&str, &[&str]); 19] = [
+const EDGES: [(&str, &[&str]); 20] = [
     ("core", &[]),
     ("proxy/http1", &[]),
     ("proxy/http2", &["proxy/http1"]),
@@ -74,6 +74,20 @@ const EDGES: [(&str, &[&str]); 19] = [
         ],
     ),
     ("examples", &["router-lib"]),
+    (
+        "fuzz",
+        &[
+            "core",
+            "proto/input",
+            "distributor",
+            "router-lib",
+            "proxy",
+            "proxy/http1",
+            "proxy/http2",
+            "proxy/lua",
+            "sim",
+        ],
+    ),
 ];
 
 fn root() -> PathBuf {
