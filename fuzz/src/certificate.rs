@@ -8,7 +8,7 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::time::Time;
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let ours = certificate::parse(input);
     if let Some(ours) = &ours {
         // The proxy puts these texts into headers.
@@ -16,14 +16,15 @@ pub(crate) fn check(input: &[u8]) {
         assert!(text.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{text:?}");
     }
 
-    let Ok(theirs) = x509_cert::Certificate::from_der(input) else { return };
+    let Ok(theirs) = x509_cert::Certificate::from_der(input) else { return ours.is_some() };
     let theirs = theirs.tbs_certificate;
-    let Ok(names) = theirs.get::<SubjectAltName>() else { return };
+    let Ok(names) = theirs.get::<SubjectAltName>() else { return ours.is_some() };
     let names = names.into_iter().flat_map(|(_, names)| names.0).filter_map(name);
     let ours = ours.expect("we read each certificate that x509-cert reads");
     assert_eq!(ours.names, names.collect::<Vec<_>>());
     assert_eq!(ours.not_before, seconds(theirs.validity.not_before));
     assert_eq!(ours.not_after, seconds(theirs.validity.not_after));
+    true
 }
 
 /// Converts a name of the kinds that we read.

@@ -20,20 +20,21 @@ use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::{block_on, pieces};
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let requests = Socket::new(iter::once(input)).requests();
     assert_eq!(requests, Socket::new(pieces(input)).requests(), "whole and in pieces");
-    for (ours, theirs) in iter::zip(requests, block_on(requests_by_hyper(input))) {
-        assert_eq!(ours, theirs, "our request and hyper's");
+    for (ours, theirs) in iter::zip(&requests, block_on(requests_by_hyper(input))) {
+        assert_eq!(*ours, theirs, "our request and hyper's");
     }
 
     let response = Socket::new(iter::once(input)).response();
     assert_eq!(response, Socket::new(pieces(input)).response(), "whole and in pieces");
-    if let Some(ours) = response
+    if let Some(ours) = &response
         && let Some(theirs) = block_on(response_by_hyper(input))
     {
-        assert_eq!(ours, theirs, "our response and hyper's");
+        assert_eq!(*ours, theirs, "our response and hyper's");
     }
+    !requests.is_empty() || response.is_some()
 }
 
 /// A request or a response, in a form that both parsers can give.

@@ -17,7 +17,7 @@ use tokio::io;
 
 use crate::common::{block_on, pieces};
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let frames = frames(input);
     let from_client = [PREFACE, &frames].concat();
     let requests = serve(iter::once(&*from_client));
@@ -27,7 +27,8 @@ pub(crate) fn check(input: &[u8]) {
             assert_eq!(*ours, theirs, "our request and h2's");
         }
     }
-    call(&frames);
+    let has_response = call(&frames);
+    has_response || !requests.is_empty()
 }
 
 /// Returns the frames of an input in their real form, after empty settings.
@@ -73,8 +74,9 @@ fn serve<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Requests {
     requests
 }
 
-/// Acts as a client with three requests, the last of them with an unfinished body.
-fn call(from_server: &[u8]) {
+/// Acts as a client with three requests, the last of them with an unfinished body. Returns true if
+/// the head of a response came.
+fn call(from_server: &[u8]) -> bool {
     let mut client = Connection::client("http", LIMITS);
     let mut streams = Streams::default();
     for id in [1, 3, 5] {
@@ -82,12 +84,15 @@ fn call(from_server: &[u8]) {
         streams.set(id, Stage::Head, false);
     }
     let mut buffer = BytesMut::from(from_server);
+    let mut has_response = false;
     while let Ok(Some(event)) = client.read(&mut buffer) {
+        has_response |= matches!(event, Event::Head { .. });
         streams.follow(event, &mut client);
     }
     for id in [1, 3, 5] {
         client.close(id, 0, None);
     }
+    has_response
 }
 
 /// What each stream may still receive. The token of a stream is its id.

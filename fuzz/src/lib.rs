@@ -1,7 +1,8 @@
 //! Fuzz targets for the parsers of Mandoline. `README.md` says how to run them.
 //!
 //! A target takes any bytes, and panics if a parser misreads them. Where a library reads the same
-//! format, the target compares both results.
+//! format, the target compares both results. A parser may refuse more than the library, unless its
+//! target says otherwise.
 
 mod common;
 mod http1;
@@ -14,8 +15,8 @@ mod key_recipes;
 mod logs;
 mod model_servers;
 
-/// Checks a parser with one input.
-pub type Target = fn(&[u8]);
+/// Checks a parser with one input. Returns true if the parser accepted some of it.
+pub type Target = fn(&[u8]) -> bool;
 
 /// The targets by name. Each has a folder of this name in `seeds`.
 pub const TARGETS: [(&str, Target); 9] = [
@@ -38,13 +39,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_target_passes_its_seeds() {
+    fn each_seed_is_accepted_and_passes_its_target() {
         for (name, check) in TARGETS {
             let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds").join(name);
             for seed in fs::read_dir(folder).expect(name) {
                 let path = seed.unwrap().path();
                 println!("{}", path.display());
-                check(&fs::read(path).unwrap());
+                assert!(check(&fs::read(path).unwrap()));
             }
         }
     }

@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 
 use crate::common::fields;
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let [format, key, content] = fields(input);
     let format: Option<AccessLogFormat> = String::from_utf8_lossy(format).parse().ok();
     let key: Option<KeyPart> = String::from_utf8_lossy(key).parse().ok();
@@ -23,15 +23,15 @@ pub(crate) fn check(input: &[u8]) {
     let path = file.path();
     fs::write(path, content).expect("the temporary folder has room");
 
-    if let Ok(replay) = LoadReplay::open_as(path, key.as_ref(), format.as_ref()) {
-        let requests: Vec<_> = replay.lenient().flatten().collect();
-        assert!(requests.is_sorted_by_key(|request| request.at));
-        assert!(requests.iter().all(|request| (1..=KEY_MAX_BYTES).contains(&request.key.len())));
-    }
-    if let Ok(trace) = llm::formats::read(path) {
-        assert!((1..=trace.request_count()).contains(&trace.session_count()));
-    }
+    let replay = LoadReplay::open_as(path, key.as_ref(), format.as_ref());
+    let requests: Vec<_> = replay.into_iter().flat_map(LoadReplay::lenient).flatten().collect();
+    assert!(requests.is_sorted_by_key(|request| request.at));
+    assert!(requests.iter().all(|request| (1..=KEY_MAX_BYTES).contains(&request.key.len())));
     compare_time(path, format.as_ref(), content);
+
+    let Ok(trace) = llm::formats::read(path) else { return !requests.is_empty() };
+    assert!((1..=trace.request_count()).contains(&trace.session_count()));
+    true
 }
 
 /// Compares the time of a log's only line, if it is the line's first part in brackets.

@@ -4,7 +4,6 @@
 use std::rc::Rc;
 
 use mandoline_lua::budget::CallLimits;
-use mandoline_lua::pattern::Pattern;
 use mandoline_lua::sandbox::{Progress, Sandbox};
 use mlua::{BString, Function, Lua, LuaString, Variadic};
 
@@ -22,17 +21,14 @@ thread_local! {
     };
 }
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let fields = fields(input);
     // Lua's own functions have no limit, so they get only what ours finish within their budget.
-    let Some(ours) = OURS.with(|sandbox| in_sandbox(sandbox, fields)) else { return };
-    // Lua overlooks an unfinished capture unless it needs the capture's text.
-    if !Pattern::parse(fields[0]).is_well_formed() {
-        return;
-    }
+    let Some(ours) = OURS.with(|sandbox| in_sandbox(sandbox, fields)) else { return false };
     let theirs = THEIRS.with(|lua| in_plain_lua(lua, fields));
     let is_too_deep = theirs.contains("pattern too complex");
     assert!(ours == theirs || is_too_deep, "we find {ours}, and Lua finds {theirs}");
+    !ours.contains("error")
 }
 
 fn in_sandbox(sandbox: &Rc<Sandbox>, fields: [&[u8]; 4]) -> Option<String> {
@@ -77,10 +73,15 @@ function search(pattern, replacement, position, text)
     for first, second in text:gmatch(pattern, from) do found[#found + 1] = show(true, first, second) end
     return table.concat(found, " ")
   end
+  local function replace()
+    -- Lua overlooks an unfinished capture unless it needs all captures, as for a function.
+    text:gsub(pattern, function() end)
+    return text:gsub(pattern, replacement)
+  end
   return table.concat({
     show(pcall(string.find, text, pattern, from)),
     show(pcall(string.match, text, pattern, from)),
-    show(pcall(string.gsub, text, pattern, replacement)),
+    show(pcall(replace)),
     show(pcall(all)),
   }, " | ")
 end

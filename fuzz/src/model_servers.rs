@@ -10,16 +10,19 @@ use serde_json::{Value, json};
 
 use crate::common::pieces;
 
-pub(crate) fn check(input: &[u8]) {
+pub(crate) fn check(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
-    for load in [from_page(&text), from_header(&text)].into_iter().flatten() {
+    let load = from_page(&text).or_else(|_| from_header(&text));
+    if let Ok(load) = &load {
         assert!(load.cache_used.is_none_or(|share| (0.0..=1.0).contains(&share)), "{load:?}");
     }
-    if let Some(usage) = usage(input) {
+    let usage = usage(input);
+    if let Some(usage) = usage {
         assert!(usage.cached.is_none_or(|cached| cached <= usage.prompt), "{usage:?}");
     }
     check_label(&text);
     check_content(&serde_json::from_str(&text).unwrap_or_else(|_| json!(text)));
+    load.is_ok() || usage.is_some()
 }
 
 fn check_label(text: &str) {

@@ -11,8 +11,8 @@ use mandoline_input::yaml_file::{decode_text, parse};
 use serde::Deserialize;
 use serde_json::Value;
 
-pub(crate) fn check(input: &[u8]) {
-    let Ok(text) = decode_text(input) else { return };
+pub(crate) fn check(input: &[u8]) -> bool {
+    let Ok(text) = decode_text(input) else { return false };
     check_notation::<HumanDuration>(&text);
     check_notation::<Percentage>(&text);
     check_notation::<ByteSize>(&text);
@@ -20,13 +20,13 @@ pub(crate) fn check(input: &[u8]) {
         assert!(error.line().contains("file:"), "the error has no position: {}", error.line());
     }
 
-    if let Ok(ours) = parse(&text, "file")
-        && let Ok(theirs) = serde_saphyr::from_str(&text)
-        // We ignore tags, replace `~/` by the home folder, and merge even a quoted `<<`.
-        && !["!", "~", "\"<<", "'<<"].iter().any(|it| text.contains(it))
-    {
+    let Ok(ours) = parse(&text, "file") else { return false };
+    // We ignore tags, replace `~/` by the home folder, and merge even a quoted `<<`.
+    let has_own_rule = ["!", "~/", "\"<<", "'<<"].iter().any(|it| text.contains(it));
+    if !has_own_rule && let Ok(theirs) = serde_saphyr::from_str(&text) {
         assert!(agree(&ours, &theirs), "we read {ours}, and serde-saphyr reads {theirs}");
     }
+    true
 }
 
 /// Checks that we can read a value as we print it.
@@ -59,15 +59,15 @@ fn agree(ours: &Value, theirs: &Value) -> bool {
             ours.len() == theirs.len() && iter::zip(ours, theirs).all(|(a, b)| agree(a, b))
         }
         (Value::Object(ours), Value::Object(theirs)) => {
-            let agrees = |(name, ours)| theirs.get::<String>(name).is_none_or(|it| agree(ours, it));
-            ours.len() == theirs.len() && ours.iter().all(agrees)
-        }
-        (Value::Array(_) | Value::Object(_), _) | (_, Value::Array(_) | Value::Object(_)) => false,
-        (Value::String(ours), Value::String(theirs)) => {
-            ours == theirs || theirs.starts_with(['.', '-'])
+            ours.keys().eq(theirs.keys())
+                && iter::zip(ours.values(), theirs.values()).all(|(a, b)| agree(a, b))
         }
         (Value::Number(ours), Value::Number(theirs)) => ours.as_f64() == theirs.as_f64(),
-        (Value::Bool(ours), Value::Bool(theirs)) => ours == theirs,
-        _ => true,
+        (Value::String(_), Value::Number(_) | Value::Bool(_))
+        | (Value::Number(_), Value::String(_)) => true,
+        // serde-saphyr knows more spellings of `null`, and rewrites those of infinity and NaN.
+        (Value::String(ours), Value::Null) => ours.eq_ignore_ascii_case("null"),
+        (Value::String(_), Value::String(it)) if [".inf", "-.inf", ".nan"].contains(&&**it) => true,
+        _ => ours == theirs,
     }
 }
