@@ -501,6 +501,18 @@ mod tests {
     }
 
     #[test]
+    fn each_byte_that_a_search_reads_costs_a_step() {
+        let text = "(".repeat(1_000);
+        for (pattern, reads) in
+            [("x", 1_000), ("^.*", 1_000), ("^.-x", 1_000), ("^%b()", 999), ("^(.*)%1x", 125_000)]
+        {
+            let mut steps = u64::MAX;
+            Pattern::parse(pattern.as_bytes()).find(text.as_bytes(), 0, None, &mut steps).unwrap();
+            assert!(u64::MAX - steps >= reads, "{pattern}");
+        }
+    }
+
+    #[test]
     fn a_pattern_that_takes_too_long_is_given_up() {
         let text = "a".repeat(10_000);
         let mut steps = 100_000;

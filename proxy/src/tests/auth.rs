@@ -241,7 +241,8 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
     assert!(first.starts_with("HTTP/1.1 200"), "{first}");
     assert!(second.starts_with("HTTP/1.1 200"), "{second}");
     // The old key is withdrawn, and no newer keys come.
-    assert!(!clock.run_until(ask(0)).await.starts_with("HTTP/1.1 200"));
+    let refused = clock.run_until(ask(0)).await;
+    assert!(refused.starts_with("HTTP/1.1 401"), "{refused}");
     // A failure leaves the keys in force.
     fetcher.publish(None);
     assert!(ask(1).await.starts_with("HTTP/1.1 200"));

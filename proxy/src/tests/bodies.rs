@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Body, Owners, Stage, Wire, until, within};
 use crate::request_record::RequestOutcome;
 
@@ -278,13 +279,13 @@ async fn a_task_that_has_answered_does_not_hold_its_client_back_for_ever() {
         pending::<()>().await;
     })
     .await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.stall = Duration::from_millis(300);
-    });
+    let owners = Owners::all(backend.address).await;
+    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.stall = LIMIT).await;
     let mut wire = stage.connect().await;
     wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 50000000\r\n\r\n").await;
     wire.read_to("hi").await;
-    let sent = within("the end", wire.stream.write_all(&vec![b'x'; 50_000_000])).await;
+    let body = vec![b'x'; 50_000_000];
+    let sent = clock.run_until(within("the end", wire.stream.write_all(&body))).await;
     assert!(sent.is_err());
 }
 

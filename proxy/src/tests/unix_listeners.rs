@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
+use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Owners, Setup, Stage, config, status, text, until, within};
 use crate::config::listener::{ListenAddress, ListenerConfig, UNIX_MODE};
 use crate::listeners::sockets::SocketsError;
@@ -59,13 +60,15 @@ async fn a_client_that_takes_nothing_is_given_up_there_too() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("proxy.sock");
     let backend = Backend::serve(|_| async { text(vec![0; 8 << 20]) }).await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config: &mut Setup| {
+    let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
         config.listeners.push(at(&path));
-        config.timeouts.stall = Duration::from_millis(400);
-    });
+        config.timeouts.stall = LIMIT;
+    })
+    .await;
     let mut stream = within("a connection", UnixStream::connect(&path)).await.unwrap();
     stream.write_all(b"GET /k/a HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
-    until("the client to be given up", || stage.stats().abandoned == 1).await;
+    within("the response to begin", stream.read_u8()).await.unwrap();
+    clock.run_until(until("the client to be given up", || stage.stats().abandoned == 1)).await;
     until("its connection to end", || stage.stats().connections == 0).await;
 }
 
