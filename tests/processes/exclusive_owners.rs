@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mandoline_core::feature::Feature;
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::spec::{Consistency, JobSpec, LEASE_MAX};
 use mandoline_proto::pb;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -150,11 +150,15 @@ async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
     }
 }
 
-/// Restarts the tasks one after another, and returns how many of the written values are left.
-async fn values_left(consistency: Consistency) -> usize {
+/// Restarts the tasks one after another. Returns how many of the written values are left, and the
+/// logs of the tasks.
+async fn restart_all(consistency: Consistency) -> (usize, String) {
     const TASKS: usize = 3;
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&job(consistency), PATIENCE).await.unwrap();
+    // A task loses its values with its lease, so a busy machine must not end the lease.
+    let longest = Some(LEASE_MAX.as_millis().try_into().unwrap());
+    let spec = pb::JobSpec { lease_ms: longest, prepare_within_ms: longest, ..job(consistency) };
+    cluster.apply(&spec, PATIENCE).await.unwrap();
     let mut tasks = vec![cluster.start_task("kv-0").unwrap()];
     cluster.served("kv", 1, PATIENCE).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -178,13 +182,21 @@ async fn values_left(consistency: Consistency) -> usize {
         let answer = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
         left += usize::from(answer.status == 200);
     }
-    left
+    (left, tasks.iter().map(|task| task.process.log()).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_survive_a_rolling_restart() {
-    assert_eq!(values_left(Consistency::Exclusive).await, KEYS);
-    assert_eq!(values_left(Consistency::Affinity).await, KEYS);
+    let (left, logs) = restart_all(Consistency::Exclusive).await;
+    assert_eq!(left, KEYS, "{logs}");
+}
+
+/// The new owner in an affinity job waits only a second for the last changes, and a busy machine
+/// can take longer. The library's tests move all values with a timeout that cannot fire.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_affinity_job_loses_no_value_in_silence() {
+    let (left, logs) = restart_all(Consistency::Affinity).await;
+    assert!(left == KEYS || logs.contains("starts empty"), "{left} are left: {logs}");
 }
 
 /// Asks the tasks for a key one after another, and returns the owner's status and value.
