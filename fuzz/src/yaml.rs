@@ -48,7 +48,7 @@ struct Section {
     timeout: Option<HumanDuration>,
     factor: Option<Factor>,
     networks: Vec<String>,
-    routes: BTreeMap<String, Section>,
+    routes: BTreeMap<String, Self>,
 }
 
 /// Compares two values. Which words are numbers or booleans is our own rule, so a text may stand
