@@ -16,7 +16,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::faulty_disk::{DiskFaults, FaultyDisk};
-use super::kit::{Cluster, Options, Place, Running, apply, job, start, until, version};
+use super::kit::{
+    Cluster, Options, Place, Running, apply, job, start, until, until_found, version,
+};
 use crate::raft::config::{Bootstrap, SnapshotSchedule};
 use crate::raft::disk::FILE;
 use crate::raft::state_machine::ApplyEvent;
@@ -329,8 +331,7 @@ async fn three_nodes_that_lose_power_at_once_lose_nothing_acknowledged() {
             let options = Options { storage, snapshots, ..Options::new(first.clone()) };
             nodes.push(start(place, options).await.unwrap());
         }
-        until("a leader", || nodes.iter().any(Running::leads)).await;
-        let leader = nodes.iter().find(|node| node.leads()).expect("there was one");
+        let leader = until_found("a leader", || nodes.iter().find(|node| node.leads())).await;
         let found = leader.consensus.state().jobs.get(&job("a")).map_or(0, |job| job.version);
         assert!(
             found >= acknowledged,

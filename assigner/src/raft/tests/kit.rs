@@ -46,8 +46,16 @@ const NO_ELECTIONS: Timings = Timings {
 
 /// Waits until `so` returns true. After a timeout, fails with the text `what`.
 pub(crate) async fn until(what: &str, mut so: impl FnMut() -> bool) {
+    until_found(what, || so().then_some(())).await;
+}
+
+/// Waits until `find` gives something, and returns that. A second look might not find it again.
+pub(crate) async fn until_found<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
-    while !so() {
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
         assert!(Instant::now() < deadline, "waited for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -330,8 +338,7 @@ impl Cluster {
 
     /// Waits for a leader that may propose, and returns its place.
     pub(crate) async fn leader(&self) -> usize {
-        until("a leader", || self.running().any(|(_, node)| node.leads())).await;
-        self.running().find(|(_, node)| node.leads()).expect("there was one").0
+        until_found("a leader", || self.running().find(|(_, node)| node.leads())).await.0
     }
 
     /// Proposes at the leader, and retries until the command is applied.

@@ -18,7 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use super::kit::{Options, PATIENCE, Place, Running, apply, job, start, until, version};
+use super::kit::{
+    Options, PATIENCE, Place, Running, apply, job, start, until, until_found, version,
+};
 use crate::raft::config::{Bootstrap, PeerTransport};
 use crate::raft::{ProposeError, RaftRole};
 
@@ -150,8 +152,7 @@ impl Net {
     /// Waits for a leader among these nodes, and returns its place.
     async fn leader(&self, among: impl Fn(usize) -> bool) -> usize {
         let leads = || (0..NODES).find(|at| among(*at) && self.node(*at).leads());
-        until("a leader", || leads().is_some()).await;
-        leads().unwrap_or(0)
+        until_found("a leader", leads).await
     }
 
     /// Proposes at a leader among these nodes until a command is applied. Returns the new version, and the place of the
