@@ -63,6 +63,11 @@ impl FromStr for Workload {
 }
 
 impl Workload {
+    /// Creates a load from an exponent and a number of keys that are in range.
+    pub(crate) const fn zipf(alpha: f64, keys: u64) -> Self {
+        Self { alpha, keys }
+    }
+
     /// Returns the exponent: 0 if all keys are equally popular.
     pub fn alpha(self) -> f64 {
         self.alpha

@@ -8,164 +8,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::balance;
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::hand_off::HandOffPhase;
+use mandoline_core::command::EndReason;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::llm_router::{LlmRouter, Prompt};
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
-use mandoline_core::report::Report;
 use mandoline_core::spec::{Band, BandOf, Consistency, JobSpec, Ratio, Spill};
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::{SessionId, TaskInfo};
-use mandoline_core::time::Time;
+use mandoline_core::task::SessionId;
+use mandoline_sim::virtual_job::{Reporters, VirtualJob};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 /// The time between two steps of a job. Each phase of a hand-off takes one step.
 const STEP: Duration = Duration::from_millis(100);
 
-/// A job with its leader, and tasks that report the requests that they got.
-struct Job {
-    state: ClusterState,
-    leader: Leader,
-    now: Time,
-    report_every: Duration,
-    reported_at: Time,
-    /// The number of requests for each key since the last reports.
-    requests: BTreeMap<SliceKey, u64>,
-    /// The last number given to a process or to the renewal of a lease.
-    serial: u64,
+/// The cost of a request.
+const ONE: Load = Load::from_milli(1_000);
+
+/// Starts a job whose tasks report the requests that they got.
+fn start(spec: JobSpec, tasks: u32) -> VirtualJob {
+    let mut job = VirtualJob::new(spec, Reporters::Tasks);
+    for task in 0..tasks {
+        job.join(task);
+    }
+    job
 }
 
-impl Job {
-    fn start(spec: JobSpec, tasks: u64) -> Self {
-        let state = ClusterState::default();
-        let now = Time::from_millis(1_000);
-        let mut job = Self {
-            leader: Leader::new(now, &state),
-            state,
-            now,
-            report_every: spec.report_every,
-            reported_at: now,
-            requests: BTreeMap::new(),
-            serial: 0,
-        };
-        job.propose(Command::ApplyJob { spec, if_version: None });
-        for task in 0..tasks {
-            job.join(task);
-        }
-        job
-    }
-
-    fn assignment(&self) -> Arc<Assignment> {
-        Arc::clone(&self.state.jobs[&name()].assignment)
-    }
-
-    fn sessions(&self) -> Vec<SessionId> {
-        self.assignment().tasks.keys().copied().collect()
-    }
-
-    fn join(&mut self, task: u64) -> SessionId {
-        self.serial += 1;
-        let address = format!("h:{}", task + 1).parse().unwrap();
-        let info = TaskInfo::new(format!("t{task}").parse().unwrap(), self.serial, address);
-        self.propose(Command::Register { job: name(), info, stopped: None });
-        let session = SessionId(self.state.last_session);
-        self.handle(LeaderEvent::Connected { job: name(), session });
-        session
-    }
-
-    fn end(&mut self, session: SessionId, reason: EndReason) {
-        self.propose(Command::EndSession { job: name(), session, reason });
-    }
-
-    fn request(&mut self, key: SliceKey) {
-        *self.requests.entry(key).or_default() += 1;
-    }
-
-    /// Lets one step pass.
-    fn step(&mut self) {
-        self.now += STEP;
-        self.answer_hand_offs();
-        for session in self.sessions() {
-            self.handle(LeaderEvent::Heartbeat { job: name(), session });
-            if self.assignment().is_exclusive() {
-                self.serial += 1;
-                let request = self.serial;
-                self.handle(LeaderEvent::RenewalRequested { job: name(), session, request });
-            }
-        }
-        if self.now.since(self.reported_at) >= self.report_every {
-            self.report();
-        }
-        if self.leader.deadline().is_some_and(|deadline| deadline <= self.now) {
-            let mut actions = Vec::new();
-            self.leader.tick(self.now, &self.state, &mut actions);
-            self.carry_out(actions);
-        }
-    }
-
-    fn answer_hand_offs(&mut self) {
-        let assignment = self.assignment();
-        for transit in assignment.slices.iter().filter_map(|(_, slice)| slice.transit.as_deref()) {
-            let id = transit.id;
-            self.handle(match transit.step {
-                HandOffPhase::Preparing => {
-                    LeaderEvent::Ready { job: name(), session: transit.to, id }
-                }
-                HandOffPhase::Releasing => {
-                    LeaderEvent::Acknowledged { job: name(), session: transit.from.unwrap(), id }
-                }
-            });
-        }
-    }
-
-    fn report(&mut self) {
-        let assignment = self.assignment();
-        let requests = std::mem::take(&mut self.requests);
-        let window = self.report_every;
-        self.reported_at = self.now;
-        for session in self.sessions() {
-            let loads = assignment.of(session).map(|(slice, _)| {
-                let count: u64 = requests.range(slice.first()..=slice.last()).map(|(_, n)| n).sum();
-                (slice, Load::from_milli(1_000 * count / window.as_secs()))
-            });
-            let report = Report::new(session, assignment.generation, window, loads.collect());
-            self.handle(LeaderEvent::Reported { job: name(), report: report.try_into().unwrap() });
-        }
-    }
-
-    fn propose(&mut self, command: Command) {
-        let event = match self.state.apply(command.clone()) {
-            Ok(_) => LeaderEvent::Applied { job: name() },
-            Err(_) => LeaderEvent::ProposalFailed(command),
-        };
-        self.handle(event);
-    }
-
-    fn handle(&mut self, event: LeaderEvent) {
-        let mut actions = Vec::new();
-        self.leader.handle(self.now, &self.state, event, &mut actions);
-        self.carry_out(actions);
-    }
-
-    fn carry_out(&mut self, actions: Vec<LeaderAction>) {
-        for action in actions {
-            match action {
-                LeaderAction::Propose(command) => self.propose(command),
-                LeaderAction::Plan(round) => {
-                    self.handle(LeaderEvent::Planned { job: name(), plan: balance::plan(&round) });
-                }
-                LeaderAction::ConfirmLeadership => {
-                    self.handle(LeaderEvent::LeadershipConfirmed(true));
-                }
-                LeaderAction::Drained { .. } | LeaderAction::Grant { .. } => {}
-            }
-        }
-    }
+fn sessions(job: &VirtualJob) -> Vec<SessionId> {
+    job.assignment().tasks.keys().copied().collect()
 }
 
 fn name() -> JobName {
@@ -185,9 +55,9 @@ fn owner(assignment: &Assignment, key: SliceKey) -> Option<SessionId> {
 }
 
 /// Returns the share of the keys that a task owns.
-fn share(job: &Job, session: SessionId, keys: &[SliceKey]) -> f64 {
+fn share(job: &VirtualJob, session: SessionId, keys: &[SliceKey]) -> f64 {
     let assignment = job.assignment();
-    let own = keys.iter().filter(|key| owner(&assignment, **key) == Some(session));
+    let own = keys.iter().filter(|key| owner(assignment, **key) == Some(session));
     own.count() as f64 / keys.len() as f64
 }
 
@@ -201,17 +71,17 @@ fn nearly_all_requests_are_right_at_first_try_while_tasks_join_and_drain() {
         let keys = random_keys(1_000, &mut prng);
         let every = Duration::from_secs(1);
         let spec = JobSpec { report_every: every, balance_every: every, ..JobSpec::new(name()) };
-        let mut job = Job::start(spec, 4);
-        let mut known = VecDeque::from(vec![job.assignment(); LAG_STEPS]);
+        let mut job = start(spec, 4);
+        let mut known = VecDeque::from(vec![Arc::clone(job.assignment()); LAG_STEPS]);
         let mut right = Vec::new();
-        let mut run = |job: &mut Job| {
+        let mut run = |job: &mut VirtualJob| {
             for _ in 0..steps(20) {
-                job.step();
-                let newest = job.assignment();
+                job.step(STEP);
+                let newest = Arc::clone(job.assignment());
                 let lagging = known.pop_front().unwrap();
                 for _ in 0..REQUESTS_PER_STEP {
                     let key = keys[prng.random_range(0..keys.len())];
-                    job.request(key);
+                    job.request(key, ONE);
                     right.push(owner(&lagging, key) == owner(&newest, key));
                 }
                 known.push_back(newest);
@@ -221,8 +91,8 @@ fn nearly_all_requests_are_right_at_first_try_while_tasks_join_and_drain() {
         let newcomer = job.join(4);
         run(&mut job);
         assert!(share(&job, newcomer, &keys) > 0.1, "seed {seed}: the newcomer is not filled");
-        let leaving = job.sessions()[0];
-        job.propose(Command::Drain { job: name(), session: leaving });
+        let leaving = sessions(&job)[0];
+        job.drain(leaving);
         run(&mut job);
         assert_eq!(share(&job, leaving, &keys), 0.0, "seed {seed}");
         // Two fifths of the keys have to move. That costs 0.4 * 0.5 s of 60 s, or 0.33 %.
@@ -240,12 +110,12 @@ struct SteadyLoad {
 }
 
 impl SteadyLoad {
-    fn run(&mut self, job: &mut Job, seconds: u64) {
+    fn run(&mut self, job: &mut VirtualJob, seconds: u64) {
         for _ in 0..steps(seconds) {
-            job.step();
-            let assignment = job.assignment();
+            job.step(STEP);
+            let assignment = Arc::clone(job.assignment());
             for (key, last) in self.keys.iter().zip(&mut self.owners) {
-                job.request(*key);
+                job.request(*key, ONE);
                 if let Some(owner) = owner(&assignment, *key) {
                     self.moves += usize::from(last.replace(owner) != Some(owner));
                 }
@@ -256,18 +126,18 @@ impl SteadyLoad {
 
 #[test]
 fn a_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
-    const TASKS: u64 = 6;
+    const TASKS: u32 = 6;
     for pause in [1, 4, 25] {
         let keys = random_keys(600, &mut SplitMix64::seed_from_u64(pause));
         let mut load = SteadyLoad { owners: vec![None; keys.len()], keys, moves: 0 };
         let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(name()) };
-        let mut job = Job::start(spec, TASKS);
+        let mut job = start(spec, TASKS);
         load.run(&mut job, 60);
         load.moves = 0;
-        let old = job.sessions();
+        let old = sessions(&job);
         let first = share(&job, old[0], &load.keys);
         for (task, session) in (0..).zip(old) {
-            job.propose(Command::Drain { job: name(), session });
+            job.drain(session);
             load.run(&mut job, 2);
             assert_eq!(share(&job, session, &load.keys), 0.0, "t{task} is drained");
             job.end(session, EndReason::Left);
@@ -276,13 +146,13 @@ fn a_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
             load.run(&mut job, pause);
         }
         load.run(&mut job, 90);
-        for session in job.sessions() {
-            let part = share(&job, session, &load.keys) * TASKS as f64;
+        for session in sessions(&job) {
+            let part = share(&job, session, &load.keys) * f64::from(TASKS);
             assert!((0.8..1.2).contains(&part), "{session} has {part:.3} of its part at the end");
         }
         // Each key moves once. Those of the first task move twice, because no restarted task is there
         // yet to keep them. The last task can get its keys only from restarted ones.
-        let last = share(&job, *job.sessions().last().unwrap(), &load.keys);
+        let last = share(&job, *sessions(&job).last().unwrap(), &load.keys);
         let necessary = 1.0 + first + last;
         let moved = load.moves as f64 / load.keys.len() as f64 / necessary;
         println!("{pause} s between tasks: {moved:.3} of the necessary moves");
@@ -301,20 +171,20 @@ struct Chats {
 
 impl Chats {
     /// Sends one turn in each step. Returns the old and the new server of each turn that changed it.
-    fn run(&mut self, job: &mut Job, seconds: u64) -> Vec<(SessionId, SessionId)> {
+    fn run(&mut self, job: &mut VirtualJob, seconds: u64) -> Vec<(SessionId, SessionId)> {
         let mut changes = Vec::new();
         for _ in 0..steps(seconds) {
-            job.step();
-            let assignment = job.assignment();
+            job.step(STEP);
+            let assignment = Arc::clone(job.assignment());
             let key = self.keys[self.prng.random_range(0..self.keys.len())];
             let router = &mut self.routers[self.prng.random_range(0..2)];
             let prompt = Prompt { key, tokens: 4_000 };
             let server =
-                router.choose(job.now, &assignment, prompt, |_| true).unwrap().task.session;
+                router.choose(job.now(), &assignment, prompt, |_| true).unwrap().task.session;
             let mut call = router.begin(&assignment, prompt, server);
             router.answered(&mut call);
             router.end(call, None);
-            job.request(key);
+            job.request(key, ONE);
             let before = self.servers.insert(key, server).filter(|before| *before != server);
             changes.extend(before.map(|before| (before, server)));
         }
@@ -337,10 +207,10 @@ fn llm_turns_stay_on_their_server_when_another_one_dies_or_joins() {
             band: Band::Fixed { ratio: Ratio::percent(75), of: BandOf::Mean },
             ..JobSpec::new(name())
         };
-        let mut job = Job::start(spec, 4);
+        let mut job = start(spec, 4);
         assert_eq!(chats.run(&mut job, 600), [], "seed {seed}: nothing has happened yet");
 
-        let dead = job.sessions()[0];
+        let dead = sessions(&job)[0];
         let orphans = chats.servers.values().filter(|server| **server == dead).count();
         job.end(dead, EndReason::Lost);
         let changes = chats.run(&mut job, 600);

@@ -13,6 +13,7 @@ mod dev;
 mod examples;
 mod sim_cluster;
 mod sim_fleet;
+mod sim_changes;
 mod sim_chaos;
 mod sim_balance;
 mod sim_advise;

@@ -42,6 +42,7 @@ fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
         "\nmandoline ",
         "\nring ",
         "consistent hashing, 1,000 virtual nodes",
+        "All 3600 requests, sent one by one to tasks that cache 3 keys each",
         "less than a day",
         "name: my-service\n",
         "replicas: {min: 1, max: ",
@@ -54,6 +55,11 @@ fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
     assert_eq!(found["tasks_bound"], 2);
     assert!(found["replicas_needed"].as_u64().unwrap() > 1, "{found}");
     assert!(found["policies"].as_array().unwrap().len() >= 6, "{found}");
+    // With room for all keys, only the first request for a key misses on a ring.
+    let roomy = json(&[&args[..], &["--json", "--cache", "50"]].concat());
+    let ring = |found: &serde_json::Value| found["caches"]["policies"][1]["hit_rate"].as_f64();
+    assert!((ring(&roomy).unwrap() - 3_550.0 / 3_600.0).abs() < 1e-9, "{roomy}");
+    assert!(ring(&found) < ring(&roomy), "{found}");
     assert!(found["warnings"][0].is_string(), "{found}");
     assert!(found["spec"].as_str().unwrap().starts_with("name: kv\n"), "{found}");
 }

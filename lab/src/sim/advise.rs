@@ -2,28 +2,33 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use mandoline_core::name::JobName;
+use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::advise::{Advice, LoadSurvey};
+use mandoline_sim::cache_service::log_replay::{self, LogReplay, ReplayOutcome};
 use mandoline_sim::contest::{Contest, PolicyFactory, PolicyOutcome};
 use mandoline_sim::fleet::Fleet;
 use mandoline_sim::registry::{self, PolicyName};
 use mandoline_sim::scenario::Scenario;
+use mandoline_sim::timed_request::TimedRequest;
+use mandoline_terminal::progress::ProgressLine;
+use mandoline_terminal::text_table::TextTable;
 use serde::Serialize;
 
 use crate::sim::balance::{self, PolicyJson};
 use crate::sim::recorded_load::{self, RecordedLoadFile};
 use crate::sim::{self, cpu_clock, failure};
-use mandoline_terminal::progress::ProgressLine;
 
 /// Reads your access log, and shows the effect of sharding it by a key
 ///
 /// Prints how even the load would be with our balancer and with others, how much load would move, the
-/// hottest keys, how many tasks are useful, and a job spec to start with.
+/// hottest keys, how many tasks are useful, the hit rate of caches, and a job spec to start with.
 ///
 /// Choose the key so that requests with the same key should go to the same task: a user, a tenant, a
 /// document. Try several, and compare.
@@ -51,6 +56,9 @@ pub(crate) struct AdviseArgs {
     /// Length of an interval [default: by the log's length, 10s to 7 days]
     #[arg(long, value_name = "DURATION")]
     interval: Option<HumanDuration>,
+    /// Keys in the cache of a task [default: all caches together hold a quarter of the keys]
+    #[arg(long, value_name = "KEYS", value_parser = clap::value_parser!(u64).range(1..))]
+    cache: Option<u64>,
     /// Skip malformed lines of a trace, and count them
     #[arg(long)]
     lenient: bool,
@@ -64,7 +72,11 @@ pub(crate) struct AdviseArgs {
 
 /// Reads the log, compares policies, and prints the advice.
 pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
-    let mut survey = LoadSurvey::default();
+    let (mut survey, mut replay) = (LoadSurvey::default(), LogReplay::new(args.tasks));
+    let mut take = |request: &TimedRequest| {
+        survey.take(request);
+        replay.iter_mut().for_each(|replay| replay.take(request));
+    };
     let reading = RecordedLoadFile {
         path: &args.log,
         key: args.key.as_ref(),
@@ -73,13 +85,13 @@ pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
     };
     let (intervals, interval, remarks) = match args.interval {
         Some(HumanDuration(interval)) => {
-            let read = reading.intervals(interval, None, &mut |event| survey.take(event))?;
+            let read = reading.intervals(interval, None, &mut take)?;
             (read.intervals, interval, read.remarks)
         }
         None => {
             let mut gathered = LoadSurvey::gather();
             let remarks = reading.events(&mut |event| {
-                survey.take(event);
+                take(event);
                 gathered.take(event);
             })?;
             let (intervals, interval) = survey.cut(gathered, args.tasks);
@@ -92,12 +104,46 @@ pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
     let fleet = Fleet::steady(args.tasks).map_err(|error| failure(&error))?;
     let scenario = Scenario::recorded("log", intervals, fleet);
     let outcomes = contest(&scenario, advice.replicas > 1);
+    let caches = replay.map(|replay| simulate_caches(args, &replay, interval));
     if args.json {
-        sim::print_json(&form(args, &survey, &advice, &outcomes))?;
+        sim::print_json(&form(args, &survey, &advice, &outcomes, caches))?;
     } else {
-        sim::print(&text(args, &survey, &advice, &outcomes))?;
+        sim::print(&text(args, &survey, &advice, &outcomes, caches.as_ref()))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The results of single requests to tasks with caches.
+#[derive(Serialize)]
+struct CacheResults {
+    requests: u64,
+    keys_per_task: u64,
+    policies: [ReplayOutcome; 3],
+}
+
+fn simulate_caches(args: &AdviseArgs, replay: &LogReplay, interval: Duration) -> CacheResults {
+    let requests = replay.requests() as u64;
+    let keys_per_task = args.cache.unwrap_or_else(|| replay.default_cache_keys());
+    let progress = ProgressLine::new("requests", Some(3 * requests));
+    let spec = JobSpec::new(args.job.clone());
+    let policies = replay.run(&spec, keys_per_task, interval, &|| progress.add(1));
+    CacheResults { requests, keys_per_task, policies }
+}
+
+fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
+    let Some(CacheResults { requests, keys_per_task, policies }) = caches else {
+        return format!("Caches are simulated for up to {} tasks.\n", log_replay::TASKS_MAX);
+    };
+    let mut table = TextTable::new(&["POLICY", "HITS%", "BUSIEST"]);
+    for ReplayOutcome { policy, hit_rate, busiest } in policies {
+        let hits = format!("{:.1}", 100.0 * hit_rate);
+        table.row([(*policy).to_owned(), hits, format!("{busiest:.2}")]);
+    }
+    let which = if *requests < survey.requests { "The first" } else { "All" };
+    format!(
+        "{which} {requests} requests, sent one by one to tasks that cache {keys_per_task} keys each (--cache).\n\
+         Mandoline has the default spec, and knows only what load reports tell it:\n\n{table}"
+    )
 }
 
 /// Runs the policies that a user might choose. Returns nothing if the log has no intervals after the warm-up.
@@ -134,6 +180,7 @@ fn text(
     survey: &LoadSurvey,
     advice: &Advice,
     outcomes: &[PolicyOutcome],
+    caches: Option<&CacheResults>,
 ) -> String {
     let mut parts = vec![advice.verdict(survey, outcomes), advice.describe(survey)];
     if !outcomes.is_empty() {
@@ -145,6 +192,7 @@ fn text(
         parts.push(format!("With {tasks} tasks:\n\n{}\n{policies}", balance::table(outcomes)));
         parts.push(advice.compare(outcomes));
     }
+    parts.push(cache_text(caches, survey));
     if !advice.warnings.is_empty() {
         parts.push(format!("Beware:\n- {}\n", advice.warnings.join("\n- ")));
     }
@@ -169,6 +217,7 @@ struct AdviceJson<'a> {
     replicas_needed: u32,
     imbalance_floor: f64,
     policies: Vec<PolicyJson<'a>>,
+    caches: Option<CacheResults>,
     warnings: &'a [String],
     spec: String,
 }
@@ -190,6 +239,7 @@ fn form<'a>(
     survey: &'a LoadSurvey,
     advice: &'a Advice,
     outcomes: &'a [PolicyOutcome],
+    caches: Option<CacheResults>,
 ) -> AdviceJson<'a> {
     let (intervals, length) = advice.intervals;
     let hottest = survey.hottest(20).into_iter().map(|(key, share)| HotKeyJson { key, share });
@@ -206,6 +256,7 @@ fn form<'a>(
         replicas_needed: advice.replicas,
         imbalance_floor: advice.floor,
         policies: outcomes.iter().map(PolicyJson::from).collect(),
+        caches,
         warnings: &advice.warnings,
         spec: advice.spec(args.job.as_str(), outcomes),
     }
@@ -213,12 +264,9 @@ fn form<'a>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use mandoline_core::key_hash::SliceKey;
     use mandoline_core::spec::ReplicaBounds;
     use mandoline_sim::interval::Interval;
-    use mandoline_sim::timed_request::TimedRequest;
     use mandoline_terminal::job_file;
 
     use super::*;

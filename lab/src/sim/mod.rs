@@ -11,6 +11,7 @@ mod balance;
 mod dicer_chaos;
 mod sensitivity;
 mod advise;
+mod changes;
 mod llm;
 mod cluster;
 mod fleet;
@@ -36,6 +37,7 @@ enum SimCommand {
     DicerChaos(dicer_chaos::ChaosArgs),
     Sensitivity(sensitivity::SensitivityArgs),
     Advise(advise::AdviseArgs),
+    Changes(changes::ChangesArgs),
     Llm(llm::LlmArgs),
     Cluster(cluster::ClusterArgs),
     Fleet(fleet::FleetArgs),
@@ -54,6 +56,7 @@ async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
         SimCommand::DicerChaos(args) => dicer_chaos::run(&args),
         SimCommand::Sensitivity(args) => sensitivity::run(&args),
         SimCommand::Advise(args) => advise::run(&args),
+        SimCommand::Changes(args) => changes::run(&args),
         SimCommand::Llm(args) => llm::run(&args),
         SimCommand::Cluster(args) => cluster::run(&args),
         SimCommand::Fleet(args) => fleet::run(&args),

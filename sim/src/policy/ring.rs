@@ -14,21 +14,21 @@ use crate::policy::{Planner, PolicyRound};
 
 /// The places on the ring, with their tasks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HashRing {
+pub(crate) struct HashRing {
     /// The places in order, each with the id of its task.
     // Invariant: strictly sorted by place.
-    pub(super) points: Vec<(u64, u32)>,
+    pub(crate) points: Vec<(u64, u32)>,
     virtual_nodes: u32,
     members: Vec<FleetMember>,
 }
 
 impl HashRing {
-    pub(super) fn new(virtual_nodes: u32) -> Self {
+    pub(crate) fn new(virtual_nodes: u32) -> Self {
         Self { points: Vec::new(), virtual_nodes: virtual_nodes.max(1), members: Vec::new() }
     }
 
     /// Sets the tasks.
-    pub(super) fn place(&mut self, members: &[FleetMember]) {
+    pub(crate) fn place(&mut self, members: &[FleetMember]) {
         if self.members != members {
             self.members = members.to_vec();
             self.points =
@@ -39,9 +39,14 @@ impl HashRing {
     }
 
     /// Returns the index of the first place clockwise from a key.
-    pub(super) fn next(&self, key: SliceKey) -> usize {
+    pub(crate) fn next(&self, key: SliceKey) -> usize {
         let at = self.points.partition_point(|point| point.0 < key.0);
         if at == self.points.len() { 0 } else { at }
+    }
+
+    /// Returns the task of each key. There is at least one task.
+    pub(crate) fn layout(&self) -> Layout {
+        arcs(&self.points)
     }
 }
 
@@ -77,7 +82,7 @@ impl Planner for ConsistentHash {
     }
 
     fn layout(&self) -> Layout {
-        arcs(&self.0.points)
+        self.0.layout()
     }
 }
 

@@ -1,0 +1,157 @@
+//! The balancers in front of the caches. Each chooses the task of one request at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mandoline_core::command::EndReason;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::load::Load;
+use mandoline_core::spec::JobSpec;
+use mandoline_core::task::SessionId;
+
+use crate::fleet::FleetMember;
+use crate::layout::Layout;
+use crate::policy::ring::HashRing;
+use crate::virtual_job::{Reporters, VirtualJob};
+
+/// The places of a task on a ring, as in nginx.
+const RING_POINTS: u32 = 160;
+/// A bounded ring passes over tasks above this multiple of the mean load.
+const BOUND: f64 = 1.15;
+/// A bounded ring forgets the load after this many seconds, the default length of a round.
+const BOUND_SECONDS: u32 = 10;
+
+/// A way to spread keys over tasks, which have numbers.
+pub trait Balancer {
+    /// Returns the name of the policy in the output.
+    fn name(&self) -> &'static str;
+
+    /// Adds a task.
+    fn add(&mut self, task: u32);
+
+    /// Removes a task in good order.
+    fn remove(&mut self, task: u32);
+
+    /// Chooses the task of a request, if there is any.
+    fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32>;
+
+    /// Lets a second pass.
+    fn tick(&mut self);
+
+    /// Returns the tasks of all keys.
+    fn layout(&self) -> Layout;
+}
+
+/// Returns Mandoline, a ring and a bounded ring.
+pub fn all(spec: &JobSpec, reporters: Reporters) -> [Box<dyn Balancer>; 3] {
+    let job = VirtualJob::new(spec.clone(), reporters);
+    [
+        Box::new(JobBalancer { job, tasks: BTreeMap::new() }),
+        Box::new(RingBalancer::new(None)),
+        Box::new(RingBalancer::new(Some(RecentLoad::default()))),
+    ]
+}
+
+/// Mandoline: a caller that follows the assignments of the real leader.
+struct JobBalancer {
+    job: VirtualJob,
+    tasks: BTreeMap<SessionId, u32>,
+}
+
+impl Balancer for JobBalancer {
+    fn name(&self) -> &'static str {
+        "mandoline"
+    }
+
+    fn add(&mut self, task: u32) {
+        self.tasks.insert(self.job.join(task), task);
+    }
+
+    fn remove(&mut self, task: u32) {
+        for (session, _) in self.tasks.extract_if(.., |_, known| *known == task) {
+            self.job.drain(session);
+            self.job.end(session, EndReason::Left);
+        }
+    }
+
+    fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32> {
+        let session = self.job.request(key, Load::from_milli(cost * 1_000))?;
+        Some(self.tasks[&session])
+    }
+
+    fn tick(&mut self) {
+        let second = Duration::from_secs(1);
+        let steps = second.div_duration_f64(self.job.spec().heartbeat).ceil() as u32;
+        (0..steps).for_each(|_| self.job.step(second / steps));
+    }
+
+    fn layout(&self) -> Layout {
+        self.job.assignment().slices.map(|_, assigned| {
+            assigned.replicas.as_slice().iter().map(|it| self.tasks[&it.session]).collect()
+        })
+    }
+}
+
+/// Consistent hashing, with or without bounded loads.
+struct RingBalancer {
+    ring: HashRing,
+    members: Vec<FleetMember>,
+    recent: Option<RecentLoad>,
+}
+
+/// The load that a bounded ring has counted since it last forgot.
+#[derive(Default)]
+struct RecentLoad {
+    tasks: BTreeMap<u32, u64>,
+    total: u64,
+    seconds: u32,
+}
+
+impl RingBalancer {
+    fn new(recent: Option<RecentLoad>) -> Self {
+        Self { ring: HashRing::new(RING_POINTS), members: Vec::new(), recent }
+    }
+}
+
+impl Balancer for RingBalancer {
+    fn name(&self) -> &'static str {
+        if self.recent.is_some() { "bounded-ring" } else { "ring" }
+    }
+
+    fn add(&mut self, task: u32) {
+        self.members.push(FleetMember { id: task, capacity: 1_000, revision: 0 });
+        self.ring.place(&self.members);
+    }
+
+    fn remove(&mut self, task: u32) {
+        self.members.retain(|member| member.id != task);
+        self.ring.place(&self.members);
+    }
+
+    fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32> {
+        // A ring knows no groups: it hashes the whole key.
+        let (before, after) =
+            self.ring.points.split_at(self.ring.next(SliceKey::of(&key.0.to_le_bytes())));
+        let mut clockwise = after.iter().chain(before).map(|(_, task)| *task);
+        let Some(recent) = &mut self.recent else { return clockwise.next() };
+        recent.total += cost;
+        let bound = (BOUND * recent.total as f64 / self.members.len() as f64).ceil() as u64;
+        let has_room = |task: &u32| recent.tasks.get(task).is_none_or(|load| *load < bound.max(1));
+        let task = clockwise.find(has_room)?;
+        *recent.tasks.entry(task).or_default() += cost;
+        Some(task)
+    }
+
+    fn tick(&mut self) {
+        if let Some(recent) = &mut self.recent {
+            recent.seconds += 1;
+            if recent.seconds == BOUND_SECONDS {
+                *recent = RecentLoad::default();
+            }
+        }
+    }
+
+    fn layout(&self) -> Layout {
+        self.ring.layout()
+    }
+}

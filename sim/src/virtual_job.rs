@@ -1,0 +1,240 @@
+//! One job with the real leader on a virtual clock, and the load reports of its tasks and callers.
+//!
+//! Nothing fails here and messages take no time. `cluster` has the faults.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mandoline_core::assignment::Assignment;
+use mandoline_core::balance;
+use mandoline_core::caller_reports::CallerId;
+use mandoline_core::caller_reports::key_counts::KeyCounts;
+use mandoline_core::command::{Command, EndReason};
+use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::HandOffPhase;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::load::Load;
+use mandoline_core::name::JobName;
+use mandoline_core::report::Report;
+use mandoline_core::slice::Slice;
+use mandoline_core::spec::JobSpec;
+use mandoline_core::state::ClusterState;
+use mandoline_core::task::{SessionId, TaskInfo};
+use mandoline_core::time::Time;
+
+/// The processes that count requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reporters {
+    /// A proxy counts, in front of servers that an agent has registered.
+    Callers,
+    /// The tasks count, by the library.
+    Tasks,
+    /// The proxy and the tasks count.
+    Both,
+}
+
+/// A job with its leader, its tasks and one caller.
+#[derive(Debug)]
+pub struct VirtualJob {
+    name: JobName,
+    state: ClusterState,
+    leader: Leader,
+    now: Time,
+    reporters: Reporters,
+    window: ReportWindow,
+    /// The number of requests so far. The replicas of a slice take turns by it.
+    requests: usize,
+    /// The last number given to a process or to the renewal of a lease.
+    serial: u64,
+}
+
+/// The counts since the last reports.
+#[derive(Debug)]
+struct ReportWindow {
+    began: Time,
+    generation: Generation,
+    offered: KeyCounts,
+    served: BTreeMap<SessionId, KeyCounts>,
+}
+
+impl ReportWindow {
+    fn new(began: Time, generation: Generation) -> Self {
+        Self { began, generation, offered: KeyCounts::default(), served: BTreeMap::new() }
+    }
+}
+
+impl VirtualJob {
+    /// Creates a job without tasks.
+    pub fn new(spec: JobSpec, reporters: Reporters) -> Self {
+        let state = ClusterState::default();
+        // A report is rarely due just when a round is. So a window spans the moves of a round.
+        let now = Time::ZERO + spec.report_every / 2;
+        let mut job = Self {
+            name: spec.name.clone(),
+            leader: Leader::new(now, &state),
+            state,
+            now,
+            reporters,
+            window: ReportWindow::new(Time::ZERO, Generation::ZERO),
+            requests: 0,
+            serial: 0,
+        };
+        job.propose(Command::ApplyJob { spec, if_version: None });
+        job
+    }
+
+    /// Returns the time on the virtual clock.
+    pub const fn now(&self) -> Time {
+        self.now
+    }
+
+    /// Returns the job's spec.
+    pub fn spec(&self) -> &JobSpec {
+        &self.state.jobs[&self.name].spec
+    }
+
+    /// Returns the newest assignment.
+    pub fn assignment(&self) -> &Arc<Assignment> {
+        &self.state.jobs[&self.name].assignment
+    }
+
+    /// Registers a new process of the task with this number.
+    pub fn join(&mut self, task: u32) -> SessionId {
+        self.serial += 1;
+        let name = format!("t{task}").parse().expect("it is a name");
+        let address = format!("t{task}:1").parse().expect("it is an address");
+        let info = TaskInfo::new(name, self.serial, address);
+        self.propose(Command::Register { job: self.name.clone(), info, stopped: None });
+        let session = SessionId(self.state.last_session);
+        self.handle(LeaderEvent::Connected { job: self.name.clone(), session });
+        session
+    }
+
+    /// Begins to move all slices off a task.
+    pub fn drain(&mut self, session: SessionId) {
+        self.propose(Command::Drain { job: self.name.clone(), session });
+    }
+
+    /// Ends the session of a task.
+    pub fn end(&mut self, session: SessionId, reason: EndReason) {
+        self.propose(Command::EndSession { job: self.name.clone(), session, reason });
+    }
+
+    /// Sends a request, and returns its task. There is none if the key is unserved.
+    pub fn request(&mut self, key: SliceKey, cost: Load) -> Option<SessionId> {
+        let assignment = &self.state.jobs[&self.name].assignment;
+        if self.reporters != Reporters::Tasks {
+            self.window.offered.add(assignment, key, cost);
+        }
+        self.requests += 1;
+        let replicas = assignment.get(key).1.replicas.as_slice();
+        let session = replicas[self.requests.checked_rem(replicas.len())?].session;
+        if self.reporters != Reporters::Callers {
+            self.window.served.entry(session).or_default().add(assignment, key, cost);
+        }
+        Some(session)
+    }
+
+    /// Lets time pass, at most that between two heartbeats. Each phase of a hand-off takes one step.
+    pub fn step(&mut self, length: Duration) {
+        self.now += length;
+        let assignment = Arc::clone(self.assignment());
+        self.answer_hand_offs(&assignment);
+        for session in assignment.tasks.keys().copied() {
+            self.serial += 1;
+            let (job, request) = (self.name.clone(), self.serial);
+            self.handle(match assignment.is_exclusive() {
+                true => LeaderEvent::RenewalRequested { job, session, request },
+                false => LeaderEvent::Heartbeat { job, session },
+            });
+        }
+        if self.now.since(self.window.began) >= self.spec().report_every {
+            self.report();
+        }
+        if self.leader.deadline().is_some_and(|deadline| deadline <= self.now) {
+            let mut actions = Vec::new();
+            self.leader.tick(self.now, &self.state, &mut actions);
+            self.carry_out(actions);
+        }
+    }
+
+    fn answer_hand_offs(&mut self, assignment: &Assignment) {
+        for transit in assignment.slices.values().filter_map(|slice| slice.transit.as_deref()) {
+            let (job, id) = (self.name.clone(), transit.id);
+            self.handle(match transit.step {
+                HandOffPhase::Preparing => LeaderEvent::Ready { job, session: transit.to, id },
+                HandOffPhase::Releasing => {
+                    let session = transit.from.expect("only an owner releases a slice");
+                    LeaderEvent::Acknowledged { job, session, id }
+                }
+            });
+        }
+    }
+
+    /// Ends the window. Each task reports all its slices, also if it counts nothing.
+    fn report(&mut self) {
+        let assignment = Arc::clone(self.assignment());
+        let next = ReportWindow::new(self.now, assignment.generation);
+        let ReportWindow { began, generation, offered, mut served } =
+            std::mem::replace(&mut self.window, next);
+        let window = self.now.since(began);
+        if self.reporters != Reporters::Tasks {
+            let report = offered.report(CallerId(1), window, &assignment);
+            let report = report.try_into().expect("the report is well made");
+            self.leader.receive_caller_report(self.now, &self.name, report);
+        }
+        for (session, mut loads) in idle_slices(&assignment) {
+            let counts = served.remove(&session).unwrap_or_default();
+            let counted = counts.report(CallerId(session.0), window, &assignment);
+            loads.extend(counted.slices.iter().map(|part| (part.slice, part.load)));
+            let mut report = Report::new(session, generation, window, loads.into_iter().collect());
+            report.hot = counted.hot;
+            let report = report.try_into().expect("the report is well made");
+            self.handle(LeaderEvent::Reported { job: self.name.clone(), report });
+        }
+    }
+
+    fn propose(&mut self, command: Command) {
+        let event = match self.state.apply(command.clone()) {
+            Ok(_) => LeaderEvent::Applied { job: self.name.clone() },
+            Err(_) => LeaderEvent::ProposalFailed(command),
+        };
+        self.handle(event);
+    }
+
+    fn handle(&mut self, event: LeaderEvent) {
+        let mut actions = Vec::new();
+        self.leader.handle(self.now, &self.state, event, &mut actions);
+        self.carry_out(actions);
+    }
+
+    fn carry_out(&mut self, actions: Vec<LeaderAction>) {
+        for action in actions {
+            match action {
+                LeaderAction::Propose(command) => self.propose(command),
+                LeaderAction::Plan(round) => {
+                    let plan = balance::plan(&round);
+                    self.handle(LeaderEvent::Planned { job: self.name.clone(), plan });
+                }
+                LeaderAction::ConfirmLeadership => {
+                    self.handle(LeaderEvent::LeadershipConfirmed(true));
+                }
+                LeaderAction::Drained { .. } | LeaderAction::Grant { .. } => {}
+            }
+        }
+    }
+}
+
+/// Returns the slices of each task, without load.
+fn idle_slices(assignment: &Assignment) -> BTreeMap<SessionId, BTreeMap<Slice, Load>> {
+    let mut tasks: BTreeMap<SessionId, BTreeMap<Slice, Load>> =
+        assignment.tasks.keys().map(|session| (*session, BTreeMap::new())).collect();
+    for (slice, assigned) in assignment.slices.iter() {
+        for replica in assigned.replicas.as_slice() {
+            tasks.entry(replica.session).or_default().insert(slice, Load::ZERO);
+        }
+    }
+    tasks
+}
