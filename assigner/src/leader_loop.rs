@@ -115,7 +115,8 @@ impl LeaderLoop {
             let suspect = offered.is_some_and(|all| all.suspects.contains(&session));
             let avoided_by =
                 offered.and_then(|all| all.outliers.get(&session)).copied().unwrap_or_default();
-            (session, TaskMeasurement { load, connected, suspect, avoided_by })
+            let too_few_requests = leader.has_too_few_requests(job, session);
+            (session, TaskMeasurement { load, connected, suspect, avoided_by, too_few_requests })
         };
         known.assignment.tasks.keys().copied().map(measure).collect()
     }

@@ -49,7 +49,7 @@ func (r *reporter) run(ctx context.Context) {
 		for key, load := range r.sample.take() {
 			report.SliceKeys[key.String()] = load
 		}
-		// One empty report replaces the last load. More would say nothing new.
+		// One empty report says that the load has ended. More would say nothing new.
 		isIdle := len(report.SliceKeys) == 0
 		if isIdle && wasIdle {
 			continue

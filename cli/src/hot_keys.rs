@@ -10,7 +10,7 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::text::one_line;
 use mandoline_proto::pb;
 use mandoline_terminal::assigner_client::AdminStub;
-use mandoline_terminal::status_output::units;
+use mandoline_terminal::status_output::{has_too_few_requests, units};
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
@@ -40,10 +40,14 @@ pub(crate) struct HotArgs {
 /// Runs `hot`.
 pub(crate) async fn run(args: HotArgs) -> Result<ExitCode, UserError> {
     let HotArgs { job, most, ask } = args;
-    let Some((client, _)) = ask.find_job(&job).await? else { return Ok(ExitCode::from(1)) };
+    let Some((client, status)) = ask.find_job(&job).await? else { return Ok(ExitCode::from(1)) };
     let request = pb::ListHotRequest { job: job.to_string(), most };
     let found = client.ask(request, AdminStub::list_hot).await?;
-    ask.output.print(&as_json(&job, &found), as_text(&job, &found));
+    let mut text = as_text(&job, &found);
+    if !found.hot.is_empty() && has_too_few_requests(&status) {
+        text += "The job has had too few requests to judge: this order may be chance.\n";
+    }
+    ask.output.print(&as_json(&job, &found), text);
     Ok(ExitCode::SUCCESS)
 }
 

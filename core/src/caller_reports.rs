@@ -3,8 +3,10 @@
 //! A task counts only the requests it takes. Only callers know of requests that were refused or never arrived. They
 //! report the load offered to each slice, so an overloaded task does not pass for a merely busy one.
 //!
-//! Callers count requests, but a task may count something else. So the callers' reports are used only if at least half
-//! of the tasks agree with them within a quarter. They have two uses then:
+//! All reports of a caller since the last round add up. If there is none, its newest one counts.
+//!
+//! Callers count requests, but a task may count something else. So the callers' reports correct a task's only if at
+//! least half of the tasks agree with them within a quarter. They have two uses then:
 //!
 //! * If callers offered clearly more than a task served, the callers' value counts. Differences within chance are
 //!   ignored, because the larger of two noisy values would be no better.
@@ -13,8 +15,9 @@
 //! Tasks without reports by callers are compared with other tasks (`unit_mismatch`).
 //!
 //! A task is *silent* if it counts nothing although requests are sent to it, such as a server registered by an agent.
-//! On its slices only the callers' reports count.
+//! On its slices only the callers' reports count, however few requests they have.
 
+mod report_sum;
 mod comparison;
 pub mod key_counts;
 
@@ -25,6 +28,7 @@ use std::time::Duration;
 use crate::assignment::Assignment;
 use crate::brake::CallerVerdict;
 use crate::caller_reports::comparison::OfferedSums;
+use crate::caller_reports::report_sum::ReportSum;
 use crate::load::Load;
 use crate::load_table::{LoadCorrections, LoadTable};
 use crate::report::{HotKey, ReportError, check_hot, check_window, merge_by_key, out_of_order};
@@ -41,12 +45,12 @@ pub const CALLERS_MAX: usize = 20_000;
 pub const CALLER_SLICES_MAX: usize = 4_096;
 /// The most ejected tasks in one report. If more tasks fail together, the fault lies elsewhere.
 pub const AVOIDED_MAX: usize = 256;
-/// The most slices in all reports for one job, 48 MB.
+/// The most slices in the newest reports for one job, 48 MB. The sums of a round may have as many.
 const SLICES_MAX: usize = 1_500_000;
 /// A caller is forgotten after this many of its windows without a report.
 const WINDOWS_KEPT: u32 = 3;
-/// The requests that a task must have had for a comparison of its counts.
-const TELLING: u64 = 20;
+/// The requests that a task must have had for a comparison of its counts, in millionths.
+const TELLING: u64 = 20_000_000;
 /// A task counts as failing if more than this share of its requests fails. An overloaded task that still lives fails
 /// less often.
 const FAILING: Ratio = Ratio::percent(90);
@@ -160,13 +164,40 @@ impl Deref for CheckedCallerReport {
     }
 }
 
-/// The newest report of each caller of a job. Soft state, like the tasks' reports.
+/// The reports of all callers of a job. Soft state, like the tasks' reports.
 #[derive(Clone, Debug, Default)]
 pub struct CallerReports {
-    callers: BTreeMap<CallerId, (Time, CallerReport)>,
+    callers: BTreeMap<CallerId, ReportingCaller>,
+    /// The number of slices in the newest reports, and in the sums.
     slices: usize,
+    summed_slices: usize,
+    last_round: Time,
     /// The totals, as of the last round.
     pub totals: CallerTotals,
+}
+
+#[derive(Clone, Debug)]
+struct ReportingCaller {
+    newest: CallerReport,
+    received: Time,
+    since_round: ReportSum,
+}
+
+impl ReportingCaller {
+    /// Returns the newest report, unless the caller has been silent for too long.
+    fn in_force(&self, now: Time) -> Option<&CallerReport> {
+        (now.since(self.received) < self.newest.window * WINDOWS_KEPT).then_some(&self.newest)
+    }
+
+    /// Returns the caller's load in a round of this length that ends now, and begins the next one.
+    fn end_round(&mut self, now: Time, round: Duration) -> Option<CallerReport> {
+        let sum = std::mem::take(&mut self.since_round);
+        if sum.is_empty() {
+            self.in_force(now).cloned()
+        } else {
+            Some(sum.mean(round, &self.newest))
+        }
+    }
 }
 
 /// The totals of all callers' reports, as of the last round.
@@ -185,44 +216,78 @@ pub struct CallerTotals {
 }
 
 impl CallerReports {
-    /// Replaces the previous report of a caller.
+    /// Starts without reports.
+    pub fn new(now: Time) -> Self {
+        Self { last_round: now, ..Self::default() }
+    }
+
+    /// Takes the report of a caller.
     pub fn receive(
         &mut self,
         now: Time,
         CheckedCallerReport(offer): CheckedCallerReport,
     ) -> Result<(), CallerLimitError> {
-        let before = self.callers.get(&offer.caller).map_or(0, |(_, known)| known.slices.len());
-        if self.callers.len() >= CALLERS_MAX && !self.callers.contains_key(&offer.caller) {
+        let known = self.callers.get(&offer.caller);
+        if self.callers.len() >= CALLERS_MAX && known.is_none() {
             return Err(CallerLimitError::Callers);
         }
-        let slices = self.slices - before + offer.slices.len();
+        let slices =
+            self.slices - known.map_or(0, |it| it.newest.slices.len()) + offer.slices.len();
         if slices > SLICES_MAX {
             return Err(CallerLimitError::Slices);
         }
         self.slices = slices;
-        self.callers.insert(offer.caller, (now + offer.window * WINDOWS_KEPT, offer));
+        let known = self.callers.remove(&offer.caller);
+        let (before, mut sum) =
+            known.map_or_else(|| (now, ReportSum::default()), |it| (it.received, it.since_round));
+        // The window of an idle clerk's report also covers the silence that follows it.
+        let window = match offer.slices.is_empty() {
+            true => offer.window.min(now.since(before)),
+            false => offer.window,
+        };
+        if self.summed_slices + offer.slices.len() <= SLICES_MAX {
+            self.summed_slices -= sum.slices();
+            sum.add(&offer, window);
+            self.summed_slices += sum.slices();
+        }
+        let caller = ReportingCaller { newest: offer, received: now, since_round: sum };
+        self.callers.insert(caller.newest.caller, caller);
         Ok(())
     }
 
     /// Compares the callers' reports with those of tasks, and corrects the load table before a round is planned.
     pub fn weigh(&mut self, now: Time, assignment: &Assignment, table: &mut LoadTable) {
-        self.callers.retain(|_, (until, _)| now < *until);
-        self.slices = self.callers.values().map(|(_, offer)| offer.slices.len()).sum();
-        let mut totals = CallerTotals { callers: self.callers.len(), ..CallerTotals::default() };
-        for session in self.callers.values().flat_map(|(_, offer)| &offer.avoided) {
+        let offers = self.end_round(now);
+        let mut totals = CallerTotals { callers: offers.len(), ..CallerTotals::default() };
+        for session in self.callers.values().flat_map(|caller| &caller.newest.avoided) {
             if assignment.tasks.contains_key(session) {
                 *totals.outliers.entry(*session).or_default() += 1;
             }
         }
         let mut second = LoadCorrections::default();
-        if !self.callers.is_empty() {
-            let sums = OfferedSums::of(assignment, self.callers.values().map(|(_, offer)| offer));
+        if !offers.is_empty() {
+            let sums = OfferedSums::of(assignment, offers.iter());
             (totals.load, totals.failed) = (sums.load, sums.failed);
             let tasks = sums.compare(assignment, table);
-            if tasks.count_alike() {
-                let (offered, hot) = (sums.known(assignment).collect(), self.hot());
-                let (suspects, silent) = (tasks.suspects(), tasks.silent());
-                second = LoadCorrections { offered, hot, suspects, silent, ..second };
+            let offered = || sums.known(assignment);
+            match tasks.count_alike() {
+                Some(true) => {
+                    (second.offered, second.hot) = (offered().collect(), total_hot(offers.iter()));
+                    (second.suspects, second.silent) = (tasks.suspects(), tasks.silent());
+                }
+                Some(false) => {}
+                // Tasks that count may have another unit, so they are taken at their word.
+                None => {
+                    let silent = tasks.silent();
+                    let is_silent = |key| {
+                        let replicas = assignment.get(key).1.replicas.as_slice();
+                        replicas.iter().any(|replica| silent.contains(&replica.session))
+                    };
+                    second.offered = offered().filter(|it| is_silent(it.slice.first())).collect();
+                    second.hot = total_hot(offers.iter());
+                    second.hot.retain(|hot| is_silent(hot.key));
+                    second.silent = silent;
+                }
             }
         }
         // The remaining tasks can only be compared with each other.
@@ -234,6 +299,16 @@ impl CallerReports {
         self.totals = totals;
     }
 
+    /// Returns the load of each caller since the last round, and forgets silent callers.
+    fn end_round(&mut self, now: Time) -> Vec<CallerReport> {
+        let round = now.since(std::mem::replace(&mut self.last_round, now));
+        let offers = self.callers.values_mut().filter_map(|it| it.end_round(now, round)).collect();
+        self.callers.retain(|_, caller| caller.in_force(now).is_some());
+        self.slices = self.callers.values().map(|caller| caller.newest.slices.len()).sum();
+        self.summed_slices = 0;
+        offers
+    }
+
     /// Returns the callers' verdict on each of these sessions. There is none if a task got too few requests, or if
     /// other tasks serve its slices too.
     pub fn verdicts(
@@ -243,8 +318,9 @@ impl CallerReports {
         of: &BTreeSet<SessionId>,
     ) -> BTreeMap<SessionId, CallerVerdict> {
         let mut sent: BTreeMap<SessionId, (u64, u64)> = BTreeMap::new();
-        let offers = self.callers.values().filter(|(until, it)| now < *until && !it.lacks_outcomes);
-        for (offer, part) in offers.flat_map(|(_, o)| o.slices.iter().map(move |part| (o, part))) {
+        let offers = self.callers.values().filter_map(|caller| caller.in_force(now));
+        let offers = offers.filter(|offer| !offer.lacks_outcomes);
+        for (offer, part) in offers.flat_map(|o| o.slices.iter().map(move |part| (o, part))) {
             let (whole, assigned) = assignment.slices.get(part.slice.first());
             let replicas = assigned.replicas.as_slice();
             if !whole.contains(part.slice.last())
@@ -258,7 +334,7 @@ impl CallerReports {
                 *failed += requests(part.failed, offer.window);
             }
         }
-        let telling = sent.into_iter().filter(|(_, (all, _))| *all >= TELLING * 1_000_000);
+        let telling = sent.into_iter().filter(|(_, (all, _))| *all >= TELLING);
         telling
             .map(|(session, (all, failed))| {
                 let fails = failed > FAILING.of(all);
@@ -267,13 +343,17 @@ impl CallerReports {
             .collect()
     }
 
-    /// Returns the hot keys in the callers' reports, in order, each with its total load.
+    /// Returns the hot keys in the callers' newest reports, in order, each with its total load.
     pub fn hot(&self) -> Vec<HotKey> {
-        let named = self.callers.values().flat_map(|(_, offer)| offer.hot.iter().copied());
-        let mut hot = Vec::new();
-        merge_by_key(&mut hot, &named.collect::<Vec<_>>(), Add::add);
-        hot
+        total_hot(self.callers.values().map(|caller| &caller.newest))
     }
+}
+
+fn total_hot<'a>(offers: impl Iterator<Item = &'a CallerReport>) -> Vec<HotKey> {
+    let named: Vec<HotKey> = offers.flat_map(|offer| offer.hot.iter().copied()).collect();
+    let mut hot = Vec::new();
+    merge_by_key(&mut hot, &named, Add::add);
+    hot
 }
 
 /// Keeps only the heaviest slices, if there are more than a report may have.

@@ -26,6 +26,8 @@ pub struct Forecast {
     // The typical difference between a task's measured and forecast load, in millionths of the mean load.
     seen: u32,
     error: Ratio,
+    // Below this load, the estimate of a task rests on too few requests.
+    telling_load: Load,
     // The surprises of the last rounds, the newest last.
     surprises: VecDeque<u32>,
     /// Whether any load was ever measured.
@@ -59,11 +61,23 @@ impl Smoothing {
 /// The estimated load of one slice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Estimate {
-    load: Load,
+    /// The load in millionths of a unit a second. A slice of a quiet job has a few thousandths, and rounding those in
+    /// each round would wear them away.
+    micro: u64,
     /// The long-run load. It rises slowly, and falls more slowly still.
     usual: Load,
     /// The number of measurements in the estimate, up to 255.
     age: u8,
+}
+
+impl Estimate {
+    const fn new(load: Load, usual: Load, age: u8) -> Self {
+        Self { micro: load.milli().saturating_mul(1_000), usual, age }
+    }
+
+    const fn load(&self) -> Load {
+        Load::from_milli(self.micro.saturating_add(500) / 1_000)
+    }
 }
 
 /// The sums over the slices of one task, at an update.
@@ -93,12 +107,13 @@ impl Forecast {
             // A slice with several replicas was once hot enough for them. How long ago is unknown.
             let replicas = assigned.replicas.as_slice().len();
             let once = mean.share(if replicas > 1 { replicas as u128 } else { 0 }, REPLICA_SHARE);
-            Estimate { load: assigned.load, usual: assigned.load.max(once), age: 1 }
+            Estimate::new(assigned.load, assigned.load.max(once), 1)
         });
         let measured = any(&estimate);
         let (hot, error, surprises) = (Vec::new(), Ratio::from_millionths(0), VecDeque::new());
         let tasks = assignment.per_task();
-        Self { estimate, tasks, smoothing, hot, seen: 0, error, surprises, measured }
+        let telling_load = Load::ZERO;
+        Self { estimate, tasks, smoothing, hot, seen: 0, error, telling_load, surprises, measured }
     }
 
     /// Takes the measurements since the last round.
@@ -112,7 +127,7 @@ impl Forecast {
         let mut measurements = table.measurements(assignment).into_iter();
         for ((_, assigned), estimate) in assignment.slices.iter().zip(self.estimate.values_mut()) {
             let replicas = assigned.replicas.as_slice();
-            let expected = estimate.load.each_of(replicas.len());
+            let expected = estimate.load().each_of(replicas.len());
             let (mut sum, mut longest) = (Load::ZERO, Duration::ZERO);
             for (replica, measured) in replicas.iter().zip(&mut measurements) {
                 let (window, measured) = measured.unwrap_or((Duration::ZERO, expected));
@@ -129,12 +144,12 @@ impl Forecast {
                 let usual = smoothing.drift(estimate.usual, sure);
                 *estimate = match self.measured {
                     true => Estimate { usual, ..smoothing.blend(*estimate, sum, longest, news) },
-                    false => Estimate { load: sum, usual: sure, age: 1 },
+                    false => Estimate::new(sum, sure, 1),
                 };
             }
             for replica in replicas {
                 if let Some(Some(task)) = tasks.get_mut(replica.session) {
-                    task.forecast += estimate.load.each_of(replicas.len());
+                    task.forecast += estimate.load().each_of(replicas.len());
                 }
             }
         }
@@ -146,21 +161,22 @@ impl Forecast {
             self.seen = if self.seen == 0 { seen } else { self.seen / 10 * 8 + seen / 10 * 2 };
         }
         self.measured = self.measured || any(&self.estimate);
-        self.error = self.uncertainty(assignment, window);
+        let measurements = self.measurements_behind();
+        self.error = self.uncertainty(assignment, window, measurements);
+        if !window.is_zero() {
+            let seconds = window.as_secs_f64() * measurements;
+            self.telling_load = Load::from_milli((TELLING * 1_000.0 / seconds).ceil() as u64);
+        }
         self.surprises.push_back(surprise);
         self.surprises.drain(..self.surprises.len().saturating_sub(SURPRISES));
     }
 
     /// Returns the typical error of a task's estimated load. It is the counting noise after averaging, scaled up if
     /// measurements were off by more than counting noise.
-    fn uncertainty(&self, assignment: &Assignment, window: Duration) -> Ratio {
-        let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
-        let (mut once, mut averaged) = (0.0, 0.0);
-        for estimate in self.estimate.values() {
-            let counts = counts(estimate.load);
-            once += counts;
-            averaged += counts / self.smoothing.measurements(estimate.age);
-        }
+    fn uncertainty(&self, assignment: &Assignment, window: Duration, measurements: f64) -> Ratio {
+        let total: Load = self.estimate.values().map(Estimate::load).sum();
+        let once = total.units() * window.as_secs_f64();
+        let averaged = once / measurements;
         let tasks = assignment.tasks.len().max(1) as f64;
         let mean = (once / tasks).max(1.0);
         let chance = (once / tasks).sqrt() / mean;
@@ -169,6 +185,16 @@ impl Forecast {
             .powf(f64::from(self.smoothing.excess) / 100.0);
         let error = (averaged / tasks).sqrt() / mean * more;
         Ratio::from_millionths((error * 1e6).min(1e6) as u32)
+    }
+
+    /// Returns how many measurements the estimates are worth on average. Each counts by its load.
+    fn measurements_behind(&self) -> f64 {
+        let (mut once, mut averaged) = (0.0, 0.0);
+        for estimate in self.estimate.values() {
+            once += estimate.micro as f64;
+            averaged += estimate.micro as f64 / self.smoothing.measurements(estimate.age);
+        }
+        if once > 0.0 { once / averaged } else { 1.0 }
     }
 
     /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at half their load. Keys
@@ -186,8 +212,8 @@ impl Forecast {
         let smoothed = named.iter().map(|hot| match before(hot.key) {
             Some(at) => {
                 let load = self.hot[at].load;
-                let old = Estimate { load, usual: load, age: u8::MAX };
-                HotKey { load: self.smoothing.blend(old, hot.load, window, news).load, ..*hot }
+                let old = Estimate::new(load, load, u8::MAX);
+                HotKey { load: self.smoothing.blend(old, hot.load, window, news).load(), ..*hot }
             }
             None => *hot,
         });
@@ -195,8 +221,9 @@ impl Forecast {
             smoothed.chain(faded).filter(|hot| hot.load > Load::ZERO).collect();
         hot.sort_unstable_by_key(|hot| hot.key);
         hot.retain_mut(|hot| {
-            let (slice, Estimate { load, .. }) = self.estimate.get(hot.key);
-            hot.load = hot.load.min(*load);
+            let (slice, estimate) = self.estimate.get(hot.key);
+            let load = estimate.load();
+            hot.load = hot.load.min(load);
             slice.width() > 1 && hot.load.milli() * HOT_SHARE >= load.milli()
         });
         hot
@@ -209,25 +236,25 @@ impl Forecast {
             return *same;
         }
         let usual = |(part, estimate): (Slice, &Estimate)| {
-            let within = self.load_within(part, estimate.load, slice).milli();
-            match (estimate.load.milli(), part.overlap(slice)) {
+            let within = self.load_within(part, estimate.load(), slice).milli();
+            match (estimate.load().milli(), part.overlap(slice)) {
                 (0, Some(common)) => estimate.usual.share(common.width(), part.width()),
                 (load, _) => estimate.usual.share(within.into(), load.max(1).into()),
             }
         };
         let usual = self.estimate.touching(slice).map(usual).sum();
         let (_, Estimate { age, .. }) = self.estimate.get(slice.first());
-        Estimate { load: self.load_of(slice), usual, age: *age }
+        Estimate::new(self.load_of(slice), usual, *age)
     }
 
     /// Returns the load of each slice of an assignment, in order.
     pub fn loads(&self, assignment: &Assignment) -> Vec<Load> {
-        self.estimate_of(assignment).values().map(|estimate| estimate.load).collect()
+        self.estimate_of(assignment).values().map(Estimate::load).collect()
     }
 
     /// Returns the present and the long-run load of each slice of an assignment, in order.
     pub fn loads_now_and_usual(&self, assignment: &Assignment) -> (Vec<Load>, Vec<Load>) {
-        self.estimate_of(assignment).values().map(|it| (it.load, it.usual)).unzip()
+        self.estimate_of(assignment).values().map(|it| (it.load(), it.usual)).unzip()
     }
 
     /// Returns the estimates for the slices of an assignment.
@@ -244,11 +271,17 @@ impl Forecast {
         self.tasks.get(session).copied().flatten().unwrap_or_default().forecast
     }
 
+    /// Returns true if the load of a task rests on too few requests to tell it from chance. Requests add up over
+    /// rounds.
+    pub fn has_too_few_requests(&self, session: SessionId) -> bool {
+        self.load_of_task(session) < self.telling_load
+    }
+
     /// Estimates the load of any slice. If it was split or merged since, hot keys count where they lie, and the rest is
     /// shared out by width.
     pub fn load_of(&self, slice: Slice) -> Load {
         let parts = self.estimate.touching(slice);
-        parts.map(|(part, estimate)| self.load_within(part, estimate.load, slice)).sum()
+        parts.map(|(part, estimate)| self.load_within(part, estimate.load(), slice)).sum()
     }
 
     fn load_within(&self, part: Slice, load: Load, slice: Slice) -> Load {
@@ -292,6 +325,9 @@ fn at_least(load: Load, window: Duration) -> Load {
 /// The assumed load of a replica when it was added: the mean task load divided by this.
 const REPLICA_SHARE: u128 = 12;
 
+/// The load of a task says something from this many requests on. Chance still changes it by a fifth then.
+const TELLING: f64 = 20.0;
+
 /// A key can be hot from this many requests in a round on. That is three standard deviations of counting above zero.
 const COUNTS_MIN: f64 = 9.0;
 
@@ -299,7 +335,7 @@ const COUNTS_MIN: f64 = 9.0;
 const HOT_SHARE: u64 = 1_000;
 
 fn any(estimate: &SliceMap<Estimate>) -> bool {
-    estimate.values().any(|estimate| estimate.load > Load::ZERO)
+    estimate.values().any(|estimate| estimate.load() > Load::ZERO)
 }
 
 impl Smoothing {
@@ -321,14 +357,14 @@ impl Smoothing {
         // (Anscombe, 1948). So a few more requests for a cold slice are not significant.
         let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
         let stable = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
-        let deviations = (stable(new) - stable(old.load)).abs();
+        let deviations = (stable(new) - stable(old.load())).abs();
         if deviations > news {
-            return Estimate { load: new, age: 1, ..old };
+            return Estimate::new(new, old.usual, 1);
         }
         let age = old.age.saturating_add(1);
         let gain = u64::from(self.gain.max(100 / u32::from(age)));
-        let load = Load::from_milli((old.load.milli() * (100 - gain) + new.milli() * gain) / 100);
-        Estimate { load, age, ..old }
+        let kept = old.micro - old.micro.saturating_mul(gain).div_ceil(100);
+        Estimate { micro: kept.saturating_add(new.milli().saturating_mul(10 * gain)), age, ..old }
     }
 
     /// Moves the long-run load towards a measurement.
@@ -338,7 +374,7 @@ impl Smoothing {
         Load::from_milli(if new > usual {
             usual + (new - usual) / rounds(self.rise)
         } else {
-            usual - (usual - new) / rounds(self.fall)
+            usual - (usual - new).div_ceil(rounds(self.fall))
         })
     }
 }
@@ -372,10 +408,13 @@ const MOST: u128 = 1_000_000;
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::assignment::{Replica, Replicas, SliceAssignment};
     use crate::generation::Generation;
     use crate::report::Report;
+    use crate::task::{Task, TaskInfo};
 
     fn served_by_one(milli: u64) -> Assignment {
         let mut assignment = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
@@ -422,6 +461,33 @@ mod tests {
         assert_eq!(forecast.loads(&halves), [now.share(1, 2); 2]);
         let halves: Load = forecast.loads_now_and_usual(&halves).1.into_iter().sum();
         assert!(halves.milli().abs_diff(usual.milli()) <= 1, "{halves:?} {usual:?}");
+    }
+
+    /// Returns a job with one task that has measured these loads, round by round.
+    fn after(loads: impl IntoIterator<Item = u64>) -> Forecast {
+        let mut assignment = served_by_one(0);
+        let info = TaskInfo::new("t".parse().unwrap(), 1, "h:1".parse().unwrap());
+        assignment.tasks.insert(SessionId(1), Arc::new(Task::new(SessionId(1), info)));
+        let mut forecast = Forecast::new(&assignment);
+        loads.into_iter().for_each(|milli| forecast.update(&assignment, &measured(milli)));
+        forecast
+    }
+
+    #[test]
+    fn a_request_now_and_then_is_not_rounded_away() {
+        // One request in ten rounds is 10 thousandths a second.
+        let tenth = |round: u64| if round.is_multiple_of(10) { 100 } else { 0 };
+        assert_eq!(after((0..205).map(tenth)).load_of(Slice::FULL).milli(), 10);
+    }
+
+    #[test]
+    fn small_counts_add_up_until_they_say_something_and_fade_when_the_job_is_idle() {
+        let too_few = |busy: usize, idle: usize| {
+            // Six requests in a round.
+            let loads = [vec![600; busy], vec![0; idle]].concat();
+            after(loads).has_too_few_requests(SessionId(1))
+        };
+        assert_eq!([too_few(3, 0), too_few(4, 0), too_few(50, 200)], [true, false, true]);
     }
 
     #[test]

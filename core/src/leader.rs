@@ -249,6 +249,11 @@ impl Leader {
         self.jobs.get(job).map(|lead| lead.loads.load_of(session)).unwrap_or_default()
     }
 
+    /// Returns true if the load of a task rests on too few requests to tell it from chance.
+    pub fn has_too_few_requests(&self, job: &JobName, session: SessionId) -> bool {
+        self.jobs.get(job).is_some_and(|lead| lead.loads.has_too_few_requests(session))
+    }
+
     /// Returns true if a task is connected to this node.
     pub fn is_connected(&self, job: &JobName, session: SessionId) -> bool {
         self.jobs.get(job).is_some_and(|lead| lead.failures.liveness.is_connected(session))

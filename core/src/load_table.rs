@@ -150,7 +150,7 @@ impl LoadTable {
         let Some(offered) = offered else { return served.filter(|_| !suspect && !silent) };
         match served {
             Some((window, load)) if suspect => Some((window, load.min(offered.per_replica))),
-            Some(_) if silent => Some((offered.window, offered.per_replica)),
+            _ if silent => Some((offered.window, offered.per_replica)),
             Some((window, load)) if !offered.is_beyond(load, window) => Some((window, load)),
             // Callers report only their hottest slices. A missing one says nothing.
             None if offered.per_replica == Load::ZERO => None,

@@ -26,6 +26,8 @@ pub enum Outlook {
     Pinned(TaskName),
     /// Load is not evened out now.
     Held(BalanceHold),
+    /// The load of all tasks may be chance.
+    TooFewRequests,
     /// Its task has no more load than it may.
     WithinBand(TaskPressure),
     /// Its task has too much load, but the round may not move more.
@@ -67,6 +69,7 @@ impl Outlook {
         }
         match next.hold {
             Some(hold) => Self::Held(hold),
+            None if round.distrusts_load() => Self::TooFewRequests,
             None => Self::by_load(assigned, &preview),
         }
     }
@@ -100,6 +103,7 @@ impl Outlook {
             Self::Quarantined(_) => "quarantined",
             Self::Pinned(_) => "pinned",
             Self::Held(hold) => hold.name(),
+            Self::TooFewRequests => "too_few_requests",
             Self::WithinBand(_) => "within_band",
             Self::BudgetSpent(_) => "budget_spent",
             Self::NoRoom(_) => "no_room",
@@ -133,6 +137,7 @@ impl Outlook {
             Self::Quarantined(task) => format!("it stays with {task}: its keys crash tasks"),
             Self::Pinned(task) => format!("it stays with {task}: an operator has pinned it"),
             Self::Held(hold) => format!("load is not evened out now: {hold}"),
+            Self::TooFewRequests => "it stays: too few requests to judge the load".to_owned(),
             Self::WithinBand(pressure) => format!("it stays: {}", above(pressure)),
             Self::BudgetSpent(pressure) => format!(
                 "it stays for this round: {}, but other slices take up the churn budget",

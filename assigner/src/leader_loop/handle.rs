@@ -62,6 +62,8 @@ pub struct TaskMeasurement {
     pub suspect: bool,
     /// The number of callers that avoid the task: their requests to it fail, though it sends heartbeats.
     pub avoided_by: usize,
+    /// Whether its load rests on too few requests to tell it from chance.
+    pub too_few_requests: bool,
 }
 
 /// A handle to the leader's loop.

@@ -94,6 +94,7 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
         "offered": units(job.offered),
         "offered_failed": units(job.offered_failed),
         "imbalance": imbalance(job),
+        "too_few_requests": has_too_few_requests(job),
         "frozen": job.frozen,
         "pins": job.pins.len(),
         "brake": job.brake.as_ref().map(brake_json),
@@ -317,7 +318,11 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             job.slices.to_string(),
             job.unserved.to_string(),
             format!("{:.1}", units(total(job))),
-            imbalance(job).map_or_else(String::new, |ratio| format!("{ratio:.2}")),
+            match imbalance(job) {
+                None => String::new(),
+                Some(_) if has_too_few_requests(job) => "too few requests to judge".to_owned(),
+                Some(ratio) => format!("{ratio:.2}"),
+            },
             job.churn.unwrap_or_default().moves.to_string(),
         ]);
     }
@@ -390,6 +395,11 @@ pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
     let mean = total(job) as f64 / weights;
     let most = job.tasks.iter().map(|task| task.load as f64 / weight(task)).fold(0.0, f64::max);
     (mean > 0.0).then(|| most / mean)
+}
+
+/// Returns true if the load of all tasks may be chance.
+pub fn has_too_few_requests(job: &pb::JobStatus) -> bool {
+    job.tasks.iter().all(|task| task.too_few_requests)
 }
 
 fn total(job: &pb::JobStatus) -> u64 {
@@ -550,6 +560,22 @@ b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0
     fn that_requests_are_paused_is_said_on_top() {
         assert_eq!(paused(&[7, 9]), "requests are paused: p7, p9 (`mandoline pause list`)\n\n");
         assert_eq!(paused(&[]), "");
+    }
+
+    #[test]
+    fn few_requests_have_no_ratio_in_the_table_but_in_json() {
+        let job = |few: [bool; 2]| {
+            let task = |too_few_requests| pb::TaskStatus {
+                load: 100,
+                too_few_requests,
+                ..pb::TaskStatus::default()
+            };
+            pb::JobStatus { tasks: few.map(task).to_vec(), ..pb::JobStatus::default() }
+        };
+        let table = |few| job_table(&[job(few)]).to_string();
+        assert!(table([true, true]).contains("too few requests to judge"));
+        assert!(table([true, false]).contains(" 1.00 "));
+        assert_eq!(job_json(&job([true, true]))["imbalance"], 1.0);
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         if replicas > most || (replicas > min && carried / (replicas as u64 - 1) < below) {
             let kept = usize::try_from(carried.div_ceil(below)).unwrap_or(most);
             shrink(draft, part, kept.min(replicas - 1).clamp(min, most));
-        } else if wanted > replicas {
+        } else if wanted > replicas && !draft.round.distrusts_load() {
             grow(draft, part, wanted);
         }
     }

@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::quarantine::Quarantine;
 use crate::report::HotKey;
 use crate::slice::Slice;
-use crate::spec::{JobSpec, Pin, Ratio};
+use crate::spec::{Band, JobSpec, Pin, Ratio};
 use crate::task::SessionId;
 use crate::time::Time;
 
@@ -93,6 +93,8 @@ pub struct Round {
     /// Whether the job's load was never measured. Then moves cost nothing, and tasks are evened out by number of keys.
     /// A job that is idle for a while is not fresh.
     pub fresh: bool,
+    /// Whether no task has had enough requests to tell its load from chance.
+    pub too_few_requests: bool,
     /// The balancing policy.
     pub policy: BalancePolicy,
 }
@@ -112,8 +114,15 @@ impl Round {
             forecast_error: Ratio::from_millionths(0),
             surprise: Ratio::from_millionths(0),
             fresh: false,
+            too_few_requests: false,
             policy,
         }
+    }
+
+    /// Returns true if load is no reason to move or replicate a slice, because it may be chance. A fixed band holds
+    /// whatever the counts are.
+    pub const fn distrusts_load(&self) -> bool {
+        self.too_few_requests && !self.fresh && matches!(self.policy.spec.band, Band::Adaptive(_))
     }
 
     /// Restricts the round to emergencies: nothing moves to even out load.

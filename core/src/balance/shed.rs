@@ -12,7 +12,8 @@ use crate::plan::Reason;
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
 /// other.
 pub(super) fn shed(draft: &mut Draft<'_>) {
-    for meter in 0..draft.meters.len() {
+    let first = if draft.round.distrusts_load() { LOAD + 1 } else { LOAD };
+    for meter in first..draft.meters.len() {
         relieve(draft, meter);
     }
 }

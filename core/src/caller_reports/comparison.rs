@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::assignment::Assignment;
-use crate::caller_reports::{CallerReport, TELLING};
+use crate::caller_reports::{CallerReport, TELLING, requests};
 use crate::load::Load;
 use crate::load_table::{LoadTable, OfferedLoad};
 use crate::session_index::PerSession;
@@ -77,7 +77,6 @@ impl OfferedSums {
         let mut tasks: PerSession<Option<LoadComparison>> =
             table.newest().map(|report| (report.session, None)).collect();
         let mut served = table.served(assignment).into_iter();
-        let millis = u64::try_from(self.window.as_millis()).unwrap_or(u64::MAX);
         for ((_, assigned), sum) in assignment.slices.iter().zip(&self.slices) {
             let replicas = assigned.replicas.as_slice();
             let each = sum.load.each_of(replicas.len());
@@ -90,7 +89,7 @@ impl OfferedSums {
                 if !sum.blurred {
                     task.served += served;
                     task.offered += each;
-                    task.requests += each.milli().saturating_mul(millis) / 1_000_000;
+                    task.is_telling = requests(task.offered, self.window) >= TELLING;
                 }
             }
         }
@@ -105,8 +104,8 @@ impl OfferedSums {
 struct LoadComparison {
     served: Load,
     offered: Load,
-    /// The number of requests offered by callers.
-    requests: u64,
+    /// Whether callers offered enough requests for a comparison.
+    is_telling: bool,
     /// Whether the task counted anything on any of its slices.
     counts: bool,
 }
@@ -115,21 +114,16 @@ struct LoadComparison {
 pub(super) struct LoadComparisons(BTreeMap<SessionId, LoadComparison>);
 
 impl LoadComparisons {
-    /// Returns true if at least half of the tasks with enough requests agree with their callers within a quarter. Also
-    /// true if no task counts at all, because nothing contradicts the callers then.
-    pub(super) fn count_alike(&self) -> bool {
-        let tasks = || self.0.values();
-        if tasks().all(|task| !task.counts) {
-            return tasks().map(|task| task.requests).sum::<u64>() >= TELLING;
-        }
-        let telling = || tasks().filter(|task| task.counts && task.requests >= TELLING);
+    /// Returns whether at least half of the tasks that count agree with their callers within a quarter. Only tasks
+    /// with enough requests have a say. Returns `None` if there is no such task.
+    pub(super) fn count_alike(&self) -> Option<bool> {
+        let telling = || self.0.values().filter(|task| task.counts && task.is_telling);
         let alike = telling().filter(|task| {
             let served = u128::from(task.served.milli());
             let offered = u128::from(task.offered.milli());
             served * 5 >= offered * 4 && served * 4 <= offered * 5
         });
-        let alike = alike.count();
-        alike > 0 && alike * 2 >= telling().count()
+        telling().next().map(|_| alike.count() * 2 >= telling().count())
     }
 
     /// Returns the tasks that count nothing.

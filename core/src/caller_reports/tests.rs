@@ -101,9 +101,61 @@ fn what_several_callers_offer_adds_up() {
     let mut served = table(&assignment, &[100, 100]);
     let mut offers = offered(&assignment, &[60, 100]);
     receive(&mut offers, offer(2, &[(slice(0, 49), 40), (slice(50, 99), 70)])).unwrap();
-    // This replaces the caller's previous report.
-    receive(&mut offers, offer(2, &[(slice(0, 49), 80), (slice(50, 99), 70)])).unwrap();
+    receive(&mut offers, offer(2, &[(slice(0, 49), 120), (slice(50, 99), 70)])).unwrap();
     assert_eq!(weighed(&assignment, &mut served, &mut offers), [210, 100]);
+}
+
+/// A report on the only slice: when it comes and its window, both in seconds, and its requests.
+type TimedCount = (u64, u64, u64);
+
+/// Returns the offered load in thousandths, in rounds that end after 10 and 20 s.
+fn offered_in_two_rounds(reports: &[TimedCount]) -> [u64; 2] {
+    let at = |second: u64| Time::from_millis(second * 1_000);
+    let mut offers = CallerReports::default();
+    [10, 20].map(|end| {
+        for (second, window, count) in reports.iter().filter(|it| (end - 10..end).contains(&it.0)) {
+            let load = Load::from_milli(count * 1_000 / window);
+            let part =
+                (*count > 0).then_some(CallerLoad { slice: Slice::FULL, load, failed: load });
+            let (window, slices) = (Duration::from_secs(*window), part.into_iter().collect());
+            let report = CallerReport { window, slices, ..offer(1, &[]) };
+            offers.receive(at(*second), report.try_into().unwrap()).unwrap();
+        }
+        offers.weigh(at(end), &assignment(1), &mut LoadTable::default());
+        offers.totals.load.milli()
+    })
+}
+
+#[test]
+fn all_reports_of_a_round_count_by_the_time_that_they_cover() {
+    let cases: [(&str, &[TimedCount], [u64; 2]); 7] = [
+        ("a burst", &[(2, 5, 100), (7, 5, 0), (12, 5, 0), (17, 5, 100)], [10_000, 10_000]),
+        ("one comes twice", &[(2, 5, 50), (2, 5, 50), (7, 5, 50), (12, 5, 50)], [10_000, 10_000]),
+        ("one is late", &[(2, 5, 50), (11, 5, 50), (12, 5, 50), (17, 5, 50)], [10_000, 10_000]),
+        ("an hour's window", &[(2, 3_600, 36_000)], [10_000, 10_000]),
+        ("no reports while idle", &[(1, 1, 4), (5, 1, 5)], [1_000, 0]),
+        ("an idle clerk's long window", &[(2, 5, 100), (7, 60, 0)], [10_000, 0]),
+        ("the clerk wakes up", &[(2, 60, 0), (7, 5, 50)], [10_000, 10_000]),
+    ];
+    for (what, reports, expected) in cases {
+        assert_eq!(offered_in_two_rounds(reports), expected, "{what}");
+    }
+}
+
+#[test]
+fn the_sum_of_a_round_has_a_bound() {
+    let mut offers = CallerReports::default();
+    for report in 0..400 {
+        let key = |nth: u64| report * CALLER_SLICES_MAX as u64 + nth;
+        let keys = || (0..CALLER_SLICES_MAX as u64).map(key);
+        let slices: Vec<(Slice, u64)> = keys().map(|key| (slice(key, key), 1)).collect();
+        let hot = keys().take(HOT_MAX).map(|key| HotKey { key: SliceKey(key), load: units(1) });
+        let report = CallerReport { hot: hot.collect(), ..offer(report / 4, &slices) };
+        receive(&mut offers, report).unwrap();
+    }
+    assert!((SLICES_MAX - CALLER_SLICES_MAX..=SLICES_MAX).contains(&offers.summed_slices));
+    let sums = offers.end_round(Time::ZERO);
+    assert!(sums.iter().all(|sum| sum.hot.len() == HOT_MAX));
 }
 
 #[test]
@@ -123,9 +175,18 @@ fn where_no_task_counts_what_callers_offered_is_the_load() {
     // The last one is small enough to be chance, if a task had reported another value.
     let mut offers = offered(&assignment, &[100, 400, 0, 1]);
     assert_eq!(weighed(&assignment, &mut table, &mut offers), [100, 400, 0, 1]);
-    let mut next = offered(&assignment, &[1, 0, 0, 0]);
-    table = LoadTable::default();
-    assert_eq!(weighed(&assignment, &mut table, &mut next), [0, 0, 0, 0], "five are chance");
+    let mut few = offered(&assignment, &[1, 0, 0, 0]);
+    assert_eq!(weighed(&assignment, &mut table, &mut few), [1, 0, 0, 0], "five requests count");
+}
+
+#[test]
+fn with_few_requests_only_silent_tasks_go_by_their_callers() {
+    let assignment = assignment(3);
+    // The first task counts bytes.
+    let mut table = table(&assignment, &[5_000, 0, 0]);
+    let mut offers = offered(&assignment, &[1, 2, 0]);
+    assert_eq!(weighed(&assignment, &mut table, &mut offers), [5_000, 2, 0]);
+    assert_eq!(offers.totals.suspects.len(), 0);
 }
 
 #[test]

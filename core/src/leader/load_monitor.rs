@@ -38,7 +38,7 @@ impl LoadMonitor {
         Self {
             table: LoadTable::default(),
             hottest: HotKeys::default(),
-            caller_reports: CallerReports::default(),
+            caller_reports: CallerReports::new(now),
             forecast: Forecast::new(assignment),
             sizes: Sizes::default(),
             next_store: now + STORE_EVERY,
@@ -79,6 +79,11 @@ impl LoadMonitor {
         self.forecast.load_of_task(session)
     }
 
+    /// Returns true if the load of a task rests on too few requests, as of the last round.
+    pub(super) fn has_too_few_requests(&self, session: SessionId) -> bool {
+        self.forecast.has_too_few_requests(session)
+    }
+
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or callers report any, and
     /// slices otherwise.
     pub(super) fn hottest(&self, assignment: &Assignment, most: usize) -> (Vec<HotRange>, Load) {
@@ -105,6 +110,7 @@ impl LoadMonitor {
             forecast_error: self.forecast.error(),
             surprise: self.forecast.surprise(),
             fresh: self.forecast.is_fresh(),
+            too_few_requests: assignment.tasks.keys().all(|it| self.has_too_few_requests(*it)),
             ..Round::new(Arc::clone(assignment), loads, policy)
         }
     }

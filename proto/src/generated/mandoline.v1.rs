@@ -3507,6 +3507,9 @@ pub struct TaskStatus {
     /// The number of callers that avoid the task: their requests fail, though it sends heartbeats.
     #[prost(uint64, tag = "6")]
     pub avoided_by: u64,
+    /// Whether its load rests on too few requests to tell it from chance.
+    #[prost(bool, tag = "7")]
+    pub too_few_requests: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}

@@ -3,10 +3,11 @@
 //! A task counts only the requests it accepts. Refused or lost requests are known only to their callers. Counting costs
 //! as much as in a task (see `counters` and `hot`), and never waits.
 //!
-//! When the assignment changes, only unchanged slices keep their counts. The caller does not know how the load of a
-//! split slice is distributed. With a guess, some part would look busier than its task reports. Counts that a thread
-//! adds to a replaced view are lost. These are a few requests, and a count that is too low does no harm.
+//! When a slice is split, its counts are shared out as in a task: hot keys count where they lie, and the rest by
+//! width. Counts that a thread adds to a replaced view are lost. These are a few requests, and a count that is too low
+//! does no harm.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use mandoline_distributor::leader_client::LeaderClient;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::counters::{SliceCounters, per_second};
+use crate::counters::{SliceCounters, per_second, redistribute};
 use crate::hot::HotKeyFinder;
 use crate::snapshot::Snapshot;
 
@@ -77,12 +78,18 @@ impl OfferCounters {
         let old = self.view.swap(Arc::clone(&new));
         let (before, after) =
             (&old.snapshot.assignment().slices, &new.snapshot.assignment().slices);
-        for (index, (slice, _)) in after.iter().enumerate() {
-            let place = before.index_of(slice.first());
-            if before.slice_at(place) == slice {
-                new.offered.add(index, old.offered.take(place));
-                new.failed.add(index, old.failed.take(place));
+        // Read only if a slice was split, mostly around a hot key.
+        let hot = LazyCell::new(|| self.hot.so_far());
+        for (from, to) in [(&old.offered, &new.offered), (&old.failed, &new.failed)] {
+            let mut counts = vec![0; after.count()];
+            let counted = (0..before.count()).map(|index| (index, from.take(index)));
+            for (index, count) in counted.filter(|(_, count)| *count > 0) {
+                let slice = before.slice_at(index);
+                let is_split = !after.get(slice.first()).0.contains(slice.last());
+                redistribute(count, slice, after, if is_split { &hot } else { &[] }, &mut counts);
             }
+            let counts = counts.into_iter().enumerate().filter(|(_, count)| *count > 0);
+            counts.for_each(|(index, count)| to.add(index, count));
         }
     }
 
@@ -214,18 +221,19 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_stay_keep_their_counts_and_others_begin_anew() {
+    fn counts_outlast_splits_and_merges() {
         let offered = OfferCounters::new(snapshot(&[100, 200]));
-        for key in [7, 100, 200] {
+        for key in [7, 7, 7, 7, 8, 100, 200] {
             offered.offer(SliceKey(key), 1_000);
         }
-        offered.install(snapshot(&[50, 100, 200]));
+        offered.install(snapshot(&[50, 100]));
         offered.offer(SliceKey(60), 1_000);
         let told = offered.take(CallerId(1), SECOND).slices;
+        // The hot key counts where it lies, and its neighbour half on each side.
         let expected = [
-            part(slice(50, 99), 1_000, 0),
-            part(slice(100, 199), 1_000, 0),
-            part(slice(200, u64::MAX), 1_000, 0),
+            part(slice(0, 49), 4_500, 0),
+            part(slice(50, 99), 1_500, 0),
+            part(slice(100, u64::MAX), 2_000, 0),
         ];
         assert_eq!(told, expected);
     }

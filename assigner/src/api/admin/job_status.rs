@@ -42,6 +42,7 @@ pub(super) fn job_status(
             connected: measure.is_some_and(|measure| measure.connected),
             suspect: measure.is_some_and(|measure| measure.suspect),
             avoided_by: measure.map_or(0, |measure| measure.avoided_by as u64),
+            too_few_requests: measure.is_some_and(|measure| measure.too_few_requests),
         }
     };
     pb::JobStatus {

@@ -36,7 +36,7 @@ final class LoadReporter {
         double seconds = Math.min(Math.max((now - since) / 1e9, 0.01), 3600); // the range that the call accepts
         since = now;
         Map<Long, Double> loads = sample.drain();
-        // One empty report replaces the last load. More of them say nothing.
+        // One empty report says that the load has ended. More of them say nothing.
         if (!loads.isEmpty() || !wasIdle) {
             deliver(encode(seconds, loads));
         }

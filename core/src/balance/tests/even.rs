@@ -8,7 +8,7 @@ use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::plan::{Edit, Reason, apply, never_hands_over};
 use crate::report::HotKey;
-use crate::spec::Ratio;
+use crate::spec::{Band, BandOf, Ratio};
 
 #[test]
 fn an_even_start() {
@@ -44,6 +44,16 @@ fn a_hot_task_gives_its_excess_and_no_more() {
          0c00..0dff a -> b (load, 44: 1131 to 1087)
          imbalance 1.20 to 1.09",
     );
+}
+
+#[test]
+fn too_few_requests_move_nothing_unless_the_band_is_fixed() {
+    let mut round = round("task a b\n replicas 1..2\n 0000..7fff a 100\n 8000..ffff b 0");
+    round.too_few_requests = true;
+    round.forecast_error = Ratio::percent(30);
+    assert_eq!(plan(&round).moves().count(), 0);
+    round.policy.spec.band = Band::Fixed { ratio: Ratio::percent(10), of: BandOf::Mean };
+    assert!(plan(&round).moves().count() > 0);
 }
 
 #[test]

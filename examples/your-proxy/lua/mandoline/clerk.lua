@@ -138,7 +138,7 @@ function Clerk:accept(name, event)
   end
 end
 
--- Reports the requests since the last call. A report that fails is dropped: the next one replaces it anyway.
+-- Reports the requests since the last call. A report that fails is dropped: the others of its round tell enough.
 function Clerk:report(reporter)
   local sample, now = self.sample, self.runtime.now()
   self.sample = Sample.new(now)
