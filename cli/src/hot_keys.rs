@@ -19,8 +19,9 @@ use crate::admin_commands::AdminArgs;
 /// Shows the hot keys of a job, hottest first, with their tasks
 ///
 /// The load comes from the latest reports of the tasks, in units per second. A request is one unit unless the
-/// application sets another cost. If the task did not report a key's text, the table shows `@` and the key's hash. If
-/// no key stands out, the table shows the busiest slices.
+/// application sets another cost. If the task did not report a key's text, the table shows `@` and the key's hash. A
+/// hot group is shown by its range, with the load of the members that have no row of their own. If no key stands out,
+/// the table shows the busiest slices.
 ///
 /// Examples:
 ///   mandoline hot kv
@@ -59,6 +60,10 @@ fn slice(hot: &pb::Hot) -> Slice {
     hot.slice.and_then(|slice| slice.try_into().ok()).unwrap_or(Slice::FULL)
 }
 
+fn is_group(slice: Slice) -> bool {
+    slice == Slice::group_around(slice.first())
+}
+
 fn as_json(job: &JobName, found: &pb::ListHotReply) -> Value {
     let hot = |hot: &pb::Hot| {
         let slice = slice(hot);
@@ -84,7 +89,7 @@ fn as_text(job: &JobName, found: &pb::ListHotReply) -> String {
             "job {job} has no load yet: tasks report their load every few seconds, and `mandoline status` shows whether they are connected\n"
         );
     }
-    let are_keys = found.hot.iter().all(|hot| slice(hot).width() == 1);
+    let are_keys = found.hot.iter().all(|hot| slice(hot).width() == 1 || is_group(slice(hot)));
     let first = if are_keys { "KEY" } else { "SLICE" };
     let mut table = TextTable::new(&[first, "SHARE", "LOAD", "TASKS"]);
     for hot in &found.hot {
@@ -104,6 +109,7 @@ fn name(hot: &pb::Hot) -> String {
     let slice = slice(hot);
     match &hot.text[..] {
         [] if slice.width() == 1 => format!("@{}", slice.first()),
+        [] if is_group(slice) => format!("group {slice}"),
         [] => slice.to_string(),
         text => {
             let is_cut = text.len() >= TEXT_MAX;
@@ -140,6 +146,7 @@ mod tests {
             hot(7, 7, "it's\u{202e}\n".as_bytes(), 50_000),
             hot(8, 8, &long, 20_000),
             hot(9, 9, b"", 100),
+            hot(0, 0xffff_ffff, b"", 100),
         ]);
         let text = as_text(&kv(), &found);
         let lines: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
@@ -148,6 +155,7 @@ mod tests {
         assert_eq!(lines[1], ["it's\\u{202e}\\n", "25.0%", "50.0", "kv-1,kv-2"]);
         assert_eq!(lines[2], [long.as_str(), "10.0%", "20.0", "kv-1,kv-2"]);
         assert_eq!(lines[3], ["@0000000000000009", "0.1%", "0.1", "kv-1,kv-2"]);
+        assert_eq!(lines[4][..2], ["group", "0000000000000000..00000000ffffffff"]);
         let json = as_json(&kv(), &found);
         assert_eq!(json["hot"][2]["key"], Value::Null);
         assert_eq!(json["hot"][2]["slice_key"], "0000000000000009");

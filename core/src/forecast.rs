@@ -200,16 +200,17 @@ impl Forecast {
     /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at half their load. Keys
     /// with a slice of their own are left out, because their slice is measured.
     fn hot_in(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
-        let before = |key| self.hot.binary_search_by_key(&key, |hot| hot.key).ok();
+        let find = |list: &[HotKey], hot: &HotKey| {
+            list.binary_search_by_key(&hot.place(), HotKey::place).ok()
+        };
         let news = self.smoothing.news_above(self.estimate.count());
         // A few requests for a key are chance.
         let seconds = window.as_secs_f64();
         let known = |hot: &HotKey| hot.load.milli() as f64 * seconds >= COUNTS_MIN * 1_000.0;
         let named: Vec<HotKey> = table.hot_keys().into_iter().filter(known).collect();
-        let faded =
-            self.hot.iter().filter(|hot| named.binary_search_by_key(&hot.key, |n| n.key).is_err());
+        let faded = self.hot.iter().filter(|hot| find(&named, hot).is_none());
         let faded = faded.map(|hot| HotKey { load: hot.load.share(1, 2), ..*hot });
-        let smoothed = named.iter().map(|hot| match before(hot.key) {
+        let smoothed = named.iter().map(|hot| match find(&self.hot, hot) {
             Some(at) => {
                 let load = self.hot[at].load;
                 let old = Estimate::new(load, load, u8::MAX);
@@ -219,12 +220,14 @@ impl Forecast {
         });
         let mut hot: Vec<HotKey> =
             smoothed.chain(faded).filter(|hot| hot.load > Load::ZERO).collect();
-        hot.sort_unstable_by_key(|hot| hot.key);
+        hot.sort_unstable();
         hot.retain_mut(|hot| {
-            let (slice, estimate) = self.estimate.get(hot.key);
-            let load = estimate.load();
+            let own = hot.slice();
+            let around = || self.estimate.touching(own);
+            let load: Load = around().map(|(_, estimate)| estimate.load()).sum();
             hot.load = hot.load.min(load);
-            slice.width() > 1 && hot.load.milli() * HOT_SHARE >= load.milli()
+            let is_cut_out = around().all(|(slice, _)| slice.overlap(own) == Some(slice));
+            !is_cut_out && hot.load.milli() * HOT_SHARE >= load.milli()
         });
         hot
     }

@@ -64,7 +64,7 @@ impl HotKeys {
         self.tasks.iter().filter(|(task, _)| !doubted.contains(task)).map(|(_, newest)| newest)
     }
 
-    /// Returns the hottest keys, hottest first. If callers report more load on a key than its tasks, the callers' value
+    /// Returns the hottest keys and groups, hottest first. If callers report more load on a key than its tasks, the callers' value
     /// counts.
     pub fn keys(
         &self,
@@ -73,18 +73,16 @@ impl HotKeys {
         doubted: &BTreeSet<SessionId>,
         most: usize,
     ) -> Vec<HotRange> {
-        let mut loads: BTreeMap<SliceKey, Load> = BTreeMap::new();
+        let mut loads: BTreeMap<Slice, Load> = BTreeMap::new();
         for hot in self.trusted(doubted).flat_map(|newest| &newest.keys) {
-            *loads.entry(hot.key).or_default() += hot.load;
+            *loads.entry(hot.slice()).or_default() += hot.load;
         }
         for hot in offered {
-            let known = loads.entry(hot.key).or_default();
+            let known = loads.entry(hot.slice()).or_default();
             *known = hot.load.max(*known);
         }
-        let range = |key| Slice::new(key, key).expect("one key is a range");
-        let loads = loads.into_iter().map(|(key, load)| (range(key), load));
-        let mut hot = hottest(assignment, loads.collect(), most);
-        for hot in &mut hot {
+        let mut hot = hottest(assignment, loads.into_iter().collect(), most);
+        for hot in hot.iter_mut().filter(|hot| hot.slice.width() == 1) {
             let key = hot.slice.first();
             hot.text = self.tasks.values().find_map(|newest| newest.texts.get(&key)).cloned();
         }
@@ -106,9 +104,9 @@ fn hottest(assignment: &Assignment, mut loads: Vec<(Slice, Load)>, most: usize) 
     loads.sort_by_key(|(slice, load)| (Reverse(*load), *slice));
     loads.truncate(most);
     let hot = |(slice, load): (Slice, Load)| {
-        let (_, assigned) = assignment.get(slice.first());
-        let tasks = assigned.replicas.as_slice().iter().map(|replica| replica.session).collect();
-        HotRange { slice, text: None, load, tasks }
+        let replicas = assignment.slices.touching(slice).flat_map(|(_, it)| it.replicas.as_slice());
+        let tasks: BTreeSet<SessionId> = replicas.map(|replica| replica.session).collect();
+        HotRange { slice, text: None, load, tasks: tasks.into_iter().collect() }
     };
     loads.into_iter().map(hot).collect()
 }
@@ -133,7 +131,7 @@ mod tests {
     }
 
     fn hot(key: u64, milli: u64) -> HotKey {
-        HotKey { key: SliceKey(key), load: Load::from_milli(milli) }
+        HotKey::new(SliceKey(key), Load::from_milli(milli))
     }
 
     fn report(hot: &[HotKey]) -> Report {

@@ -1,6 +1,7 @@
 //! The load reports of tasks.
 
-use std::ops::Deref;
+use std::cmp::Reverse;
+use std::ops::{Add, Deref};
 use std::time::Duration;
 
 use crate::generation::Generation;
@@ -21,7 +22,7 @@ pub struct Report {
     pub window: Duration,
     /// The load by slice, sorted, without overlap.
     pub slices: Vec<(Slice, Load)>,
-    /// The hottest keys, sorted. Each lies in a slice of the report.
+    /// The hottest keys and groups, sorted. Each overlaps a slice of the report.
     pub hot: Vec<HotKey>,
     /// The text of some of these keys, for people. May be empty.
     pub texts: Vec<(SliceKey, KeyText)>,
@@ -29,13 +30,70 @@ pub struct Report {
     pub sizes: Vec<Size>,
 }
 
-/// A key with much load.
+/// A key with much load, or a group of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HotKey {
-    /// The hash of the key.
+    /// The hash of the key, or the first key in the range of the group.
     pub key: SliceKey,
+    /// Whether this is a group. Its load is that of its members, apart from those that are hot themselves.
+    pub is_group: bool,
     /// The measured load. If it is wrong, it is too low.
     pub load: Load,
+}
+
+impl HotKey {
+    /// Creates a single key.
+    pub const fn new(key: SliceKey, load: Load) -> Self {
+        Self { key, is_group: false, load }
+    }
+
+    /// Creates the group that has this member.
+    pub const fn group(member: SliceKey, load: Load) -> Self {
+        Self { key: Slice::group_around(member).first(), is_group: true, load }
+    }
+
+    /// Returns its range of the key space.
+    pub fn slice(&self) -> Slice {
+        match self.is_group {
+            true => Slice::group_around(self.key),
+            false => Slice::new(self.key, self.key).expect("one key is a range"),
+        }
+    }
+
+    /// Returns what lists are sorted by. A list has each place once.
+    pub const fn place(&self) -> (SliceKey, bool) {
+        (self.key, self.is_group)
+    }
+
+    /// Returns its load within a range. The members of a group lie evenly, since they are hashed.
+    pub fn load_on(&self, range: Slice) -> Load {
+        let own = self.slice();
+        own.overlap(range).map_or(Load::ZERO, |common| self.load.share(common.width(), own.width()))
+    }
+
+    /// Returns the entries of a sorted list that overlap a range.
+    pub fn overlapping(sorted: &[Self], range: Slice) -> impl Iterator<Item = &Self> {
+        let group = Slice::group_around(range.first());
+        let from = sorted.partition_point(|hot| hot.key < group.first());
+        let near = sorted[from..].iter().take_while(move |hot| hot.key <= range.last());
+        near.filter(move |hot| hot.slice().overlap(range).is_some())
+    }
+
+    /// Makes the sorted list of a report from hot keys, and from groups with the load of all their members.
+    ///
+    /// Nobody knows whether keys are grouped, so each hot key looks like a hot group. A group is listed only if it has
+    /// `least` load beyond its hot keys.
+    pub fn list(mut hot: Vec<Self>, groups: impl Iterator<Item = Self>, least: Load) -> Vec<Self> {
+        hot.sort_unstable();
+        let others = |group: Self| {
+            let named = Self::overlapping(&hot, group.slice()).map(|key| key.load).sum();
+            Self { load: group.load.saturating_sub(named), ..group }
+        };
+        let groups: Vec<Self> = groups.map(others).filter(|group| group.load >= least).collect();
+        hot.extend(groups);
+        keep_hottest(&mut hot);
+        hot
+    }
 }
 
 /// The application's measurements of one slice.
@@ -49,7 +107,7 @@ pub struct Size {
     pub move_cost: Option<u64>,
 }
 
-/// The most hot keys in one report. Tasks report keys with more than 1/256 of their load, and there are never more of
+/// The most hot keys and groups in one report. Tasks report those with more than 1/256 of their load, and there are never more of
 /// those.
 pub const HOT_MAX: usize = 256;
 
@@ -98,7 +156,7 @@ impl Report {
             return Err(ReportError::Order(at));
         }
         check_hot(&self.hot)?;
-        if let Some(hot) = self.hot.iter().find(|hot| self.load_around(hot.key).is_none()) {
+        if let Some(hot) = self.hot.iter().find(|hot| self.load_around(hot.slice()).is_none()) {
             return Err(ReportError::HotOutside(hot.key));
         }
         if let Some(at) = out_of_order(self.sizes.iter().map(|size| size.slice)) {
@@ -113,7 +171,7 @@ impl Report {
         let mut hot = std::mem::take(&mut self.hot);
         let mut clamped = 0;
         for key in &mut hot {
-            let whole = self.load_around(key.key).unwrap_or_default();
+            let whole = self.load_around(key.slice()).unwrap_or_default();
             clamped += usize::from(key.load > whole);
             key.load = key.load.min(whole);
         }
@@ -121,10 +179,11 @@ impl Report {
         clamped
     }
 
-    /// Returns the load of the reported slice that contains `key`.
-    pub fn load_around(&self, key: SliceKey) -> Option<Load> {
-        let at = self.slices.partition_point(|(slice, _)| slice.last() < key);
-        self.slices.get(at).filter(|(slice, _)| slice.contains(key)).map(|(_, load)| *load)
+    /// Returns the load of the reported slices that overlap a range, if there are any.
+    pub fn load_around(&self, range: Slice) -> Option<Load> {
+        let from = self.slices.partition_point(|(slice, _)| slice.last() < range.first());
+        let around = self.slices[from..].iter().take_while(|(it, _)| it.first() <= range.last());
+        around.map(|(_, load)| *load).reduce(Load::add)
     }
 
     /// Estimates the load of `slice`. Returns `None` if the report does not cover all of it. If a reported slice has
@@ -145,17 +204,14 @@ impl Report {
     }
 }
 
-/// Returns the load on a part of a slice. Hot keys count where they lie, and the rest is assumed to lie evenly. `hot`
+/// Returns the load on a part of a slice. Hot keys and groups count where they lie, and the rest lies evenly. `hot`
 /// is sorted.
 pub(crate) fn load_within(part: Slice, whole: Slice, load: Load, hot: &[HotKey]) -> Load {
     debug_assert_eq!(part.overlap(whole), Some(part), "the part lies in the slice");
     if part == whole {
         return load;
     }
-    let hot = |range: Slice| -> Load {
-        let from = hot.partition_point(|hot| hot.key < range.first());
-        hot[from..].iter().take_while(|hot| range.contains(hot.key)).map(|hot| hot.load).sum()
-    };
+    let hot = |range| HotKey::overlapping(hot, range).map(|hot| hot.load_on(range)).sum::<Load>();
     let rest = load.saturating_sub(hot(whole));
     (hot(part) + rest.share(part.width(), whole.width())).min(load)
 }
@@ -198,7 +254,7 @@ pub(crate) fn check_hot(hot: &[HotKey]) -> Result<(), ReportError> {
     if hot.len() > HOT_MAX {
         return Err(ReportError::ManyHot(hot.len()));
     }
-    let late = hot.windows(2).find(|pair| pair[0].key >= pair[1].key);
+    let late = hot.windows(2).find(|pair| pair[0].place() >= pair[1].place());
     late.map_or(Ok(()), |pair| Err(ReportError::HotOrder(pair[1].key)))
 }
 
@@ -214,15 +270,24 @@ pub(crate) fn out_of_order(slices: impl Iterator<Item = Slice>) -> Option<Slice>
     None
 }
 
+/// Sorts a list, and drops its lightest entries if there are more than a report may have.
+pub(crate) fn keep_hottest(hot: &mut Vec<HotKey>) {
+    if hot.len() > HOT_MAX {
+        hot.sort_unstable_by_key(|hot| (Reverse(hot.load), hot.place()));
+        hot.truncate(HOT_MAX);
+    }
+    hot.sort_unstable();
+}
+
 /// Adds hot keys to a sorted list. `both` combines the loads of a key that is in both.
 pub(crate) fn merge_by_key(into: &mut Vec<HotKey>, more: &[HotKey], both: fn(Load, Load) -> Load) {
     if more.is_empty() {
         return;
     }
     into.extend(more);
-    into.sort_by_key(|hot| hot.key);
+    into.sort_by_key(HotKey::place);
     into.dedup_by(|next, kept| {
-        let same = next.key == kept.key;
+        let same = next.place() == kept.place();
         if same {
             kept.load = both(kept.load, next.load);
         }
@@ -245,7 +310,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn hot(key: u64, milli: u64) -> HotKey {
-        HotKey { key: SliceKey(key), load: Load::from_milli(milli) }
+        HotKey::new(SliceKey(key), Load::from_milli(milli))
     }
 
     #[test]
@@ -301,6 +366,40 @@ pub(crate) mod tests {
         let report = Report { hot, ..report(vec![(slice(0, 19), Load::from_milli(90))]) };
         let load = |first, last| report.load_of(slice(first, last)).unwrap().milli();
         assert_eq!((load(0, 4), load(5, 5), load(6, 19), load(0, 19)), (5, 61, 24, 90));
+    }
+
+    const GROUP: u64 = 7 << 32;
+
+    fn group(milli: u64) -> HotKey {
+        HotKey::group(SliceKey(GROUP), Load::from_milli(milli))
+    }
+
+    #[test]
+    fn a_hot_group_weighs_evenly_on_its_range() {
+        let hot = vec![group(60), hot(GROUP + 1, 10)];
+        let report = Report { hot, ..report(vec![(Slice::FULL, Load::from_milli(90))]) };
+        let load = |first, last| report.load_of(slice(first, last)).unwrap().milli();
+        let middle = GROUP + (1 << 31);
+        let parts = [load(0, GROUP - 1), load(GROUP, middle - 1), load(middle, u64::MAX)];
+        assert_eq!(parts, [0, 40, 49]);
+    }
+
+    #[test]
+    fn a_group_is_listed_with_the_load_beyond_its_hot_keys() {
+        let list = |whole| {
+            let keys = vec![hot(GROUP + 5, 30), hot(GROUP, 20), hot(1, 90)];
+            HotKey::list(keys, [group(whole)].into_iter(), Load::from_milli(10))
+        };
+        assert_eq!(list(59), [hot(1, 90), hot(GROUP, 20), hot(GROUP + 5, 30)]);
+        assert_eq!(list(80), [hot(1, 90), hot(GROUP, 20), group(30), hot(GROUP + 5, 30)]);
+        assert_eq!(check_hot(&list(80)), Ok(()));
+    }
+
+    #[test]
+    fn of_thousands_of_groups_the_hottest_are_listed() {
+        let group = |nth: u64| HotKey::group(SliceKey(nth << 32), Load::from_milli(nth));
+        let listed = HotKey::list(vec![], (0..5_000).map(group), Load::ZERO);
+        assert_eq!(listed, (5_000 - HOT_MAX as u64..5_000).map(group).collect::<Vec<_>>());
     }
 
     #[test]

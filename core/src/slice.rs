@@ -25,8 +25,13 @@ impl Slice {
 
     /// Returns the range with all members of a group.
     pub fn of_group(group: &[u8]) -> Self {
-        let first = SliceKey::grouped(group, &[]).0 & 0xFFFF_FFFF_0000_0000;
-        Self { first: SliceKey(first), last: SliceKey(first | 0xFFFF_FFFF) }
+        Self::group_around(SliceKey::grouped(group, &[]))
+    }
+
+    /// Returns the range of a key's group, if keys are grouped.
+    pub const fn group_around(key: SliceKey) -> Self {
+        const MEMBER_BITS: u64 = 0xFFFF_FFFF;
+        Self { first: SliceKey(key.0 & !MEMBER_BITS), last: SliceKey(key.0 | MEMBER_BITS) }
     }
 
     /// Returns the first key.

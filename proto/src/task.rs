@@ -104,7 +104,7 @@ impl Field<pb::TaskInfo> for TaskInfo {
     }
 }
 
-nested!(TaskInfo = TaskInfo, HotKey = HotKey);
+nested!(TaskInfo = TaskInfo);
 message!(Task = Task { session, info, phase; lease = lease_ms });
 numbered!(TaskPhase = Phase { Serving, Draining });
 message!(Size = Size { slice, metrics, move_cost });
@@ -117,12 +117,14 @@ impl From<&Report> for pb::Report {
             let known = report.texts.iter().find(|(known, _)| *known == key);
             known.map_or_else(Bytes::new, |(_, text)| Bytes::copy_from_slice(text.as_bytes()))
         };
-        let hot = report.hot.iter().map(|hot| pb::HotKey { text: text(hot.key), ..hot.into() });
+        let (mut hot, hot_groups) = hot_to_wire(&report.hot);
+        hot.iter_mut().for_each(|hot| hot.text = text(SliceKey(hot.key)));
         Self {
             generation: Some(report.generation.into()),
             window_ms: report.window.to_wire(),
             slices: report.slices.to_wire(),
-            hot: hot.collect(),
+            hot,
+            hot_groups,
             sizes: report.sizes.to_wire(),
         }
     }
@@ -134,8 +136,24 @@ impl Field<pb::HotKey> for HotKey {
     }
 
     fn from_wire(hot: pb::HotKey) -> Result<Self, WireError> {
-        Ok(Self { key: SliceKey(hot.key), load: read(hot.load, "load")? })
+        Ok(Self::new(SliceKey(hot.key), read(hot.load, "load")?))
     }
+}
+
+/// Writes keys and groups as two lists. An older leader would take a group in the first one for a key.
+fn hot_to_wire(hot: &[HotKey]) -> (Vec<pb::HotKey>, Vec<pb::HotKey>) {
+    let list = |groups| hot.iter().filter(|it| it.is_group == groups).map(Field::to_wire).collect();
+    (list(false), list(true))
+}
+
+fn hot_from_wire(keys: Vec<pb::HotKey>, groups: Vec<pb::HotKey>) -> Result<Vec<HotKey>, WireError> {
+    let mut hot: Vec<HotKey> = read(keys, "hot")?;
+    let groups: Vec<HotKey> = read(groups, "hot_groups")?;
+    if !groups.is_empty() {
+        hot.extend(groups.iter().map(|group| HotKey::group(group.key, group.load)));
+        hot.sort_unstable();
+    }
+    Ok(hot)
 }
 
 /// Reads the load report of a session.
@@ -148,7 +166,7 @@ pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, W
         window: read(report.window_ms, "window_ms")?,
         slices: read(report.slices, "slices")?,
         texts,
-        hot: read(report.hot, "hot")?,
+        hot: hot_from_wire(report.hot, report.hot_groups)?,
         sizes: read(report.sizes, "sizes")?,
     };
     report.try_into().map_err(|error| WireError::new("report", error))
@@ -156,12 +174,14 @@ pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, W
 
 /// Writes a caller's load report for `job`.
 pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
+    let (hot, hot_groups) = hot_to_wire(&offer.hot);
     pb::Offer {
         job: job.to_string(),
         caller: offer.caller.0,
         window_ms: offer.window.to_wire(),
         slices: offer.slices.to_wire(),
-        hot: offer.hot.to_wire(),
+        hot,
+        hot_groups,
         avoided: offer.avoided.to_wire(),
         lacks_outcomes: offer.lacks_outcomes,
     }
@@ -174,7 +194,7 @@ pub fn caller_report(offer: pb::Offer) -> Result<(JobName, CheckedCallerReport),
         caller: CallerId(offer.caller),
         window: read(offer.window_ms, "window_ms")?,
         slices: read(offer.slices, "slices")?,
-        hot: read(offer.hot, "hot")?,
+        hot: hot_from_wire(offer.hot, offer.hot_groups)?,
         avoided: offer.avoided.into_iter().map(SessionId).collect(),
         lacks_outcomes: offer.lacks_outcomes,
     };

@@ -516,7 +516,7 @@ fn reports_come_back() {
     let slices = vec![(slice(0, 9), Load::from_milli(1_500)), (slice(10, u64::MAX), Load::ZERO)];
     let window = Duration::from_millis(5_000);
     let hot = [(3, 1_200), (9, 300)];
-    let hot = hot.map(|(key, milli)| HotKey { key: SliceKey(key), load: Load::from_milli(milli) });
+    let hot = hot.map(|(key, milli)| HotKey::new(SliceKey(key), Load::from_milli(milli)));
     let metrics = vec![Load::from_milli(7), Load::ZERO];
     let sizes = vec![
         Size { slice: slice(0, 4), metrics, move_cost: Some(0) },
@@ -591,7 +591,10 @@ fn offers_come_back() {
         caller: CallerId(u64::MAX),
         window: Duration::from_millis(5_000),
         slices: vec![part(0, 9, 0), part(10, u64::MAX, 1_500)],
-        hot: vec![HotKey { key: SliceKey(7), load: Load::from_milli(9) }],
+        hot: vec![
+            HotKey::group(SliceKey(7), Load::from_milli(5)),
+            HotKey::new(SliceKey(7), Load::from_milli(9)),
+        ],
         avoided: vec![SessionId(3), SessionId(8)],
         lacks_outcomes: true,
     };
@@ -685,6 +688,7 @@ fn hot_keys_and_sizes_that_make_no_sense_are_named() {
                 .map(|&(key, load)| pb::HotKey { key, load, ..Default::default() })
                 .collect(),
             sizes: vec![pb::Size { slice: Some(slice), metrics, move_cost: None }],
+            hot_groups: vec![],
         };
         task::report(SessionId(1), report).map_err(|error| error.to_string())
     };

@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::{LOAD_MAX_UNITS, Load};
+use mandoline_core::report::HotKey;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 
@@ -111,22 +111,25 @@ impl ServedTotals {
     }
 }
 
-/// Distributes the count of an old slice over the current slices. The sorted `hot` keys bring their own load to their
-/// slices; the rest is shared by width. The parts add up to the whole.
+/// Distributes the count of an old slice over the current slices. The sorted `hot` keys and groups bring their own counts
+/// to their slices; the rest is shared by width. The parts add up to the whole.
 pub(crate) fn redistribute<V>(
     mut counted: u64,
     slice: Slice,
     now: &SliceMap<V>,
-    hot: &[(SliceKey, u64)],
+    hot: &[HotKey],
     into: &mut [u64],
 ) {
-    let from = hot.partition_point(|(key, _)| *key < slice.first());
-    for (key, carried) in hot[from..].iter().take_while(|(key, _)| slice.contains(*key)) {
-        let carried = (*carried).min(counted);
-        let sum = &mut into[now.index_of(*key)];
-        *sum = sum.saturating_add(carried);
+    for hot in HotKey::overlapping(hot, slice) {
+        let carried = hot.load_on(slice).milli().min(counted);
+        spread(carried, hot.slice().overlap(slice).expect("they overlap"), now, into);
         counted -= carried;
     }
+    spread(counted, slice, now, into);
+}
+
+/// Shares a count out by width, among the current slices in a range.
+fn spread<V>(counted: u64, slice: Slice, now: &SliceMap<V>, into: &mut [u64]) {
     let mut given = 0;
     let mut covered = 0;
     let places = now.index_of(slice.first())..=now.index_of(slice.last());
@@ -179,6 +182,7 @@ thread_local! {
 
 #[cfg(test)]
 mod tests {
+    use mandoline_core::key_hash::SliceKey;
     use rand::{Rng, RngExt, SeedableRng};
     use rand_xoshiro::SplitMix64;
 
@@ -218,12 +222,18 @@ mod tests {
         redistribute(1_001, Slice::FULL, &now, &[], &mut into);
         assert_eq!(into, [250, 751]);
         let mut into = [0, 0];
-        let hot = [(SliceKey(5), 600), (SliceKey(1 << 62), 1)];
+        let key = |key, count| HotKey::new(SliceKey(key), Load::from_milli(count));
+        let hot = [key(5, 600), key(1 << 62, 1)];
         redistribute(1_001, Slice::FULL, &now, &hot, &mut into);
         assert_eq!(into, [700, 301]);
         let mut into = [0, 0];
         redistribute(400, Slice::FULL, &now, &hot, &mut into);
         assert_eq!(into, [400, 0], "an estimate is no more than the whole");
+        now.split(SliceKey(1 << 31));
+        let mut into = [0, 0, 0];
+        let group = HotKey::group(SliceKey(0), Load::from_milli(600));
+        redistribute(1_000, Slice::FULL, &now, &[group], &mut into);
+        assert_eq!(into, [300, 400, 300], "a group lies evenly in its range");
 
         let mut prng = SplitMix64::seed_from_u64(3);
         for _ in 0..100 {
@@ -233,9 +243,8 @@ mod tests {
                 after.split(SliceKey(prng.next_u64()));
             }
             let mut into = vec![0; after.count()];
-            let mut hot: Vec<_> = (0..5)
-                .map(|_| (SliceKey(prng.next_u64()), prng.random_range(0..1 << 41)))
-                .collect();
+            let mut hot: Vec<_> =
+                (0..5).map(|_| key(prng.next_u64(), prng.random_range(0..1 << 41))).collect();
             hot.sort_unstable();
             let mut total = 0;
             for (slice, ()) in before.iter() {

@@ -1,6 +1,6 @@
-//! Finds the keys with the most load, at two nanoseconds for each request.
+//! Finds the keys and groups with the most load, at a few nanoseconds for each request.
 //!
-//! Each thread counts down to its next sample, and only samples touch the sketch of the thread's lane. One in `every`
+//! Each thread counts down to its next sample, and only samples touch the sketches of the thread's lane. One in `every`
 //! requests is a sample, at random and independent of the others (the gaps follow the geometric distribution). A sample
 //! counts `every` times its cost, so the estimate of a key has no bias, whatever the pattern and the costs. `every` is
 //! 1 in a quiet window and grows with the samples of the window, up to 32.
@@ -17,8 +17,10 @@ use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::report::{HOT_MAX, HotKey};
+use mandoline_core::load::Load;
+use mandoline_core::report::HotKey;
 use mandoline_core::sketch::{HeavyKey, Sketch};
+use mandoline_core::slice::Slice;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
@@ -32,8 +34,7 @@ const CAPACITY: usize = 512;
 /// Each time a lane has this many samples in a window, the sampling interval grows by one: 9,000 of 20,000 requests are
 /// sampled.
 const SAMPLES_PER_STEP: u32 = 4_096;
-/// The longest sampling interval. The 50 ns of a sample then cost less than two for each request. (While every request
-/// is a sample it costs 12 ns: nothing is drawn, and the table is in the cache.)
+/// The longest sampling interval. A sample costs some 50 ns in each sketch, so about three for each request then.
 const MAX_SAMPLE_INTERVAL: u32 = 32;
 /// With fewer samples, a key may be heavy by chance.
 const MIN_SAMPLES: u64 = 4;
@@ -52,13 +53,40 @@ pub(crate) struct HotKeyFinder {
 #[derive(Default)]
 struct SketchLane {
     /// None before the first sample, and again after a window without any.
-    sketch: Option<Sketch>,
+    sketches: Option<Sketches>,
     samples: u32,
+}
+
+/// The same samples by key, and by the first key of their group.
+struct Sketches {
+    keys: Sketch,
+    groups: Sketch,
+}
+
+impl Sketches {
+    fn new() -> Self {
+        Self { keys: Sketch::new(CAPACITY), groups: Sketch::new(CAPACITY) }
+    }
+
+    fn add(&mut self, key: SliceKey, weight: u64) {
+        self.keys.add(key, weight);
+        self.groups.add(Slice::group_around(key).first(), weight);
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.keys.merge(&other.keys);
+        self.groups.merge(&other.groups);
+    }
+
+    fn clear(&mut self) {
+        self.keys.clear();
+        self.groups.clear();
+    }
 }
 
 /// The samples since the last call of [`HotKeyFinder::take`].
 pub(crate) struct HotKeySample {
-    sketch: Sketch,
+    sketches: Sketches,
     samples: u64,
 }
 
@@ -95,7 +123,7 @@ impl HotKeyFinder {
             let every = next.every.get();
             let weight = thousandths.saturating_mul(u64::from(every));
             let samples = self.free_lane().map_or(0, |mut lane| {
-                lane.sketch.get_or_insert_with(|| Sketch::new(CAPACITY)).add(key, weight);
+                lane.sketches.get_or_insert_with(Sketches::new).add(key, weight);
                 lane.samples = lane.samples.saturating_add(1);
                 lane.samples
             });
@@ -116,27 +144,23 @@ impl HotKeyFinder {
     /// Returns all samples and starts anew.
     pub(crate) fn take(&self) -> HotKeySample {
         self.visit(|lane| match std::mem::take(&mut lane.samples) {
-            0 => lane.sketch = None,
-            _ => lane.sketch.iter_mut().for_each(Sketch::clear),
+            0 => lane.sketches = None,
+            _ => lane.sketches.iter_mut().for_each(Sketches::clear),
         })
     }
 
-    /// Returns the hot keys so far with their load, sorted by key.
-    pub(crate) fn so_far(&self) -> Vec<(SliceKey, u64)> {
-        let found = self.visit(|_| ()).reportable();
-        let mut found: Vec<(SliceKey, u64)> =
-            found.into_iter().map(|heavy| (heavy.key, heavy.at_least())).collect();
-        found.sort_unstable();
-        found
+    /// Returns the hot keys and groups so far with their counts, sorted.
+    pub(crate) fn so_far(&self) -> Vec<HotKey> {
+        self.visit(|_| ()).counts()
     }
 
     /// Adds up the lanes, and calls `leave` on each.
     fn visit(&self, leave: impl Fn(&mut SketchLane)) -> HotKeySample {
-        let mut found = HotKeySample { sketch: Sketch::new(CAPACITY), samples: 0 };
+        let mut found = HotKeySample { sketches: Sketches::new(), samples: 0 };
         for lane in &self.lanes {
             let mut lane = lock(lane);
-            if let (Some(sketch), 1..) = (&lane.sketch, lane.samples) {
-                found.sketch.merge(sketch);
+            if let (Some(sketches), 1..) = (&lane.sketches, lane.samples) {
+                found.sketches.merge(sketches);
                 found.samples += u64::from(lane.samples);
             }
             leave(&mut lane);
@@ -146,25 +170,34 @@ impl HotKeyFinder {
 }
 
 impl HotKeySample {
-    /// Returns the heaviest keys for a report over `window`, sorted. Leaves out keys that are not `own`.
-    pub(crate) fn hot_keys(&self, window: Duration, own: impl Fn(SliceKey) -> bool) -> Vec<HotKey> {
-        let heaviest = self.reportable().into_iter().filter(|heavy| own(heavy.key)).take(HOT_MAX);
-        let load = |heavy: HeavyKey| per_second(heavy.at_least(), window);
-        let mut hot: Vec<HotKey> =
-            heaviest.map(|heavy| HotKey { key: heavy.key, load: load(heavy) }).collect();
-        hot.sort_unstable();
-        hot
+    /// Returns the heaviest keys and groups for a report over `window`, sorted.
+    pub(crate) fn hot_keys(&self, window: Duration) -> Vec<HotKey> {
+        let rate = |hot: HotKey| HotKey { load: per_second(hot.load.milli(), window), ..hot };
+        self.counts().into_iter().map(rate).collect()
+    }
+
+    /// Returns the same with counts in place of rates.
+    fn counts(&self) -> Vec<HotKey> {
+        let count = |heavy: HeavyKey| Load::from_milli(heavy.at_least());
+        let keys = self.reportable().into_iter().map(|it| HotKey::new(it.key, count(it)));
+        let groups = self.sketches.groups.top(self.threshold());
+        let groups = groups.into_iter().map(|it| HotKey::group(it.key, count(it)));
+        HotKey::list(keys.collect(), groups, Load::from_milli(self.threshold()))
     }
 
     /// Returns the keys to report, the heaviest first.
-    pub(crate) fn reportable(&self) -> Vec<HeavyKey> {
-        let total = self.sketch.total();
-        let by_chance =
-            u128::from(total) * u128::from(MIN_SAMPLES) / u128::from(self.samples.max(1));
-        let by_chance = u64::try_from(by_chance).unwrap_or(u64::MAX);
-        let mut top = self.sketch.top((total / MIN_LOAD_FRACTION).max(by_chance).max(1));
+    fn reportable(&self) -> Vec<HeavyKey> {
+        let mut top = self.sketches.keys.top(self.threshold());
         top.retain(|heavy| heavy.at_least() > 0);
         top
+    }
+
+    /// Returns the least count that is reported.
+    fn threshold(&self) -> u64 {
+        let total = self.sketches.keys.total();
+        let by_chance =
+            u128::from(total) * u128::from(MIN_SAMPLES) / u128::from(self.samples.max(1));
+        (total / MIN_LOAD_FRACTION).max(u64::try_from(by_chance).unwrap_or(u64::MAX)).max(1)
     }
 }
 
@@ -255,9 +288,9 @@ mod tests {
         let found = hot.take();
         let total = requests / 8 * 14_000;
         assert!(
-            found.sketch.total().abs_diff(total) < total / 20,
+            found.sketches.keys.total().abs_diff(total) < total / 20,
             "{} {total}",
-            found.sketch.total()
+            found.sketches.keys.total()
         );
         for heavy in found.reportable() {
             let truth = requests / 64 * if heavy.key.0 % 8 == 0 { 7_000 } else { 1_000 };
@@ -274,6 +307,22 @@ mod tests {
         (0..5).for_each(|_| hot.note(SliceKey(1), ONE_UNIT));
         let told = hot.take().reportable();
         assert_eq!(told.iter().map(|heavy| heavy.key).collect::<Vec<_>>(), [SliceKey(1)]);
+    }
+
+    #[test]
+    fn a_group_of_many_light_members_is_found_and_a_lone_hot_key_is_no_group() {
+        let (hot, mut prng) = (HotKeyFinder::with_lanes(2), SplitMix64::seed_from_u64(2));
+        let lone = SliceKey::of(b"lone");
+        for member in 0..1_000_u64 {
+            hot.note(SliceKey::grouped(b"tenant", &member.to_le_bytes()), ONE_UNIT);
+            hot.note(SliceKey(prng.next_u64()), ONE_UNIT);
+            hot.note(lone, ONE_UNIT);
+        }
+        let each = Load::from_milli(1_000 * ONE_UNIT);
+        let mut expected =
+            [HotKey::group(Slice::of_group(b"tenant").first(), each), HotKey::new(lone, each)];
+        expected.sort_unstable();
+        assert_eq!(hot.take().hot_keys(Duration::from_secs(1)), expected);
     }
 
     #[test]

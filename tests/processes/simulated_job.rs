@@ -258,9 +258,8 @@ impl SimulatedJob {
         let slices =
             counted.iter().map(|(slice, carried)| (*slice, per_second(*carried))).collect();
         let mut report = Report::new(session, generation, window, slices);
-        let named =
-            hot.iter().map(|(key, carried)| HotKey { key: *key, load: per_second(*carried) });
-        report.hot = named.filter(|hot| report.load_around(hot.key).is_some()).collect();
+        let named = hot.iter().map(|(key, carried)| HotKey::new(*key, per_second(*carried)));
+        report.hot = named.filter(|hot| report.load_around(hot.slice()).is_some()).collect();
         // An assigner also refuses a window of more than an hour.
         if let Ok(report) = report.try_into() {
             self.happen(LeaderEvent::Reported { job: self.job(), report });

@@ -44,7 +44,8 @@ pub fn preview(round: &Round) -> RoundPreview {
 
 fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     let mut draft = draft::Draft::new(round, tuning);
-    split::isolate(&mut draft); // cuts hot keys out
+    split::isolate(&mut draft); // cuts hot keys and groups out
+    split::split_groups(&mut draft); // splits heavy groups by their members
     split::split(&mut draft); // makes slices small enough to move
     pin::pin(&mut draft); // applies pins and home regions
     pin::quarantine(&mut draft); // isolates keys that crash tasks

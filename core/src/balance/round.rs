@@ -76,7 +76,7 @@ pub struct Round {
     pub loads: Vec<Load>,
     /// The long-run load of each slice. Empty if unknown; `loads` is used instead.
     pub usual: Vec<Load>,
-    /// Keys with much load, in order. Their load is included in that of their slices.
+    /// Keys and groups with much load, in order. Their load is included in that of their slices.
     pub hot: Vec<HotKey>,
     /// The load by other metrics.
     pub metrics: Vec<MetricLoads>,

@@ -1,14 +1,17 @@
-//! Splits slices. This moves nothing, and gives later phases parts small enough to move. Hot keys become slices of
-//! their own. Only then can a hot key be replicated, or moved without its neighbours.
+//! Splits slices. This moves nothing, and gives later phases parts small enough to move. Hot keys and groups become
+//! slices of their own. Only then can they be replicated, or moved without their neighbours.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::balance::draft::{Draft, LOAD};
 use crate::key_hash::SliceKey;
+use crate::load::Load;
 use crate::plan::SLICES_MAX;
+use crate::report::load_within;
+use crate::slice::Slice;
 
-/// Cuts hot keys out of their slices.
+/// Cuts hot keys and groups out of their slices.
 pub(super) fn isolate(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen {
         return;
@@ -24,28 +27,45 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
         if draft.slices.count() + 2 > most {
             return;
         }
-        let part = draft.slices.find(hot.key);
-        let Some(part) = cut_before(draft, part, hot.key, hot.load.milli()) else { continue };
-        if let Some(next) = hot.key.next() {
-            draft.cut(part, next, hot.load.milli());
+        let slice = hot.slice();
+        for border in [Some(slice.first()), slice.last().next()].into_iter().flatten() {
+            cut_before(draft, border);
         }
     }
 }
 
-/// Cuts a part so that a new part begins at `key`. The load of the other keys is assumed to lie evenly. Returns the
-/// part with the key, or `None` if the key already is a slice of its own.
-fn cut_before(draft: &mut Draft<'_>, part: u32, key: SliceKey, load: u64) -> Option<u32> {
+/// Makes a part begin at `key`, unless one does. Hot keys count where they lie, and the rest evenly.
+fn cut_before(draft: &mut Draft<'_>, key: SliceKey) {
+    let part = draft.slices.find(key);
     let slice = draft.slices.of(part);
-    if slice.width() == 1 {
-        return None;
+    if let Some((lower, _)) = slice.split_at(key) {
+        let low = load_within(lower, slice, Load::from_milli(draft.load(part)), &draft.round.hot);
+        draft.cut(part, key, low.milli());
     }
-    let rest = draft.load(part).saturating_sub(load);
-    let below = u128::from(key.0 - slice.first().0);
-    if below == 0 {
-        return Some(part);
+}
+
+/// Splits a group by its members if it is too heavy for balancing. Its pieces are narrow, so they are cheaper to move
+/// than other keys. Lighter groups stay whole, so that their members stay together.
+pub(super) fn split_groups(draft: &mut Draft<'_>) {
+    if draft.round.policy.frozen || draft.round.distrusts_load() {
+        return;
     }
-    let low = u128::from(rest) * (below >> 1) / ((slice.width() - 1) >> 1).max(1);
-    draft.cut(part, key, u64::try_from(low).unwrap_or(rest))
+    let mean = draft.meters[LOAD].limits.mean;
+    let (heavy, light) = (draft.tuning.grow_above.of(mean), draft.tuning.merge_below.of(mean));
+    let is_heavy_group = |part: &u32| {
+        let slice = || draft.slices.of(*part);
+        draft.meters[LOAD].weight(*part) > heavy
+            && Slice::group_around(slice().first()).contains(slice().last())
+    };
+    let mut parts: Vec<u32> = draft.slices.all().filter(is_heavy_group).collect();
+    while let Some(part) = parts.pop() {
+        if draft.meters[LOAD].weight(part) > light.max(1)
+            && draft.slices.count() < draft.parts_max()
+            && let Some(upper) = draft.halve(part)
+        {
+            parts.extend([part, upper]);
+        }
+    }
 }
 
 /// Splits the heaviest parts until there are enough for the serving tasks.

@@ -35,7 +35,7 @@ pub struct Tuning {
     /// A task stops taking load at this share of the band's width. It is below `give_to`, so that the task does not
     /// pass the load on.
     pub take_to: Ratio,
-    /// A replica with more than this share of the mean load is too heavy for balancing.
+    /// A replica with more than this share of the mean load is too heavy for balancing. So is a group.
     pub grow_above: Ratio,
     /// Replicas are added until none carries more than this share.
     pub grow_to: Ratio,
@@ -57,7 +57,8 @@ pub struct Tuning {
     /// Tasks are filled up to this share of the mean load. It is short of the mean, so that they need not give load
     /// away at once.
     pub fill_to: Ratio,
-    /// Neighbours are merged if together they carry less than this share of the mean load.
+    /// Neighbours are merged if together they carry less than this share of the mean load. A heavy group is split into
+    /// pieces that are as light.
     pub merge_below: Ratio,
 }
 

@@ -8,6 +8,7 @@ use crate::caller_reports::{CallerId, CallerLoad, CallerReport, heaviest};
 use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::report::{HOT_MAX, HotKey};
+use crate::slice::Slice;
 
 /// The most keys that are counted one by one. A hot key is among the first of a window.
 pub const KEYS_MAX: usize = 4_096;
@@ -20,6 +21,8 @@ pub struct KeyCounts {
     keys: BTreeMap<SliceKey, Load>,
     /// The load of further keys, by the first key of their slice.
     further: BTreeMap<SliceKey, Load>,
+    /// The load of as many groups, by their first key.
+    groups: BTreeMap<SliceKey, Load>,
 }
 
 impl KeyCounts {
@@ -30,9 +33,13 @@ impl KeyCounts {
         } else {
             *self.further.entry(assignment.get(key).0.first()).or_default() += amount;
         }
+        let group = Slice::group_around(key).first();
+        if self.groups.len() < KEYS_MAX || self.groups.contains_key(&group) {
+            *self.groups.entry(group).or_default() += amount;
+        }
     }
 
-    /// Returns the report of a window: the load of each slice in a second, and the hot keys.
+    /// Returns the report of a window: the load of each slice in a second, and the hot keys and groups.
     pub fn report(
         &self,
         caller: CallerId,
@@ -45,9 +52,12 @@ impl KeyCounts {
             *amounts.entry(assignment.slices.index_of(*key)).or_default() += *amount;
         }
         let total: Load = amounts.values().copied().sum();
-        let hot_above = total.share(1, HOT_MAX as u128);
-        let hot = self.keys.iter().filter(|(_, it)| **it > hot_above && **it >= HOT_AT_LEAST);
-        let hot = hot.map(|(key, amount)| HotKey { key: *key, load: rate(*amount) }).collect();
+        let least = (total.share(1, HOT_MAX as u128) + Load::from_milli(1)).max(HOT_AT_LEAST);
+        let is_hot = |(_, amount): &(&SliceKey, &Load)| **amount >= least;
+        let keys = self.keys.iter().filter(is_hot).map(|(key, it)| HotKey::new(*key, *it));
+        let groups = self.groups.iter().filter(is_hot).map(|(key, it)| HotKey::group(*key, *it));
+        let mut hot = HotKey::list(keys.collect(), groups, least);
+        hot.iter_mut().for_each(|hot| hot.load = rate(hot.load));
         let part = |(index, amount)| CallerLoad {
             slice: assignment.slices.slice_at(index),
             load: rate(amount),
@@ -78,18 +88,18 @@ mod tests {
     #[test]
     fn totals_become_rates_by_slice_and_heavy_keys_are_named() {
         let (assignment, mut counts) = (halves(), KeyCounts::default());
-        for (key, amount) in [(SliceKey(1), 2), (SliceKey(2), 2), (HALF, 60), (HALF, 40)] {
+        for (key, amount) in [(SliceKey(1), 2), (SliceKey(1 << 32), 2), (HALF, 60), (HALF, 40)] {
             counts.add(&assignment, key, units(amount));
         }
         let report = counts.report(CallerId(1), Duration::from_secs(2), &assignment);
         let loads: Vec<Load> = report.slices.iter().map(|part| part.load).collect();
         assert_eq!(loads, [units(2), units(50)]);
-        assert_eq!(report.hot, [HotKey { key: HALF, load: units(50) }]);
+        assert_eq!(report.hot, [HotKey::new(HALF, units(50))]);
         assert_eq!((report.check(), report.lacks_outcomes), (Ok(()), true));
     }
 
     #[test]
-    fn keys_beyond_the_limit_count_for_their_slice_and_make_no_hot_key() {
+    fn keys_beyond_the_limit_count_for_their_slice_and_their_group() {
         let (assignment, mut counts) = (halves(), KeyCounts::default());
         for nth in 0..3 * KEYS_MAX as u64 {
             counts.add(&assignment, SliceKey(HALF.0 + nth), units(1));
@@ -97,6 +107,6 @@ mod tests {
         assert_eq!((counts.keys.len(), counts.further.len()), (KEYS_MAX, 1));
         let report = counts.report(CallerId(1), Duration::from_secs(1), &assignment);
         assert_eq!(report.slices[0].load, units(3 * KEYS_MAX as u64));
-        assert_eq!(report.hot, []);
+        assert_eq!(report.hot, [HotKey::group(HALF, units(3 * KEYS_MAX as u64))]);
     }
 }

@@ -1,12 +1,11 @@
 //! The reports of one caller since the last round, added up.
 
-use std::cmp::Reverse;
 use std::ops::Add;
 use std::time::Duration;
 
 use crate::caller_reports::{CallerLoad, CallerReport};
 use crate::load::Load;
-use crate::report::{HOT_MAX, HotKey, merge_by_key};
+use crate::report::{HotKey, keep_hottest, merge_by_key};
 
 /// A sum of reports. Its loads are amounts, not rates.
 #[derive(Clone, Debug, Default)]
@@ -36,10 +35,7 @@ impl ReportSum {
             is_same
         });
         merge_by_key(&mut self.hot, &hot, Load::add);
-        if self.hot.len() > HOT_MAX {
-            self.hot.sort_by_key(|hot| Reverse(hot.load));
-            self.hot.truncate(HOT_MAX);
-        }
+        keep_hottest(&mut self.hot);
     }
 
     /// Returns the number of slices.

@@ -149,7 +149,7 @@ fn the_sum_of_a_round_has_a_bound() {
         let key = |nth: u64| report * CALLER_SLICES_MAX as u64 + nth;
         let keys = || (0..CALLER_SLICES_MAX as u64).map(key);
         let slices: Vec<(Slice, u64)> = keys().map(|key| (slice(key, key), 1)).collect();
-        let hot = keys().take(HOT_MAX).map(|key| HotKey { key: SliceKey(key), load: units(1) });
+        let hot = keys().take(HOT_MAX).map(|key| HotKey::new(SliceKey(key), units(1)));
         let report = CallerReport { hot: hot.collect(), ..offer(report / 4, &slices) };
         receive(&mut offers, report).unwrap();
     }
@@ -289,7 +289,7 @@ fn tasks_that_callers_avoid_are_named_and_nothing_else_is_done() {
 
 #[test]
 fn hot_keys_have_the_greater_load() {
-    let hot = |key, load| HotKey { key: SliceKey(key), load: units(load) };
+    let hot = |key, load| HotKey::new(SliceKey(key), units(load));
     let assignment = assignment(2);
     let mut table = table(&assignment, &[100, 100]);
     let slices = vec![(slice(0, 99), units(100))];
@@ -378,7 +378,7 @@ fn offers_that_make_no_sense_are_refused_by_name() {
     let mut failed = good.clone();
     failed.slices[1].failed = units(6);
     check(failed, CallerReportError::Failed(slice(10, 19)));
-    let hot = |key| HotKey { key: SliceKey(key), load: Load::ZERO };
+    let hot = |key| HotKey::new(SliceKey(key), Load::ZERO);
     check(
         CallerReport { hot: vec![hot(2), hot(1)], ..good.clone() },
         ReportError::HotOrder(SliceKey(1)).into(),

@@ -586,6 +586,10 @@ pub struct Report {
     /// The application's own measurements, sorted, without overlap.
     #[prost(message, repeated, tag = "5")]
     pub sizes: ::prost::alloc::vec::Vec<Size>,
+    /// The heaviest groups of keys, each by the first key of its range, and without the load of its keys in `hot`. The
+    /// limit of `hot` holds for both lists together.
+    #[prost(message, repeated, tag = "6")]
+    pub hot_groups: ::prost::alloc::vec::Vec<HotKey>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HotKey {
@@ -823,6 +827,9 @@ pub struct Offer {
     /// The caller does not know which of its requests failed. So its report does not show that a task serves.
     #[prost(bool, tag = "7")]
     pub lacks_outcomes: bool,
+    /// The heaviest groups of keys, as in `Report`.
+    #[prost(message, repeated, tag = "8")]
+    pub hot_groups: ::prost::alloc::vec::Vec<HotKey>,
 }
 /// The leader has the load report. The next one is due after this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

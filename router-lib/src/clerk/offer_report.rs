@@ -105,7 +105,7 @@ impl OfferCounters {
         };
         let parts = (0..slices.count()).map(part).filter(|part| part.load > Load::ZERO);
         let slices = heaviest(parts.collect());
-        let hot = self.hot.take().hot_keys(window, |_| true);
+        let hot = self.hot.take().hot_keys(window);
         let avoided = view.snapshot.avoided().map(|task| task.session).take(AVOIDED_MAX).collect();
         CallerReport { caller, window, slices, hot, avoided, lacks_outcomes: false }
     }
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(offer.check(), Ok(()));
         let (low, high) = (slice(0, 99), slice(100, u64::MAX));
         assert_eq!(offer.slices, [part(low, 3_000, 500), part(high, 250, 250)]);
-        assert_eq!(offer.hot, [HotKey { key: SliceKey(7), load: Load::from_milli(3_000) }]);
+        assert_eq!(offer.hot, [HotKey::new(SliceKey(7), Load::from_milli(3_000))]);
         assert!(offered.take(CallerId(1), SECOND).slices.is_empty());
     }
 

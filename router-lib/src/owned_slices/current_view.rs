@@ -1,9 +1,9 @@
 //! The view that requests read, and the counts of the views before it.
 
+use std::cell::LazyCell;
 use std::sync::{Arc, Mutex};
 
 use arc_swap::{ArcSwap, Guard};
-use mandoline_core::key_hash::SliceKey;
 
 use crate::counters::redistribute;
 use crate::owned_slices::counted_slices::CountedSlices;
@@ -70,14 +70,13 @@ fn merge_retired(retired: &mut Vec<Arc<CountedSlices>>, now: &OwnershipView) {
     let slices = &now.assignment().slices;
     let mut counted = vec![0; slices.count()];
     // Read only if a slice was split, mostly around a hot key.
-    let mut hot: Option<Vec<(SliceKey, u64)>> = None;
+    let hot = LazyCell::new(|| now.hot.so_far());
     retired.retain(|old| {
         // Check this before the counts are taken. Without a view, no thread can add to them afterwards.
         let in_use = Arc::strong_count(old) > 1;
         for (slice, late) in old.take_counts() {
             let split = slices.index_of(slice.first()) < slices.index_of(slice.last());
-            let hot: &[_] = if split { hot.get_or_insert_with(|| now.hot.so_far()) } else { &[] };
-            redistribute(late, slice, slices, hot, &mut counted);
+            redistribute(late, slice, slices, if split { &hot } else { &[] }, &mut counted);
         }
         in_use
     });

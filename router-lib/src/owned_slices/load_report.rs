@@ -71,9 +71,11 @@ impl ReportPeriod {
             .collect();
         let mut report =
             Report::new(session, generation, window, merge_neighbours(slices, REPORT_MAX_SLICES));
-        let mut hot = found.hot_keys(window, |key| view.owns(key));
-        hot.retain(|hot| report.load_around(hot.key).is_some());
-        report.texts = view.hot.key_texts.of(hot.iter().map(|hot| hot.key));
+        let mut hot = found.hot_keys(window);
+        hot.retain(|hot| hot.is_group || view.owns(hot.key));
+        hot.retain(|hot| report.load_around(hot.slice()).is_some());
+        report.texts =
+            view.hot.key_texts.of(hot.iter().filter(|hot| !hot.is_group).map(|hot| hot.key));
         report.hot = hot;
         // Samples are estimates, and a request between the two reads is counted in only one of them.
         report.clamp();
@@ -210,13 +212,13 @@ mod tests {
                     |_| (),
                 );
             }
-            owned.view().claim(SliceKey(1_000 + n), 1_000);
+            owned.view().claim(SliceKey((1_000 + n) << 32), 1_000);
         }
         tokio::time::advance(Duration::from_secs(3)).await;
         let report = window.close(&owned, Instant::now()).unwrap();
         assert_eq!(report.check(), Ok(()));
         let expected =
-            [7, 1 << 40].map(|key| HotKey { key: SliceKey(key), load: Load::from_milli(100_000) });
+            [7, 1 << 40].map(|key| HotKey::new(SliceKey(key), Load::from_milli(100_000)));
         assert_eq!(report.hot, expected);
         tokio::time::advance(Duration::from_secs(3)).await;
         assert!(window.close(&owned, Instant::now()).unwrap().hot.is_empty());

@@ -155,7 +155,7 @@ impl ReplayedJob {
         // A run with a single key is a hot key. The planner gets it with its own load, as tasks report it.
         let hot = recorded.map_or_else(Vec::new, |recorded| {
             let keys = recorded.loads.iter().filter(|(slice, _)| slice.width() == 1);
-            keys.map(|(slice, load)| HotKey { key: slice.first(), load: *load }).collect()
+            keys.map(|(slice, load)| HotKey::new(slice.first(), *load)).collect()
         });
         let fresh = recorded.is_none();
         Ok(Round { hot, fresh, ..Round::new(assignment, loads, BalancePolicy::from(spec)) })

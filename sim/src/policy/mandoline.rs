@@ -157,7 +157,7 @@ impl Mandoline {
                 if let Some(report) = reports.get_mut(&replica.session)
                     && report.hot.len() < HOT_MAX
                 {
-                    report.hot.push(HotKey { key, load: each(load, replicas.len()) });
+                    report.hot.push(HotKey::new(key, each(load, replicas.len())));
                 }
             }
         }

@@ -94,7 +94,7 @@ async fn hot_keys_that_make_no_sense_are_answered_and_cost_no_session() {
                 .iter()
                 .map(|&(key, load)| pb::HotKey { key, load, ..Default::default() })
                 .collect(),
-            sizes: vec![],
+            ..Default::default()
         })
     };
     let many = vec![(1, 1.0); 257];

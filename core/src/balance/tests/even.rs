@@ -110,7 +110,7 @@ fn a_hot_key_whose_last_task_is_lost_gets_all_its_replicas_at_once() {
     let slices: String = (0..128).map(slice).collect();
     let mut round = round(&format!("task a b c d\nreplicas 1..4\n{slices}"));
     let key = SliceKey((77 * 512 + 9) << 48);
-    round.hot = vec![HotKey { key, load: Load::from_milli(900) }];
+    round.hot = vec![HotKey::new(key, Load::from_milli(900))];
     let plan = plan(&round);
     let takes = plan.moves().filter(|step| step.slice.first() == key && step.to.is_some());
     assert_eq!(takes.count(), 4);

@@ -4,6 +4,9 @@ use crate::balance::tests::transcript::{carried, carried_out, key, round, server
 use crate::balance::{Round, plan};
 use crate::load::Load;
 use crate::plan::{Edit, Reason};
+use crate::report::HotKey;
+use crate::slice::Slice;
+use crate::spec::Ratio;
 
 /// Builds a job with 32 equally hot slices per task. The first task also has hot keys, each with `share` of a task's
 /// mean load, in neighbouring slices and known from reports.
@@ -22,7 +25,7 @@ fn hot_keys(names: &str, keys: usize, share: f64, spec: &str) -> Round {
         found.loads[at] += Load::from_milli(hot);
         let slice = assignment.slices.slice_at(at);
         let at = crate::key_hash::SliceKey(slice.first().0 + (slice.width() / 3) as u64);
-        found.hot.push(crate::report::HotKey { key: at, load: Load::from_milli(hot) });
+        found.hot.push(HotKey::new(at, Load::from_milli(hot)));
     }
     let loads = found.loads.clone();
     for (at, load) in loads.into_iter().enumerate() {
@@ -154,4 +157,32 @@ fn replicas_cost_what_they_carry_and_the_budget_bounds_it() {
         let most = (90_000 + 127_000) * budget / 100;
         assert!(plan.moved().milli() <= most, "{budget} %: {:?}", plan.moved());
     }
+}
+
+/// Builds a job of four tasks, in which a group on the first has `share` of a task's mean load.
+fn hot_group(share: f64, spec: &str) -> (Round, Slice) {
+    let mut round = hot_keys("abcd", 1, share, spec);
+    let group = HotKey::group(round.hot[0].key, round.hot[0].load);
+    round.hot = vec![group];
+    (round, group.slice())
+}
+
+#[test]
+fn a_heavy_group_is_split_by_its_members_and_other_keys_stay() {
+    for spec in ["", "replicas 1..4"] {
+        let (round, group) = hot_group(2.4, spec);
+        let plan = plan(&round);
+        assert!(plan.imbalance.1 < Ratio::percent(105), "{spec}: {:?}", plan.imbalance);
+        let others = plan.moves().filter(|step| step.slice.overlap(group).is_none());
+        let moved: u128 = others.map(|step| step.slice.width()).sum();
+        assert!(moved <= Slice::FULL.width() / 32, "{spec}: {moved}");
+        assert!(plan.moves().all(|step| step.reason != Reason::Replicate), "{spec}");
+    }
+}
+
+#[test]
+fn a_light_group_is_cut_out_and_stays_whole() {
+    let (round, group) = hot_group(0.2, "");
+    let inside = |edit: &&Edit| matches!(edit, Edit::Split { at, .. } if group.contains(*at));
+    assert_eq!(plan(&round).edits.iter().filter(inside).count(), 1, "only before its first key");
 }

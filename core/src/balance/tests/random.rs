@@ -200,10 +200,9 @@ fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, asked: &BalancePoli
     for _ in 0..prng.random_range(0..4_u64) {
         let key = SliceKey(prng.next_u64());
         let load = round.loads[assignment.slices.index_of(key)];
-        hot.push(HotKey {
-            key,
-            load: load.share(1 + u128::from(prng.random_range(0..100_u64)), 100),
-        });
+        let load = load.share(1 + u128::from(prng.random_range(0..100_u64)), 100);
+        let is_group = key.0.is_multiple_of(3);
+        hot.push(if is_group { HotKey::group(key, load) } else { HotKey::new(key, load) });
     }
     hot.sort_by_key(|hot| hot.key);
     round.hot = hot;

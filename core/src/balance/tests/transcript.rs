@@ -74,7 +74,7 @@ pub(in crate::balance) fn round(text: &str) -> Round {
                 policy.pins.push(Pin { slice: range(slice), task: task.parse().unwrap() });
             }
             ["frozen"] => policy.frozen = true,
-            ["hot", at, hot] => round.hot.push(HotKey { key: key(at), load: load(hot) }),
+            ["hot", at, hot] => round.hot.push(HotKey::new(key(at), load(hot))),
             ["usual", ref loads @ ..] => {
                 round.usual = loads.iter().map(|word| load(word)).collect();
             }

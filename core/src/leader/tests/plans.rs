@@ -86,7 +86,7 @@ fn report(
     let hot = counted.iter().filter(|(_, count)| count * 256 > total);
     let window = Duration::from_secs(seconds);
     let report = Report::new(session, assignment.generation, window, slices.collect());
-    let hot = hot.map(|(key, count)| HotKey { key: *key, load: load(*count) }).collect();
+    let hot = hot.map(|(key, count)| HotKey::new(*key, load(*count))).collect();
     Report { hot, ..report }.try_into().unwrap()
 }
 

@@ -71,7 +71,7 @@ fn the_hottest_keys_of_a_job_are_known_with_their_tasks() {
     assert_eq!(all.iter().map(|hot| hot.load).sum::<Load>(), total);
     let assignment = Arc::clone(&scene.state.jobs[&kv()].assignment);
     let slices = assignment.of(two).map(|(slice, _)| (slice, Load::from_milli(9_000))).collect();
-    let hot = crate::report::HotKey { key, load: Load::from_milli(8_000) };
+    let hot = crate::report::HotKey::new(key, Load::from_milli(8_000));
     let report = Report::new(two, assignment.generation, Duration::from_secs(5), slices);
     let report = Report { hot: vec![hot], ..report };
     scene.happen(LeaderEvent::Reported { job: kv(), report: report.try_into().unwrap() });
