@@ -42,8 +42,10 @@ impl ServedGenerations {
     /// Returns slices that moved to a task that has not reported since. Callers may still ask the former task for them.
     pub(super) fn recent_moves(&self, job: &Job) -> Vec<RecentMove> {
         let served = |session| self.tasks.get(&session).copied().unwrap_or(self.began);
+        // A task that is gone never reports, so its moves would stay recent.
+        let is_there = |session| job.assignment.tasks.contains_key(&session);
         let recent = |PastMove { generation, step, .. }: &PastMove| match (step.from, step.to) {
-            (Some(from), Some(to)) if served(to) < *generation => {
+            (Some(from), Some(to)) if is_there(to) && served(to) < *generation => {
                 Some(RecentMove { slice: step.slice, from })
             }
             _ => None,
