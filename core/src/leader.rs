@@ -157,9 +157,12 @@ impl Leader {
         jobs.chain(self.hold_off.ends).chain(self.pauses.deadline()).min()
     }
 
-    /// Makes a job's next balancing round due now. `tick` begins it.
+    /// Makes a job's next balancing round due now, without a wait for a spike to pass. `tick` begins it.
     pub fn balance_now(&mut self, now: Time, job: &JobName) {
-        self.with_job(job, |lead| lead.rounds.bring_forward(now));
+        self.with_job(job, |lead| {
+            lead.rounds.bring_forward(now);
+            lead.rounds.patience = 0;
+        });
     }
 
     /// Returns the session that a registration replaces, if any. `stopped` is the session that the new process declares

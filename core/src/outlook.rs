@@ -30,6 +30,8 @@ pub enum Outlook {
     TooFewRequests,
     /// Its task has no more load than it may.
     WithinBand(TaskPressure),
+    /// Its task has too much load, but only for a short time so far.
+    NewExcess(TaskPressure),
     /// Its task has too much load, but the round may not move more.
     BudgetSpent(TaskPressure),
     /// Its task has too much load, but no other task has room for this slice.
@@ -88,6 +90,9 @@ impl Outlook {
         if pressure.of_mean <= pressure.ceiling {
             return Self::WithinBand(pressure);
         }
+        if preview.waits {
+            return Self::NewExcess(pressure);
+        }
         let share = assigned.load.share(1, replicas.len() as u128).max(Load::from_milli(1));
         match preview.budget_left < share {
             true => Self::BudgetSpent(pressure),
@@ -105,6 +110,7 @@ impl Outlook {
             Self::Held(hold) => hold.name(),
             Self::TooFewRequests => "too_few_requests",
             Self::WithinBand(_) => "within_band",
+            Self::NewExcess(_) => "new_excess",
             Self::BudgetSpent(_) => "budget_spent",
             Self::NoRoom(_) => "no_room",
         }
@@ -139,6 +145,10 @@ impl Outlook {
             Self::Held(hold) => format!("load is not evened out now: {hold}"),
             Self::TooFewRequests => "it stays: too few requests to judge the load".to_owned(),
             Self::WithinBand(pressure) => format!("it stays: {}", above(pressure)),
+            Self::NewExcess(pressure) => format!(
+                "it stays for this round: {}, but that may be a short spike",
+                above(pressure)
+            ),
             Self::BudgetSpent(pressure) => format!(
                 "it stays for this round: {}, but other slices take up the churn budget",
                 above(pressure)
@@ -239,6 +249,9 @@ mod tests {
             job.assignment.of(first).map(outlook).collect::<std::collections::BTreeSet<_>>()
         };
         assert!(names(job, &next).contains("moves"), "{:?}", names(job, &next));
+        let mut patient = next.clone();
+        patient.round.iter_mut().for_each(|round| round.patience = 1);
+        assert_eq!(names(job, &patient), ["new_excess"].into());
         let spec = JobSpec { churn_budget: Ratio::percent(1), ..JobSpec::new(kv()) };
         let (state, _) = with_load(spec, 3);
         assert_eq!(outlook(&state, first).name(), "budget_spent");

@@ -36,7 +36,7 @@ named_enum! {
         Confine = "confine",
         /// The slice has its home in another region.
         Home = "home",
-        /// The new task had next to no load, because it is new or its slices went cold.
+        /// The new task had next to no load, or far less key space than others.
         Fill = "fill",
         /// The spec asks for more replicas, or one task cannot carry the slice.
         Replicate = "replicate",
@@ -270,6 +270,9 @@ pub struct Plan {
     pub imbalance: (Ratio, Ratio),
     /// The total load of the job, as known to the plan.
     pub total: Load,
+    /// For how many rounds after this one an excess of load waits. The leader keeps it for the next round; the log does
+    /// not have it.
+    pub patience: u32,
 }
 
 impl Plan {

@@ -210,6 +210,7 @@ impl Field<pb::Plan> for Plan {
             edits: read(plan.edits, "edits")?,
             imbalance: (before, read(plan.imbalance_after, "imbalance_after")?),
             total: read(plan.total, "total")?,
+            patience: 0,
         })
     }
 }

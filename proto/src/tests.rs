@@ -162,7 +162,7 @@ fn commands() -> Vec<Command> {
         Edit::Move(step()),
     ];
     let imbalance = (Ratio::from_millionths(1_500_000), Ratio::from_millionths(1_000_000));
-    let plan = Plan { base: NOW, edits, imbalance, total: Load::from_milli(77) };
+    let plan = Plan { base: NOW, edits, imbalance, total: Load::from_milli(77), patience: 0 };
     let loads = vec![Load::ZERO, Load::from_milli(u64::MAX)];
     vec![
         Command::FoundCluster { id: ClusterId(u128::MAX - 5), nodes: 3, incarnation: 7 },

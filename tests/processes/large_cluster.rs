@@ -84,7 +84,7 @@ fn state(tasks: u64) -> ClusterState {
     let base = state.jobs[&name].assignment.generation;
     let edits = (1..slices).map(split).chain((0..slices).map(place)).collect();
     let imbalance = (Ratio::percent(100), Ratio::percent(100));
-    let plan = Plan { base, edits, imbalance, total: Load::ZERO };
+    let plan = Plan { base, edits, imbalance, total: Load::ZERO, patience: 0 };
     let origin = Some(EntryOrigin { at: WallTime::from_millis(1_798_000_000_000), by: None });
     let command = Command::ApplyPlan { job: name.clone(), plan };
     state.apply(LogEntry { command, origin }).unwrap();

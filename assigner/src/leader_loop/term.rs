@@ -135,7 +135,7 @@ fn plan(round: &Round) -> LeaderEvent {
     let plan = catch_unwind(AssertUnwindSafe(|| balance::plan(round))).unwrap_or_else(|_| {
         tracing::error!(%job, generation = %base, "The planner panicked; no slices move this round");
         let none = Ratio::from_millionths(0);
-        Plan { base, edits: Vec::new(), imbalance: (none, none), total: Load::ZERO }
+        Plan { base, edits: Vec::new(), imbalance: (none, none), total: Load::ZERO, patience: 0 }
     });
     LeaderEvent::Planned { job, plan }
 }

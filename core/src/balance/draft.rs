@@ -58,8 +58,18 @@ pub(super) struct Draft<'a> {
     totals: LoadTotals,
     /// The load that may still move to even it out.
     pub(super) budget: ChurnBudget,
+    pub(super) patience: Patience,
     /// All edits, each move with its reason.
     log: EditLog,
+}
+
+/// How a round treats an excess of load.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Patience {
+    /// Whether load is not evened out, because the excess is new.
+    pub(super) waits: bool,
+    /// For how many later rounds an excess would wait.
+    pub(super) rounds_left: u32,
 }
 
 /// The index of the main meter, the job's load.
@@ -114,6 +124,7 @@ impl<'a> Draft<'a> {
             meters,
             totals,
             budget,
+            patience: Patience::default(),
             log: EditLog::default(),
         };
         draft.vacant.retain(|part| !draft.fixed.is_moving(*part));
@@ -161,6 +172,7 @@ impl<'a> Draft<'a> {
                 self.imbalance(|holder| holder.load),
             ),
             total: Load::from_milli(self.totals.load),
+            patience: self.patience.rounds_left,
         }
     }
 

@@ -37,10 +37,7 @@ fn next(draft: &mut Draft<'_>, taker: u32) -> Option<(u32, u32)> {
         (1..=bound).contains(&draft.share(LOAD, part))
             && !draft.fixed.has(part)
             && draft.may_take(part, taker, Some(from))
-            && (1..draft.meters.len()).all(|meter| {
-                let limit = draft.meters[meter].limits.ceiling;
-                draft.share(meter, part) <= draft.meters[meter].room(taker, limit)
-            })
+            && draft.other_metrics_allow(part, taker)
     };
     let mut parts = draft.replicas.parts_of(from);
     parts.retain(|part| fits(draft, *part));

@@ -1,118 +1,141 @@
-//! Spreads slices without load by key space, relative to the capacity of the tasks.
+//! Evens out key space, relative to the capacity of the tasks.
 //!
-//! An idle slice weighs next to nothing, so load does not say where it belongs. But callers may ask for its keys at any
-//! moment, and a task with many of them gets much to do then.
-//!
-//! Cold key space becomes uneven when tasks join one after another, because newcomers are given slices by load alone.
-//! So it is evened out when a task joins without slices, and stays put otherwise. Else keys that are cold now and then
-//! would wander around forever.
+//! Load is measured for a short time, and most keys are not asked for meanwhile. If load alone placed slices, each
+//! burst would leave its mark for good, and a new task would get few keys. So every round gives key space to tasks
+//! that have far too little of it, as long as that does not make the load less even.
 
-use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::proportion::{scale, space_of};
+use crate::key_hash::SliceKey;
 use crate::plan::Reason;
 use crate::slice::Slice;
 use crate::spec::Ratio;
 
-/// Cuts cold parts that are too wide to be spread evenly, and returns the added pieces. `mean` is the even share of the
-/// key space.
-pub(super) fn cut_wide(draft: &mut Draft<'_>, parts: &[u32], mean: u64) -> Vec<u32> {
-    let most = draft.parts_max();
-    let widest = mean / PIECES;
-    let mut wide = parts.to_vec();
+/// Cuts parts that are too wide to be spread evenly, and returns the added pieces.
+pub(super) fn cut_wide(draft: &mut Draft<'_>, mut parts: Vec<u32>) -> Vec<u32> {
+    let widest = even_share(draft) / PIECES;
     let mut added = Vec::new();
-    while let Some(part) = wide.pop() {
+    while let Some(part) = parts.pop() {
         if space_of(draft.slices.of(part)) > widest
-            && draft.slices.count() < most
-            && draft.is_cold(part)
+            && draft.slices.count() < draft.parts_max()
             && let Some(upper) = draft.halve(part)
         {
             added.push(upper);
-            wide.extend([part, upper]);
+            parts.extend([part, upper]);
         }
     }
     added
 }
 
+/// Moves parts from the tasks with the most key space to those with far less, the emptiest first.
+pub(super) fn level(draft: &mut Draft<'_>) {
+    let policy = &draft.round.policy;
+    if policy.frozen || policy.spec.churn_budget.millionths() == 0 || draft.budget.is_free {
+        return;
+    }
+    let share = even_share(draft);
+    let mut takers = takers(draft, share);
+    if takers.is_empty() {
+        return;
+    }
+    if draft.holders.has_newcomer() {
+        cut_wide(draft, draft.slices.all().collect());
+    }
+    draft.holders.sort_by_space();
+    draft.replicas.list_parts(|holder| draft.holders[holder].crowding() > share);
+    let mut offers = BTreeMap::new();
+    while let Some((_, to)) = takers.pop_first() {
+        if let Some((part, from)) = next(draft, &mut offers, to, share) {
+            draft.even_out(part, from, to, Reason::Fill);
+            takers.insert((draft.holders[to].crowding(), to));
+        }
+    }
+}
+
 /// Returns the key space of an ordinary task if all tasks have their even share.
-pub(super) fn mean(draft: &Draft<'_>) -> u64 {
+fn even_share(draft: &Draft<'_>) -> u64 {
     scale(space_of(Slice::FULL), 1_000, draft.meters[LOAD].capacity())
+}
+
+/// Returns the tasks with room for load and far less key space than another, each after its key space.
+fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, u32)> {
+    let meter = &draft.meters[LOAD];
+    let serving = || draft.holders.all().filter(|holder| meter.takes(*holder));
+    let spaces = || serving().map(|holder| (draft.holders[holder].crowding(), holder));
+    let most = spaces().map(|(space, _)| space).max().unwrap_or(0);
+    let takes = |(space, holder): &(u64, u32)| {
+        most - space > BEGIN_GAP.of(share) && meter.pressure(*holder) <= meter.limits.mean
+    };
+    spaces().filter(takes).collect()
+}
+
+/// A part that its holder can give away.
+struct SparePart {
+    part: u32,
+    weight: u64,
+    space: u64,
+}
+
+/// Finds the next part for a taker, and its giver: the task with the most key space that has a part that fits.
+/// `offers` has the remaining spare parts of each giver so far.
+fn next(
+    draft: &mut Draft<'_>,
+    offers: &mut BTreeMap<u32, Vec<SparePart>>,
+    to: u32,
+    share: u64,
+) -> Option<(u32, u32)> {
+    let above = share.max(draft.holders[to].crowding() + END_GAP.of(share));
+    let mut tried = None;
+    for _ in 0..GIVERS_MAX {
+        let (space, from) =
+            draft.holders.next_emptier(tried).filter(|(space, _)| *space > above)?;
+        tried = Some((space, from));
+        let parts = offers.entry(from).or_insert_with(|| spare_parts(draft, from, share));
+        if let Some(place) = first_fit(draft, parts, from, to) {
+            return Some((parts.remove(place).part, from));
+        }
+    }
+    None
+}
+
+/// Lists the spare parts of a holder, by a hash. A choice by load would pick the parts that noise has raised or lowered.
+fn spare_parts(draft: &mut Draft<'_>, holder: u32, share: u64) -> Vec<SparePart> {
+    let mut parts = draft.replicas.parts_of(holder);
+    parts.retain(|part| !draft.fixed.has(*part));
+    parts.sort_by_cached_key(|part| SliceKey::of(&draft.slices.of(*part).first().0.to_le_bytes()));
+    let spare = |part: u32| {
+        let space = space_of(draft.slices.of(part)) / draft.replicas.of(part).len() as u64;
+        SparePart { part, weight: draft.share(LOAD, part), space }
+    };
+    parts.into_iter().map(spare).filter(|spare| spare.space > share / NARROWEST).collect()
+}
+
+/// Finds the first part that brings the key space of two tasks closer, and leaves the taker with no more load than the
+/// mean and the giver.
+fn first_fit(draft: &Draft<'_>, parts: &[SparePart], from: u32, to: u32) -> Option<usize> {
+    let meter = &draft.meters[LOAD];
+    let on_smaller_task = |gap: u64| meter.weight_at(from, gap).min(meter.weight_at(to, gap));
+    let space_gap = on_smaller_task(draft.holders[from].crowding() - draft.holders[to].crowding());
+    let load_gap = on_smaller_task(meter.pressure(from).checked_sub(meter.pressure(to))?);
+    let room = meter.room(to, meter.limits.mean).min(load_gap / 2).min(draft.budget.fill_left(to));
+    parts.iter().position(|&SparePart { part, weight, space }| {
+        weight <= room
+            && space < space_gap
+            && draft.load(part).min(weight) <= draft.budget.left()
+            && draft.may_take(part, to, Some(from))
+            && draft.other_metrics_allow(part, to)
+    })
 }
 
 /// No piece is wider than a task's even share divided by this.
 const PIECES: u64 = 8;
-
-/// Moves cold parts from tasks with far more than their share of the key space to those with the least.
-pub(super) fn level(draft: &mut Draft<'_>) {
-    let policy = &draft.round.policy;
-    if !draft.holders.has_newcomer()
-        || policy.frozen
-        || policy.spec.churn_budget.millionths() == 0
-        || draft.budget.is_free
-    {
-        return;
-    }
-    let mean = mean(draft);
-    let limit = CROWDED.of(mean);
-    let crowded = |holder: &u32| draft.holders[*holder].crowding() > limit;
-    let takes = |holder: &u32| draft.meters[LOAD].takes(*holder);
-    let holders = draft.holders.all();
-    let mut crowded: Vec<u32> = holders.filter(takes).filter(crowded).collect();
-    if crowded.is_empty() {
-        return;
-    }
-    crowded.sort_by_key(|holder| (Reverse(draft.holders[*holder].crowding()), *holder));
-    draft.holders.sort_by_space();
-    // A holder takes no parts while it is crowded, so its list holds until its turn.
-    let mut spare = spare_parts(draft, &crowded);
-    for from in crowded {
-        let mut parts = spare[from as usize].take().expect("a crowded holder has a list");
-        parts.extend(cut_wide(draft, &parts, mean));
-        parts.sort_by_key(|part| (Reverse(draft.slices.of(*part).width()), *part));
-        for part in parts {
-            if draft.holders[from].crowding() <= mean {
-                break;
-            }
-            if let Some(to) = taker(draft, part, from, mean) {
-                draft.budget.spend(draft.load(part));
-                draft.shift(part, Some(from), Some(to), Reason::Fill);
-            }
-        }
-    }
-}
-
-/// Lists the parts that each of the givers can give away, by holder. Other holders have no list.
-fn spare_parts(draft: &Draft<'_>, givers: &[u32]) -> Vec<Option<Vec<u32>>> {
-    let mut spare = vec![None; draft.holders.count()];
-    givers.iter().for_each(|giver| spare[*giver as usize] = Some(Vec::new()));
-    for part in draft.slices.all() {
-        if let [holder] = draft.replicas.of(part)
-            && let Some(parts) = &mut spare[*holder as usize]
-            && draft.is_cold(part)
-            && !draft.fixed.has(part)
-        {
-            parts.push(part);
-        }
-    }
-    spare
-}
-
-/// Finds the task with the least key space that may have a part. It must not end up more crowded than the giver.
-fn taker(draft: &Draft<'_>, part: u32, from: u32, mean: u64) -> Option<u32> {
-    let space = space_of(draft.slices.of(part));
-    let mut emptiest = draft.holders.by_space().take(TAKERS_MAX);
-    let fits = |(has, to): &(u64, u32)| {
-        *has < mean
-            && has + draft.meters[LOAD].for_ordinary(*to, space) < draft.holders[from].crowding()
-            && draft.may_hold(part, *to, Some(from))
-    };
-    let found = emptiest.find(fits).map(|(_, to)| to);
-    found.filter(|to| *to != from && space > 0 && draft.load(part) <= draft.budget.left())
-}
-
-/// A task gives key space away from this multiple of its even share on. Smaller differences come from placement by
-/// load.
-const CROWDED: Ratio = Ratio::percent(120);
-/// How many tasks to try for a part.
-const TAKERS_MAX: usize = 64;
+/// A part is worth a move if it is wider than the even share divided by this. Hot keys and groups are narrower.
+const NARROWEST: u64 = 256;
+/// A task takes key space if another has this much of an even share more. 15 % and 40 % do about the same.
+const BEGIN_GAP: Ratio = Ratio::percent(25);
+/// It goes on until it is this close to the givers: one or two slices.
+const END_GAP: Ratio = Ratio::percent(5);
+/// How many givers to try for a part. It bounds the work in a large job in which nothing fits.
+const GIVERS_MAX: usize = 64;

@@ -16,6 +16,7 @@ mod key_space;
 mod pin;
 mod place;
 mod replicate;
+mod patience;
 mod shed;
 mod fill;
 mod merge;
@@ -51,9 +52,12 @@ fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     pin::quarantine(&mut draft); // isolates keys that crash tasks
     place::place(&mut draft); // finds tasks for unserved slices
     replicate::replicate(&mut draft); // sets the replicas of hot slices
-    shed::shed(&mut draft); // moves load off hot tasks
-    fill::fill(&mut draft); // moves load to cold tasks
-    key_space::level(&mut draft); // evens out cold key space
+    draft.patience = patience::decide(&draft); // lets a spike pass
+    if !draft.patience.waits {
+        key_space::level(&mut draft); // evens out key space
+        shed::shed(&mut draft); // moves load off hot tasks
+        fill::fill(&mut draft); // moves load to cold tasks
+    }
     merge::merge(&mut draft); // merges cold neighbours
     draft
 }

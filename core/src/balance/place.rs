@@ -18,7 +18,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     vacant.extend(cuts.filter(|part| is_vacant(draft, *part, wanted)));
     vacant.retain(|part| !draft.fixed.is_quarantined(*part));
     if !draft.budget.is_free {
-        let pieces = key_space::cut_wide(draft, &vacant, key_space::mean(draft));
+        let pieces = key_space::cut_wide(draft, vacant.clone());
         vacant.extend(pieces);
     }
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));

@@ -18,6 +18,8 @@ pub struct RoundPreview {
     pub ceiling: Ratio,
     /// The load that the plan could still move to even it out.
     pub budget_left: Load,
+    /// Whether load is not evened out, because an excess is new.
+    pub waits: bool,
 }
 
 /// A task in a preview.
@@ -52,6 +54,7 @@ impl RoundPreview {
             tasks: draft.holders.all().map(task).collect(),
             ceiling: of_mean(limits.ceiling),
             budget_left: Load::from_milli(draft.budget.left()),
+            waits: draft.patience.waits,
             plan: draft.into_plan(),
         }
     }

@@ -95,6 +95,8 @@ pub struct Round {
     pub fresh: bool,
     /// Whether no task has had enough requests to tell its load from chance.
     pub too_few_requests: bool,
+    /// For how many rounds an excess of load waits, including this one. The last plan says so.
+    pub patience: u32,
     /// The balancing policy.
     pub policy: BalancePolicy,
 }
@@ -115,6 +117,7 @@ impl Round {
             surprise: Ratio::from_millionths(0),
             fresh: false,
             too_few_requests: false,
+            patience: 0,
             policy,
         }
     }

@@ -134,6 +134,7 @@ impl JobLeader {
         if !self.rounds.end_plan(plan.base) {
             return;
         }
+        self.rounds.patience = plan.patience;
         if job.assignment.generation != plan.base {
             // Another command came first. Urgent work is still urgent, and the rest should not wait for a whole round.
             self.rounds.retry(now);
@@ -355,6 +356,7 @@ impl JobLeader {
             // Until something was measured, moves lose nothing. So a new job becomes even at once, if its tasks are
             // connected.
             fresh: measured.fresh && liveness.hold().is_none(),
+            patience: self.rounds.patience,
             ..measured
         })
     }

@@ -20,6 +20,9 @@ pub(super) struct RoundSchedule {
     newest_session: Option<SessionId>,
     /// Consecutive rounds without evening out load, because a task was not connected.
     rounds_held: u32,
+    /// For how many rounds an excess of load waits, as the last plan says. A new leader does not wait.
+    pub(super) patience: u32,
+    spec_version: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +41,8 @@ impl RoundSchedule {
             pending: None,
             newest_session: newest_session(&job.assignment),
             rounds_held: 0,
+            patience: 0,
+            spec_version: job.version,
         }
     }
 
@@ -102,6 +107,10 @@ impl RoundSchedule {
     /// Updates the schedule after a change of the job.
     pub(super) fn sync(&mut self, now: Time, job: &Job) {
         self.bring_forward(now + job.spec.balance_every);
+        // An excess that comes from a new spec is no spike.
+        if std::mem::replace(&mut self.spec_version, job.version) != job.version {
+            self.patience = 0;
+        }
         let is_applied = |change: &mut PendingChange| matches!(change, PendingChange::Proposed(base) if *base < job.assignment.generation);
         self.pending.take_if(is_applied);
     }

@@ -36,8 +36,6 @@ pub enum KeyPopularity {
         /// The number of keys.
         keys: u64,
     },
-    /// One group of 1,000 keys has this share of the requests, and 2,000 other keys the rest.
-    Tenant(f64),
     /// The keys of a trace in their order, from a random place on. There is at least one.
     Recorded(Arc<[SliceKey]>),
 }
@@ -58,6 +56,8 @@ pub enum CaseEvent {
         /// The seconds from one start to the next.
         every: u32,
     },
+    /// A new group of 1,000 keys has this share of the requests from then on.
+    Tenant(f64),
     /// The tasks restart in turn. Each is away for 10 s, and the next one stops 10 s later.
     Rollout(RestartKind),
 }
@@ -99,8 +99,8 @@ impl ChangeCase {
             Self::uniform("rollout-new", 5, 5).with(CaseEvent::Rollout(RestartKind::NewName)),
             Self::uniform("rollout-same", 5, 5).with(CaseEvent::Rollout(RestartKind::SameName)),
             Self::uniform("rollout-disk", 5, 5).with(CaseEvent::Rollout(RestartKind::CacheOnDisk)),
-            Self { keys: KeyPopularity::Tenant(0.6), ..Self::uniform("tenant-4", 4, 4) },
-            Self { keys: KeyPopularity::Tenant(0.25), ..Self::uniform("tenant-8", 8, 8) },
+            Self::uniform("tenant-4", 4, 4).with(CaseEvent::Tenant(0.6)),
+            Self::uniform("tenant-8", 8, 8).with(CaseEvent::Tenant(0.25)),
         ]
     }
 

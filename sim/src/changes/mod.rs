@@ -6,3 +6,6 @@ pub mod case;
 mod traffic;
 pub mod figures;
 pub mod experiment;
+
+#[cfg(test)]
+mod tests;

@@ -18,6 +18,10 @@ pub(super) fn requests(case: &ChangeCase, rate: f64, seed: u64) -> Vec<Vec<Slice
         let (usual, hot) = load_at(case, second, delay);
         let count = arrivals(rate * (usual + hot), &mut prng);
         let request = |_| match prng.random_bool(hot / (usual + hot)) {
+            true if matches!(case.event, Some(CaseEvent::Tenant(_))) => {
+                let member: u64 = prng.random_range(0..1_000);
+                SliceKey::grouped(&salt.to_le_bytes(), &member.to_le_bytes())
+            }
             true => hash(salt, u64::MAX),
             false => next_key(&mut prng),
         };
@@ -37,13 +41,6 @@ fn key_source<'a>(keys: &'a KeyPopularity, salt: u64, prng: &mut SplitMix64) -> 
             let ranks = Workload::zipf(alpha, keys).sampler();
             Box::new(move |prng| hash(salt, ranks.draw(prng)))
         }
-        KeyPopularity::Tenant(share) => Box::new(move |prng| match prng.random_bool(share) {
-            true => {
-                let member: u64 = prng.random_range(0..1_000);
-                SliceKey::grouped(&salt.to_le_bytes(), &member.to_le_bytes())
-            }
-            false => hash(salt, prng.random_range(0..2_000)),
-        }),
         KeyPopularity::Recorded(ref keys) => {
             let mut place = prng.random_range(0..keys.len());
             Box::new(move |_| {
@@ -54,7 +51,7 @@ fn key_source<'a>(keys: &'a KeyPopularity, salt: u64, prng: &mut SplitMix64) -> 
     }
 }
 
-/// Returns the load of the usual keys and of the hot key, as multiples of the usual rate.
+/// Returns the load of the usual keys and of the hot key or group, as multiples of the usual rate.
 fn load_at(case: &ChangeCase, second: u32, delay: u32) -> (f64, f64) {
     match case.event {
         Some(CaseEvent::Night) if (CHANGE_AT - 90..CHANGE_AT + 30).contains(&second) => (0.0, 0.0),
@@ -63,6 +60,7 @@ fn load_at(case: &ChangeCase, second: u32, delay: u32) -> (f64, f64) {
         {
             (1.0, size / f64::from(case.tasks.1))
         }
+        Some(CaseEvent::Tenant(share)) if second >= CHANGE_AT + delay => (1.0 - share, share),
         _ => (1.0, 0.0),
     }
 }

@@ -503,7 +503,7 @@ impl RealReplay {
         };
         let even = Ratio::percent(100);
         let (base, edits) = (self.newest().generation, vec![Edit::Move(step)]);
-        let plan = Plan { base, edits, imbalance: (even, even), total: zero };
+        let plan = Plan { base, edits, imbalance: (even, even), total: zero, patience: 0 };
         CoreCommand::ApplyPlan { job: self.job.clone(), plan }
     }
 

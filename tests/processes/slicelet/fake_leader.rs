@@ -225,8 +225,13 @@ impl Leader {
             }
         }
         let none = Ratio::from_millionths(0);
-        let plan =
-            Plan { base: assignment.generation, edits, imbalance: (none, none), total: Load::ZERO };
+        let plan = Plan {
+            base: assignment.generation,
+            edits,
+            imbalance: (none, none),
+            total: Load::ZERO,
+            patience: 0,
+        };
         self.apply(Command::ApplyPlan { job: kv(), plan }).unwrap();
     }
 

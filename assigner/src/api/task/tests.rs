@@ -102,7 +102,7 @@ impl TestNode {
         let base = self.consensus.state().job(job).unwrap().assignment.generation;
         let split = |nth: u64| Edit::Split { at: SliceKey(nth << 48), low: Load::ZERO };
         let (edits, none) = ((1..20_000).map(split).collect(), Ratio::from_millionths(0));
-        let plan = Plan { base, edits, imbalance: (none, none), total: Load::ZERO };
+        let plan = Plan { base, edits, imbalance: (none, none), total: Load::ZERO, patience: 0 };
         self.consensus.propose(Command::ApplyPlan { job: job.clone(), plan }).await.unwrap();
     }
 

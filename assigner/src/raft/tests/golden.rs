@@ -182,7 +182,7 @@ fn record_changes(state: &mut ClusterState) {
     let step =
         Edit::Move(Move { slice, from: None, to, reason, load: none, before: none, after: none });
     let base = Generation { incarnation: 1, number: 2 };
-    let plan = Plan { base, edits: vec![step], imbalance: (even, even), total: none };
+    let plan = Plan { base, edits: vec![step], imbalance: (even, even), total: none, patience: 0 };
     apply(Command::ApplyPlan { job: job("a"), plan });
 }
 

@@ -238,6 +238,11 @@ impl<'a> Holders<'a> {
         self.by_space.is_some()
     }
 
+    /// Returns the sorted holder that comes before this one, or the one with the most key space.
+    pub(crate) fn next_emptier(&self, than: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        self.by_space.as_ref()?.range(..than.unwrap_or((u64::MAX, u32::MAX))).next_back().copied()
+    }
+
     /// Returns the sorted holders, the one with the least key space first.
     pub(crate) fn by_space(&self) -> impl Iterator<Item = (u64, u32)> {
         self.by_space.iter().flatten().copied()

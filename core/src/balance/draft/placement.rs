@@ -19,6 +19,14 @@ impl Draft<'_> {
         !self.replicas.has(part, holder) && self.may_hold(part, holder, instead_of)
     }
 
+    /// Returns true if a holder stays within the band of each metric besides the load when it takes a part.
+    pub(crate) fn other_metrics_allow(&self, part: u32, holder: u32) -> bool {
+        (LOAD + 1..self.meters.len()).all(|meter| {
+            let limit = self.meters[meter].limits.ceiling;
+            self.share(meter, part) <= self.meters[meter].room(holder, limit)
+        })
+    }
+
     /// Returns the home region of a part.
     fn home_of(&self, part: u32) -> Option<&str> {
         let homes = &self.round.policy.spec.homes;

@@ -41,6 +41,37 @@ fn a_task_that_reports_far_too_much_keeps_its_part_of_the_keys_and_is_named() {
 }
 
 #[test]
+fn moves_to_a_task_that_has_left_are_not_recent() {
+    let mut scene = Scene::new();
+    let [.., last] = [1, 2, 3].map(|id| scene.register(id));
+    scene.minute(|_, slice| even(slice));
+    let end = Command::EndSession { job: kv(), session: last, reason: EndReason::Left };
+    scene.propose(end);
+    scene.minute(|_, slice| even(slice));
+    let now = scene.now;
+    scene.leader.balance_now(now, &kv());
+    let round = scene.leader.next_round(now, &scene.state, &kv()).unwrap().round.unwrap();
+    assert_eq!(round.ongoing.recent_moves, []);
+}
+
+#[test]
+fn an_excess_moves_slices_only_if_it_lasts_for_four_rounds() {
+    let moves = |seconds| {
+        let mut scene = Scene::new();
+        let [hot, _] = [1, 2].map(|id| scene.register(id));
+        let moves = |scene: &Scene| scene.state.jobs[&kv()].churn.moves;
+        let spike: Vec<Slice> = scene.state.jobs[&kv()].assignment.of(hot).map(|it| it.0).collect();
+        scene.minute(|_, slice| even(slice));
+        let before = moves(&scene);
+        scene.pass(seconds, &[], |slice| even(slice) * if spike.contains(&slice) { 5 } else { 1 });
+        scene.minute(|_, slice| even(slice));
+        moves(&scene) - before
+    };
+    assert_eq!(moves(20), 0);
+    assert!(moves(50) > 0);
+}
+
+#[test]
 fn the_loads_of_a_job_are_stored_as_soon_as_there_are_any() {
     let mut scene = Scene::new();
     scene.register(1);

@@ -54,7 +54,13 @@ fn give_all(state: &mut ClusterState, to: SessionId) -> Result<ApplyResult, Comm
     let step =
         Move { slice, from: None, to: Some(to), reason, load: none, before: none, after: none };
     let even = Ratio::from_millionths(1_000_000);
-    let plan = Plan { base, edits: vec![Edit::Move(step)], imbalance: (even, even), total: none };
+    let plan = Plan {
+        base,
+        edits: vec![Edit::Move(step)],
+        imbalance: (even, even),
+        total: none,
+        patience: 0,
+    };
     state.apply(Command::ApplyPlan { job: kv(), plan })
 }
 

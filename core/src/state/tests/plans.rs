@@ -30,7 +30,8 @@ fn a_plan_applies_to_the_assignment_that_it_was_made_for_and_no_other() {
     assert_eq!(applied.delta.unwrap().to, base.next());
     assert_eq!(state.jobs[&kv()].churn.keys, 1_000_000, "all keys, in millionths");
     let even = Ratio::from_millionths(1_000_000);
-    let late = Plan { base, edits: vec![], imbalance: (even, even), total: Load::ZERO };
+    let late =
+        Plan { base, edits: vec![], imbalance: (even, even), total: Load::ZERO, patience: 0 };
     let refused = refuse(&mut state, Command::ApplyPlan { job: kv(), plan: late.clone() });
     assert!(matches!(refused, CommandError::Stale { .. }));
     let future = Plan { base: base.next().next().next(), ..late };

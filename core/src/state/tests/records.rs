@@ -27,7 +27,7 @@ fn moves(slice: Slice, from: Option<SessionId>, to: Option<SessionId>) -> Edit {
 fn plan(state: &mut ClusterState, millis: u64, edits: Vec<Edit>) {
     let even = Ratio::from_millionths(1_000_000);
     let base = state.jobs[&kv()].assignment.generation;
-    let plan = Plan { base, edits, imbalance: (even, even), total: Load::ZERO };
+    let plan = Plan { base, edits, imbalance: (even, even), total: Load::ZERO, patience: 0 };
     state.apply(at(millis, None, Command::ApplyPlan { job: kv(), plan })).unwrap();
 }
 

@@ -169,7 +169,7 @@ impl Scene {
 /// Returns the command for a plan with these edits.
 pub(super) fn plan(base: Generation, edits: Vec<Edit>) -> Command {
     let even = Ratio::from_millionths(1_000_000);
-    let plan = Plan { base, edits, imbalance: (even, even), total: Load::ZERO };
+    let plan = Plan { base, edits, imbalance: (even, even), total: Load::ZERO, patience: 0 };
     Command::ApplyPlan { job: kv(), plan }
 }
 
