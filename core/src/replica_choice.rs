@@ -44,6 +44,9 @@ const RATED_REQUESTS: u64 = 100;
 /// A task is ejected if its success rate is this many standard deviations below the mean (Envoy:
 /// `success_rate_stdev_factor`).
 const DEVIATIONS: f64 = 1.9;
+/// A task with a higher success rate is never ejected for it. Of five tasks, the only one with an error is always two
+/// deviations off, however rare its errors are.
+const GOOD_RATE: f64 = 0.95;
 /// An ejection lasts this long times the number of ejections (Envoy: `base_ejection_time`), up to a maximum
 /// (`max_ejection_time`).
 const EJECTION: Duration = Duration::from_secs(30);
@@ -298,7 +301,7 @@ impl OutlierDetector {
         let count = rates.len() as f64;
         let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
         let variance = rates.iter().map(|(_, rate)| (rate - mean).powi(2)).sum::<f64>() / count;
-        let least = mean - DEVIATIONS * variance.sqrt();
+        let least = GOOD_RATE.min(mean - DEVIATIONS * variance.sqrt());
         rates.sort_by(|(_, a), (_, b)| a.total_cmp(b));
         let far_below = rates.into_iter().filter(|(_, rate)| *rate < least);
         far_below.map(|(session, rate)| (session, OutlierReason::SuccessRate(rate, mean))).collect()
@@ -501,6 +504,16 @@ mod tests {
         assert_eq!(OutlierDetector::default().judge(at(10), &tallies(&half[..4])), []);
         let alike = tallies(&[(0, 500, 500); 8]);
         assert_eq!(OutlierDetector::default().judge(at(10), &alike), []);
+    }
+
+    #[test]
+    fn a_few_errors_in_thousands_eject_nobody() {
+        let ejected = |failed| {
+            let mut counts = [(0, 1_000, 0); 5];
+            counts[0].2 = failed;
+            OutlierDetector::default().judge(at(10), &tallies(&counts)).len()
+        };
+        assert_eq!([1, 40, 60].map(ejected), [0, 0, 1]);
     }
 
     #[test]
