@@ -9,7 +9,8 @@ use crate::plan::Reason;
 /// Moves parts from the most loaded tasks to tasks below the floor, within the churn budget.
 pub(super) fn fill(draft: &mut Draft<'_>) {
     let limits = draft.meters[LOAD].limits;
-    if draft.budget.left() == 0 || draft.meters[LOAD].trough() >= limits.floor {
+    let is_needed = !draft.round.distrusts_load() && draft.meters[LOAD].trough() < limits.floor;
+    if draft.budget.left() == 0 || !is_needed {
         return;
     }
     draft.replicas.list_parts(|_| true);

@@ -119,11 +119,12 @@ fn first_fit(draft: &Draft<'_>, parts: &[SparePart], from: u32, to: u32) -> Opti
     let on_smaller_task = |gap: u64| meter.weight_at(from, gap).min(meter.weight_at(to, gap));
     let space_gap = on_smaller_task(draft.holders[from].crowding() - draft.holders[to].crowding());
     let load_gap = on_smaller_task(meter.pressure(from).checked_sub(meter.pressure(to))?);
-    let room = meter.room(to, meter.limits.mean).min(load_gap / 2).min(draft.budget.fill_left(to));
+    let room = meter.room(to, meter.limits.mean).min(load_gap / 2);
     parts.iter().position(|&SparePart { part, weight, space }| {
         weight <= room
             && space < space_gap
             && draft.load(part).min(weight) <= draft.budget.left()
+            && draft.budget.may_give(to, weight)
             && draft.may_take(part, to, Some(from))
             && draft.other_metrics_allow(part, to)
     })

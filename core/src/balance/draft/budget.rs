@@ -52,7 +52,7 @@ impl ChurnBudget {
     }
 
     /// Returns true if a holder may be given this load too.
-    pub(super) fn may_give(&self, holder: u32, load: u64) -> bool {
+    pub(crate) fn may_give(&self, holder: u32, load: u64) -> bool {
         !self.is_bounded || self.given[holder as usize] + load <= self.given_max
     }
 

@@ -181,12 +181,37 @@ fn cold_neighbours_of_one_task_are_merged_when_there_are_too_many() {
 }
 
 #[test]
-fn a_job_that_is_idle_for_a_while_stays_as_it_is() {
-    let mut idle = round("task a b\n 0000..0fff a 0\n 1000..ffff b 0");
-    assert!(plan(&idle).moves().count() > 0, "a fresh one becomes even in keys");
-    idle.fresh = false;
-    idle.usual = vec![Load::from_milli(500), Load::from_milli(500)];
-    assert_eq!(plan(&idle).moves().count(), 0);
+fn an_idle_job_evens_out_only_a_wide_gap_in_key_space() {
+    let idle =
+        |slices| keys_after(&Round { fresh: false, ..round(&format!("task a b\n{slices}")) });
+    assert_eq!(idle("0000..73ff a 0\n 7400..ffff b 0")[0], 29.0 / 64.0);
+    assert!(idle("0000..0fff a 0\n 1000..ffff b 0")[0] > 0.48);
+}
+
+#[test]
+fn key_space_goes_only_where_it_makes_the_load_no_less_even() {
+    // The task `a` has an eighth of the keys. The band is too wide for load to move anything.
+    let keys_of_a = |load: u64, more: &str| {
+        let slices = format!("0000..1fff a {load}\n 2000..ffff b 70000");
+        keys_after(&round(&format!("task a b\n band adaptive 90%\n {more}\n {slices}")))[0]
+    };
+    assert!(keys_of_a(10_000, "") > 0.47);
+    assert!((0.22..0.26).contains(&keys_of_a(50_000, "")), "up to the mean load");
+    assert_eq!(keys_of_a(75_000, ""), 0.125);
+    assert_eq!(keys_of_a(10_000, "frozen"), 0.125);
+    assert_eq!(keys_of_a(10_000, "pin 2000..ffff b"), 0.125);
+    assert!((0.15..0.18).contains(&keys_of_a(10_000, "budget 5%")));
+}
+
+#[test]
+fn a_newcomer_gets_its_share_of_the_keys_and_not_only_the_hot_ones() {
+    let slice = |nth: u64| {
+        let (task, load) = (["a", "b"][nth as usize % 2], if nth % 4 < 2 { 400 } else { 100 });
+        format!("{:04x}..____ {task} {load}\n", nth * 1_024)
+    };
+    let text = format!("task a b c*2\n{}", (0..64).map(slice).collect::<String>());
+    let keys = keys_after(&round(&text));
+    assert!((0.42..0.58).contains(&keys[2]), "{keys:?}");
 }
 
 /// Returns each task's share of the keys after a plan.

@@ -182,7 +182,7 @@ fn a_heavy_group_is_split_by_its_members_and_other_keys_stay() {
 
 #[test]
 fn a_light_group_is_cut_out_and_stays_whole() {
-    let (round, group) = hot_group(0.2, "");
+    let (round, group) = hot_group(0.2, "band adaptive 20%");
     let inside = |edit: &&Edit| matches!(edit, Edit::Split { at, .. } if group.contains(*at));
     assert_eq!(plan(&round).edits.iter().filter(inside).count(), 1, "only before its first key");
 }
