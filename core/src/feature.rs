@@ -34,16 +34,24 @@ pub enum Feature {
     /// Every member has had the operators' token, so a node needs it to join. Changes nothing in the state. Only nodes
     /// with this token announce it.
     OperatorToken = 6,
+    /// The field `return_slices` of a job's spec.
+    ReturnSlices = 7,
 }
 
 impl Feature {
     /// The features that this version announces.
     pub const ALL: &'static [Self] =
-        &[Self::Resume, Self::Documents, Self::Origins, Self::Together];
+        &[Self::Resume, Self::Documents, Self::Origins, Self::Together, Self::ReturnSlices];
 
     /// The features that a node with an operators' token announces.
-    pub const ALL_WITH_OPERATOR_TOKEN: &'static [Self] =
-        &[Self::Resume, Self::Documents, Self::Origins, Self::Together, Self::OperatorToken];
+    pub const ALL_WITH_OPERATOR_TOKEN: &'static [Self] = &[
+        Self::Resume,
+        Self::Documents,
+        Self::Origins,
+        Self::Together,
+        Self::ReturnSlices,
+        Self::OperatorToken,
+    ];
 
     /// Returns the number under which the feature is stored and sent.
     pub const fn number(self) -> u32 {

@@ -60,6 +60,7 @@ pub mod restart;
 mod hand_off_tracker;
 pub mod pause_tracker;
 pub mod returning_tasks;
+mod former_slices;
 pub mod leader;
 pub mod outlook;
 pub mod what_if;

@@ -36,7 +36,7 @@ named_enum! {
         Confine = "confine",
         /// The slice has its home in another region.
         Home = "home",
-        /// The new task had next to no load, or far less key space than others.
+        /// The new task had next to no load, or far less key space than others, or it gets its former slice back.
         Fill = "fill",
         /// The spec asks for more replicas, or one task cannot carry the slice.
         Replicate = "replicate",

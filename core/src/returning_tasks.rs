@@ -19,7 +19,7 @@ use crate::time::Time;
 /// How long the slices are meant for the returned task. The plan that places them follows at once.
 const GIVEN_WITHIN: Duration = Duration::from_secs(5);
 /// If a task crashes again within this time, the cause is probably the same.
-const AGAIN: Duration = Duration::from_secs(30);
+pub(crate) const AGAIN: Duration = Duration::from_secs(30);
 
 /// The slices of tasks that crashed recently and were replaced by a new process.
 #[derive(Clone, Debug, Default)]

@@ -212,6 +212,8 @@ pub struct JobSpec {
     pub prepare_within: Duration,
     /// How long slices are reserved for a task that stopped without a drain.
     pub grace: Duration,
+    /// Whether a task that comes back under its name gets its former slices, though others have served them meanwhile.
+    pub return_slices: bool,
     /// The share of tasks that may be lost within one lease before the brake stops reassignments. At 100% it never
     /// does.
     pub brake: Ratio,
@@ -263,6 +265,8 @@ impl JobSpec {
             prepare_within: Duration::from_secs(10),
             // No grace period, so that slices of a crashed task are served elsewhere at once.
             grace: Duration::ZERO,
+            // It moves each key twice in a rollout, which is only worth it if data survives a restart.
+            return_slices: false,
             brake: Ratio::percent(50),
             max_unavailable: MaxUnavailable::Tasks(1),
             // One crash is chance and two may be. With three, the keys are to blame.

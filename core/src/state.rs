@@ -324,6 +324,9 @@ impl ClusterState {
         origin: Option<EntryOrigin>,
     ) -> Applied {
         spec.check()?;
+        if spec.return_slices && !self.has(Feature::ReturnSlices) {
+            return Err(CommandError::CannotReturnSlices);
+        }
         let known = self.jobs.get(&spec.name);
         if known.is_some_and(|job| job.deleting) {
             return Err(CommandError::JobIsDeleted(spec.name));

@@ -48,6 +48,7 @@ impl Field<pb::JobSpec> for JobSpec {
             lease_ms: unless(LEASE_MS, millis(self.lease)),
             prepare_within_ms: unless(PREPARE_WITHIN_MS, millis(self.prepare_within)),
             grace_ms: unless(GRACE_MS, millis(self.grace)),
+            return_slices: self.return_slices,
             brake: unless(BRAKE, self.brake.millionths()),
             max_unavailable: unless(MAX_UNAVAILABLE, self.max_unavailable).to_wire(),
             confine_after: unless(CONFINE_AFTER, self.confine_after),
@@ -75,6 +76,7 @@ impl Field<pb::JobSpec> for JobSpec {
             lease: span(spec.lease_ms.unwrap_or(LEASE_MS)),
             prepare_within: span(spec.prepare_within_ms.unwrap_or(PREPARE_WITHIN_MS)),
             grace: span(spec.grace_ms.unwrap_or(GRACE_MS)),
+            return_slices: spec.return_slices,
             brake: ratio(spec.brake.unwrap_or(BRAKE)),
             max_unavailable: read::<Option<_>, _>(spec.max_unavailable, "max_unavailable")?
                 .unwrap_or(MAX_UNAVAILABLE),

@@ -137,6 +137,7 @@ fn rich() -> JobSpec {
         lease: Duration::from_secs(30),
         prepare_within: Duration::ZERO,
         grace: Duration::from_millis(1_500),
+        return_slices: true,
         brake: Ratio::percent(100),
         max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
         confine_after: 0,

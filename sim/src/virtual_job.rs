@@ -11,6 +11,7 @@ use mandoline_core::balance;
 use mandoline_core::caller_reports::CallerId;
 use mandoline_core::caller_reports::key_counts::KeyCounts;
 use mandoline_core::command::{Command, EndReason};
+use mandoline_core::feature::Feature;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::key_hash::SliceKey;
@@ -81,6 +82,9 @@ impl VirtualJob {
             requests: 0,
             serial: 0,
         };
+        for feature in Feature::ALL {
+            job.propose(Command::EnableFeature { feature: *feature });
+        }
         job.propose(Command::ApplyJob { spec, if_version: None });
         job
     }

@@ -101,6 +101,8 @@ spec_fields! {
     prepare_within: HumanDuration,
     /// How long the slices of a task that stopped without drain wait for it to be back under its name.
     grace: HumanDuration,
+    /// Whether a task that comes back under its name gets its former slices, for data that survives a restart.
+    return_slices: bool,
     /// The share of tasks that is lost within one lease, from which on nothing is reassigned for a while; 100% is
     /// never.
     brake: Percentage,
@@ -266,6 +268,7 @@ spill: {cap: 1.15}
 lease: 1m
 prepare_within: 0s
 grace: 1h
+return_slices: true
 brake: 100%
 max_unavailable: 10%
 confine_after: 0
@@ -289,6 +292,7 @@ confine_after: 0
             lease: Duration::from_secs(60),
             prepare_within: Duration::ZERO,
             grace: Duration::from_secs(3_600),
+            return_slices: true,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
             confine_after: 0,

@@ -129,6 +129,7 @@ mod tests {
             lease: Duration::from_millis(2_500),
             prepare_within: Duration::from_secs(120),
             grace: Duration::from_secs(30),
+            return_slices: true,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::from_millionths(12_500)),
             confine_after: 0,

@@ -50,6 +50,7 @@ fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     split::split(&mut draft); // makes slices small enough to move
     pin::pin(&mut draft); // applies pins and home regions
     pin::quarantine(&mut draft); // isolates keys that crash tasks
+    pin::give_back(&mut draft); // returns slices to tasks that are back
     place::place(&mut draft); // finds tasks for unserved slices
     replicate::replicate(&mut draft); // sets the replicas of hot slices
     draft.patience = patience::decide(&draft); // lets a spike pass

@@ -1,8 +1,9 @@
-//! Placement that comes before load: keys pinned to a task by an operator, keys with a home region, and quarantined
-//! keys. The latter stay with one task, their keeper, which serves nothing else: `Holder::keeper`.
+//! Placement that comes before load: keys pinned to a task by an operator, keys with a home region, quarantined
+//! keys, and the former keys of a task that is back. Quarantined keys stay with one task, their keeper, which serves
+//! nothing else: `Holder::keeper`.
 
-use crate::balance::draft::Draft;
-use crate::key_hash::SliceKey;
+use crate::balance::draft::{Draft, LOAD};
+use crate::balance::split::cut_out;
 use crate::plan::Reason;
 use crate::slice::Slice;
 
@@ -57,28 +58,31 @@ pub(super) fn quarantine(draft: &mut Draft<'_>) {
     }
 }
 
+/// Gives tasks that are back their former keys, each in place of the replica that came last.
+pub(super) fn give_back(draft: &mut Draft<'_>) {
+    let round = draft.round;
+    for (range, session) in &round.ongoing.former_slices {
+        let to = draft.holders.find(*session).filter(|to| draft.meters[LOAD].takes(*to));
+        let Some(to) = to else { continue };
+        for part in parts_within(draft, *range) {
+            let (_, assigned) = round.assignment.get(draft.slices.of(part).first());
+            let since =
+                |holder: &u32| Some(assigned.replicas.of(draft.holders[*holder].session)?.since);
+            let from = draft.replicas.of(part).iter().copied().max_by_key(since);
+            if !draft.fixed.has(part) && draft.may_take(part, to, from) {
+                draft.shift(part, from, Some(to), Reason::Fill);
+            }
+        }
+    }
+}
+
 /// Cuts at both ends of a range, and returns the parts within it that are not in a hand-off.
 fn parts_within(draft: &mut Draft<'_>, range: Slice) -> Vec<u32> {
-    cut_at(draft, range.first());
-    if let Some(next) = range.last().next() {
-        cut_at(draft, next);
-    }
+    cut_out(draft, range);
     let slices = &draft.round.assignment.slices;
     let whole = slices.index_of(range.first()) as u32..=slices.index_of(range.last()) as u32;
     let within = |part: &u32| {
         draft.slices.of(*part).overlap(range).is_some() && !draft.fixed.is_moving(*part)
     };
     whole.chain(draft.slices.added()).filter(within).collect()
-}
-
-fn cut_at(draft: &mut Draft<'_>, at: SliceKey) {
-    let part = draft.slices.find(at);
-    let slice = draft.slices.of(part);
-    if slice.first() == at {
-        return;
-    }
-    let load = u128::from(draft.load(part));
-    let below = u128::from(at.0 - slice.first().0);
-    let low = load * (below >> 1) / (slice.width() >> 1).max(1);
-    draft.cut(part, at, u64::try_from(low).unwrap_or(u64::MAX));
 }

@@ -61,6 +61,8 @@ pub struct OngoingChanges {
     pub away: BTreeSet<SessionId>,
     /// Slices of crashed tasks, in order, each with the session that gets it if it is still unserved.
     pub returns: Vec<(Slice, SessionId)>,
+    /// Slices that go back to a task that has returned, each with its session, whoever serves them now.
+    pub former_slices: Vec<(Slice, SessionId)>,
     /// During a rollout, the newest session from before it. Tasks with later sessions have restarted.
     pub rollout: Option<SessionId>,
 }

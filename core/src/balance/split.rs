@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::balance::draft::{Draft, LOAD};
-use crate::key_hash::SliceKey;
 use crate::load::Load;
 use crate::plan::SLICES_MAX;
 use crate::report::load_within;
@@ -27,20 +26,18 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
         if draft.slices.count() + 2 > most {
             return;
         }
-        let slice = hot.slice();
-        for border in [Some(slice.first()), slice.last().next()].into_iter().flatten() {
-            cut_before(draft, border);
-        }
+        cut_out(draft, hot.slice());
     }
 }
 
-/// Makes a part begin at `key`, unless one does. Hot keys count where they lie, and the rest evenly.
-fn cut_before(draft: &mut Draft<'_>, key: SliceKey) {
-    let part = draft.slices.find(key);
-    let slice = draft.slices.of(part);
-    if let Some((lower, _)) = slice.split_at(key) {
-        let low = load_within(lower, slice, Load::from_milli(draft.load(part)), &draft.round.hot);
-        draft.cut(part, key, low.milli());
+/// Cuts at both ends of a range, unless parts end there. Hot keys count where they lie, and the rest evenly.
+pub(super) fn cut_out(draft: &mut Draft<'_>, range: Slice) {
+    for border in [Some(range.first()), range.last().next()].into_iter().flatten() {
+        let part = draft.slices.find(border);
+        let (slice, load) = (draft.slices.of(part), Load::from_milli(draft.load(part)));
+        if let Some((lower, _)) = slice.split_at(border) {
+            draft.cut(part, border, load_within(lower, slice, load, &draft.round.hot).milli());
+        }
     }
 }
 

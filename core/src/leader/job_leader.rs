@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::assignment::Assignment;
 use crate::balance::{BalancePolicy, OngoingChanges, Round};
 use crate::command::{Command, EndReason};
+use crate::former_slices::FormerSlices;
 use crate::hand_off_tracker::HandOffTracker;
 use crate::leader::RETRY_AFTER;
 use crate::leader::crash_tracker::CrashTracker;
@@ -36,6 +37,7 @@ pub(super) struct JobLeader {
     crashes: CrashTracker,
     /// Tasks that crashed and are about to get their slices back.
     returning: ReturningTasks,
+    former_slices: FormerSlices,
     restarts: Restarts,
     pub(super) hand_offs: HandOffTracker,
     drain_notices: DrainNotices,
@@ -56,6 +58,7 @@ impl JobLeader {
             failures: FailureDetector::new(now, job, margin),
             crashes: CrashTracker::new(now, assignment),
             returning: ReturningTasks::default(),
+            former_slices: FormerSlices::new(job),
             restarts: Restarts::new(now, job),
             hand_offs: HandOffTracker::default(),
             drain_notices: DrainNotices::default(),
@@ -115,6 +118,7 @@ impl JobLeader {
         let assignment = &job.assignment;
         self.failures.sync(now, assignment, self.margin);
         self.crashes.sync(now, job);
+        self.former_slices.sync(now, job);
         self.restarts.sync(now, job);
         self.loads.sync(assignment);
         self.served.sync(assignment);
@@ -274,9 +278,11 @@ impl JobLeader {
     pub(super) fn next_round(&self, now: Time, job: &Job) -> NextRound {
         let mut ahead = self.clone();
         let due = self.rounds.next_round.since(now);
-        // Until all tasks have reported, the load of some is newer than that of others. Moves between them would mean
-        // nothing. The last round has used all that is known.
-        if due.is_zero() || ahead.loads.has_reports_of(self.served.reporting_tasks()) {
+        // Until all tasks have reported, also on slices that they have just got, the load of some is newer than that of
+        // others. Moves between them would mean nothing. The last round has used all that is known.
+        let is_complete = self.loads.has_reports_of(self.served.reporting_tasks())
+            && self.served.recent_moves(job).is_empty();
+        if due.is_zero() || is_complete {
             ahead.loads.update_forecast(now, &job.assignment);
         }
         ahead.rounds.count_round(ahead.are_all_connected(&job.assignment));
@@ -351,6 +357,10 @@ impl JobLeader {
                 moving,
                 away: sessions.filter(|session| liveness.is_away(*session)).collect(),
                 returns: self.returning.slices_to_return(now, &assignment),
+                former_slices: match job.frozen {
+                    true => Vec::new(),
+                    false => self.former_slices.due(&assignment),
+                },
                 rollout: self.restarts.newest_before_rollout(),
             },
             // Until something was measured, moves lose nothing. So a new job becomes even at once, if its tasks are

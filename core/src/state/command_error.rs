@@ -141,6 +141,9 @@ pub enum CommandError {
     /// Some nodes cannot read the command.
     #[error("some assigner nodes are too old to apply a plan: update them first")]
     CannotApplyPlans,
+    /// Some nodes would lose the field.
+    #[error("some assigner nodes are too old for return_slices: update them first")]
+    CannotReturnSlices,
     /// The plan does not fit its own assignment: a bug in the planner.
     #[error("the plan does not fit: {0}")]
     PlanMismatch(#[from] EditError),

@@ -3328,6 +3328,9 @@ pub struct JobSpec {
     /// The number of crashes before a quarantine; 0: never. Absent: 3.
     #[prost(uint32, optional, tag = "23")]
     pub confine_after: ::core::option::Option<u32>,
+    /// Only with the log feature 7.
+    #[prost(bool, tag = "24")]
+    pub return_slices: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unavailable {

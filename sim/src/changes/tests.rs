@@ -107,6 +107,15 @@ fn behind_a_proxy_each_change_ends_as_even_as_on_a_ring() {
 }
 
 #[test]
+fn with_return_slices_a_cache_on_disk_hits_as_often_as_on_a_ring() {
+    let case = ChangeCase::generated().into_iter().find(|case| case.name == "rollout-disk");
+    let spec = JobSpec { return_slices: true, ..JobSpec::new("kv".parse().unwrap()) };
+    let experiment = ChangeExperiment { spec, reporters: Reporters::Callers, rate: 20.0, seeds: 8 };
+    let [ours, ring, _] = experiment.run(&case.unwrap(), &|| ());
+    assert!(ours.hit_rate >= ring.hit_rate - 0.015, "{ours:.3?} {ring:.3?}");
+}
+
+#[test]
 #[ignore = "slow: a hundred million requests"]
 fn at_low_and_high_rates_each_change_ends_as_even_as_on_a_ring() {
     check(&ChangeCase::generated(), &[2, 200], Reporters::Callers);

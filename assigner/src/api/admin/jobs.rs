@@ -26,6 +26,10 @@ pub(super) async fn apply(
 ) -> Result<pb::ApplyJobReply, Status> {
     let spec = need(request.get_ref().spec.clone(), "spec")?;
     let spec = JobSpec::try_from(spec)?;
+    if spec.return_slices {
+        // An older leader would take the spec, and drop the field.
+        context.wait_for(Feature::ReturnSlices, &CommandError::CannotReturnSlices).await?;
+    }
     let (name, if_version) = (spec.name.clone(), request.get_ref().if_version);
     let by = operator_of(&request);
     let reply: pb::ApplyJobReply = at_leader!(context, request, apply_job, async {

@@ -92,6 +92,7 @@ pub(super) fn refused(refusal: &CommandError) -> Status {
         | CommandError::CannotDeleteJobs
         | CommandError::PlanOutdated(_)
         | CommandError::CannotApplyPlans
+        | CommandError::CannotReturnSlices
         | CommandError::AlreadyFounded(_)
         | CommandError::Pinned { .. }
         | CommandError::QuarantineOverlap(_) => Code::FailedPrecondition,

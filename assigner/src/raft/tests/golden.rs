@@ -157,6 +157,10 @@ fn snapshots_are_written_and_read_as_ever() {
     state.apply(Command::EnableFeature { feature: Feature::Origins }).unwrap();
     record_changes(&mut state);
     check_snapshot(&state, "snapshot-origins");
+    state.apply(Command::EnableFeature { feature: Feature::ReturnSlices }).unwrap();
+    let spec = JobSpec { return_slices: true, ..JobSpec::new(job("c")) };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    check_snapshot(&state, "snapshot-return-slices");
 }
 
 /// Makes each kind of record: specs, a session, a change, a move, and a deleted job.

@@ -75,6 +75,14 @@ field_form! {
     schema: { "$ref": "#/$defs/duration" }
 }
 
+// It is left out if it is off, so that older versions can apply the output.
+field_form! {
+    bool => bool,
+    read: Ok,
+    print: |is_on| is_on.then_some(json!(true)),
+    schema: { "type": "boolean", "default": false }
+}
+
 /// A fixed band: `{fixed: 2.5%, of: hint}`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -9,6 +9,7 @@ mod replaced;
 mod reports;
 mod plans;
 mod rollouts;
+mod former_slices;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

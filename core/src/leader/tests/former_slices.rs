@@ -1,0 +1,81 @@
+//! In a job with `return_slices`, a task that comes back gets its own slices.
+
+use super::*;
+use crate::feature::Feature;
+
+/// Returns a job of four tasks under load, and their sessions.
+fn job(return_slices: bool) -> (Scene, [SessionId; 4]) {
+    let mut scene = Scene::new();
+    scene.propose(Command::EnableFeature { feature: Feature::ReturnSlices });
+    let spec = JobSpec { return_slices, ..JobSpec::new(kv()) };
+    scene.propose(Command::ApplyJob { spec, if_version: None });
+    let sessions = [1, 2, 3, 4].map(|id| scene.register(id));
+    scene.pass(30, &[], even);
+    (scene, sessions)
+}
+
+/// Returns the task of each of a thousand keys.
+fn owners(scene: &Scene) -> Vec<u64> {
+    let owner = |key| name_of(scene, holder(scene, key).unwrap());
+    (0..1_000).map(|nth| owner(SliceKey(u64::MAX / 1_000 * nth))).collect()
+}
+
+impl Scene {
+    fn stop(&mut self, session: SessionId, reason: EndReason) {
+        if reason == EndReason::Left {
+            self.propose(Command::Drain { job: kv(), session });
+        }
+        self.propose(Command::EndSession { job: kv(), session, reason });
+        self.pass(10, &[], even);
+    }
+}
+
+#[test]
+fn after_a_rolling_restart_each_task_has_its_keys_only_if_the_job_asks() {
+    for (asks, reason) in
+        [(true, EndReason::Left), (true, EndReason::Lost), (false, EndReason::Left)]
+    {
+        let (mut scene, sessions) = job(asks);
+        let before = owners(&scene);
+        for (id, session) in (1..).zip(sessions) {
+            scene.stop(session, reason);
+            scene.register(id);
+            scene.pass(10, &[], even);
+        }
+        scene.pass(120, &[], even);
+        assert_eq!(owners(&scene) == before, asks, "{reason:?}");
+    }
+}
+
+#[test]
+fn keys_that_a_task_held_for_another_go_back_to_that_one() {
+    let (mut scene, [first, second, ..]) = job(true);
+    let before = owners(&scene);
+    scene.stop(first, EndReason::Left);
+    scene.stop(second, EndReason::Left);
+    scene.register(2);
+    scene.register(1);
+    assert_eq!(owners(&scene), before);
+}
+
+#[test]
+fn a_task_that_crashes_right_after_its_return_gets_other_keys() {
+    let (mut scene, [first, ..]) = job(true);
+    let before = owners(&scene);
+    scene.stop(first, EndReason::Lost);
+    let again = scene.register(1);
+    assert_eq!(owners(&scene), before);
+    scene.stop(again, EndReason::Lost);
+    scene.register(1);
+    scene.pass(20, &[], even);
+    assert_ne!(owners(&scene), before);
+}
+
+#[test]
+fn a_frozen_job_returns_nothing() {
+    let (mut scene, [first, ..]) = job(true);
+    scene.stop(first, EndReason::Left);
+    scene.propose(Command::Freeze { job: kv() });
+    let back = scene.register(1);
+    assert_eq!(scene.keys_of(back), 0.0);
+}
