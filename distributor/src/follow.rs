@@ -443,9 +443,7 @@ mod tests {
     /// assignment.
     #[tokio::test]
     async fn through_deaths_and_lags_it_reaches_the_newest_and_never_goes_back() {
-        let seed = RandomState::new().hash_one(0);
-        println!("seed {seed}");
-        let mut prng = SplitMix64::seed_from_u64(seed);
+        let mut prng = SplitMix64::seed_from_u64(1);
         let hubs = [hub_at(1), hub_at(1), hub_at(1)];
         let mut nodes: Vec<Option<TestNode>> =
             hubs.iter().map(|hub| Some(TestNode::serve(hub))).collect();

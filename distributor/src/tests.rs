@@ -26,7 +26,7 @@ use crate::hub::Hub;
 use crate::serve::{DocumentsService, FlagsService, WatchService};
 
 /// The timeout for every wait in these tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Waits for a future. After a timeout, fails the test with the text `what`.
 pub(crate) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {

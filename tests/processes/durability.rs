@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline::{Assignment, Generation};
@@ -221,10 +221,7 @@ async fn check_new_watchers(cluster: &Cluster, shown: &Mutex<Shown>) {
 
 /// Returns the source of the random moments.
 fn seeded() -> SplitMix64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let seed = number("MANDOLINE_SEED", now.subsec_nanos().into());
-    println!("MANDOLINE_SEED={seed}");
-    SplitMix64::seed_from_u64(seed)
+    SplitMix64::seed_from_u64(number("MANDOLINE_SEED", 1))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

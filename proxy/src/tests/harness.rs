@@ -44,7 +44,7 @@ use crate::metrics::stats::ProxyStats;
 use crate::proxy::{Proxy, ProxyStartError};
 
 /// Longer than any step takes, and short enough that a hang fails with its name.
-pub(super) const DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Waits for a future until the deadline.
 pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {

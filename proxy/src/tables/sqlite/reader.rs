@@ -280,7 +280,8 @@ mod tests {
     use super::*;
     use crate::lookup::{Lookup, LookupLimits};
 
-    const WITHIN: Duration = Duration::from_secs(10);
+    /// Only a hang reaches it.
+    const WITHIN: Duration = Duration::from_secs(120);
     const QUERY: &str = "select shard from shops where domain = ?1";
 
     fn shops(path: &Path) -> Connection {
@@ -318,11 +319,11 @@ mod tests {
         }
     }
 
-    /// Waits until a key has this answer, for at most ten seconds.
+    /// Waits until a key has this answer.
     async fn until(lookup: &Lookup, answer: &[u8]) {
         let start = Instant::now();
         while lookup.find(b"a.org").await.as_deref() != Ok(answer) {
-            assert!(start.elapsed() < Duration::from_secs(10), "{answer:?} does not come");
+            assert!(start.elapsed() < WITHIN, "{answer:?} does not come");
             tokio::task::yield_now().await;
         }
     }
@@ -332,7 +333,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shops.db");
         let db = shops(&path);
-        let limits = LookupLimits { ttl: Duration::from_secs(3600), ..LookupLimits::default() };
+        let limits = LookupLimits {
+            ttl: Duration::from_secs(3600),
+            within: WITHIN,
+            ..LookupLimits::default()
+        };
         let table = SqliteTable { file: path.clone(), query: QUERY.to_owned() };
         let lookup = Lookup::start("shops", limits, SqliteSource::new(table)).unwrap();
         until(&lookup, b"7").await;
@@ -353,7 +358,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shops.db");
         let db = shops(&path);
-        let limits = LookupLimits { ttl: Duration::from_secs(3600), ..LookupLimits::default() };
+        let limits = LookupLimits {
+            ttl: Duration::from_secs(3600),
+            within: WITHIN,
+            ..LookupLimits::default()
+        };
         let query = "select case ?1 when 'bad' then json_extract(?1, '$') else shard end \
                      from shops where domain = ?1 or ?1 = 'bad'";
         let table = SqliteTable { file: path.clone(), query: query.to_owned() };

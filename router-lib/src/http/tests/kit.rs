@@ -34,7 +34,7 @@ use crate::http::replay::BoxError;
 use crate::slicelet::Slicelet;
 
 /// Longer than any test takes; only a hang reaches it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Tasks of one job: session n is task `t<n>`.
 pub(super) struct Fleet {

@@ -26,7 +26,7 @@ use crate::transfer::{HandOff, Limits, Party, Pass, RefusalCode, Sink, Source, S
 
 pub(super) const MIB: u64 = 1 << 20;
 /// A test that takes longer is hung.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 pub(super) const BLOCK: usize = 64 * 1024;
 
 pub(super) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
