@@ -238,16 +238,10 @@ impl CallerReports {
         }
         self.slices = slices;
         let known = self.callers.remove(&offer.caller);
-        let (before, mut sum) =
-            known.map_or_else(|| (now, ReportSum::default()), |it| (it.received, it.since_round));
-        // The window of an idle clerk's report also covers the silence that follows it.
-        let window = match offer.slices.is_empty() {
-            true => offer.window.min(now.since(before)),
-            false => offer.window,
-        };
+        let mut sum = known.map(|known| known.since_round).unwrap_or_default();
         if self.summed_slices + offer.slices.len() <= SLICES_MAX {
             self.summed_slices -= sum.slices();
-            sum.add(&offer, window);
+            sum.add(&offer);
             self.summed_slices += sum.slices();
         }
         let caller = ReportingCaller { newest: offer, received: now, since_round: sum };

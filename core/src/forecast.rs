@@ -297,6 +297,12 @@ impl Forecast {
         &self.hot
     }
 
+    /// Returns true if no task had any load at the last update.
+    pub fn is_idle(&self) -> bool {
+        let mut tasks = self.tasks.iter().filter_map(|(_, loads)| *loads).peekable();
+        tasks.peek().is_some() && tasks.all(|task| task.measured == Load::ZERO)
+    }
+
     /// Returns true if no load was ever measured.
     pub const fn is_fresh(&self) -> bool {
         !self.measured

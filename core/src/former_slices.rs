@@ -1,18 +1,23 @@
 //! Remembers the slices of tasks that have left, for jobs with `return_slices`. A task that comes back under its name
 //! gets them again, because their data is still on its disk.
 //!
+//! A task that stood in for another and then left too remembers the same keys. The task that had them first wins.
+//!
 //! This is soft state. After a change of leader, the task gets any slices.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::assignment::Assignment;
+use crate::assignment::{Assignment, Replica};
+use crate::balance::FormerSlice;
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
 use crate::name::TaskName;
 use crate::returning_tasks::AGAIN;
-use crate::slice::{self, Slice};
+use crate::slice::Slice;
 use crate::state::Job;
-use crate::task::{SessionId, Task, TaskPhase};
+use crate::task::TaskPhase;
 use crate::time::Time;
 
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
@@ -23,10 +28,29 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 pub(crate) struct FormerSlices {
     /// The assignment at the last update.
     before: Option<Arc<Assignment>>,
-    /// Tasks that have left: when, and with which slices. No key is listed twice.
-    away: BTreeMap<TaskName, (Time, Vec<Slice>)>,
-    /// Tasks that have just come back, and when.
-    returned: BTreeMap<TaskName, Time>,
+    departures: BTreeMap<TaskName, Departure>,
+}
+
+/// The last time that a task left.
+#[derive(Clone, Debug)]
+struct Departure {
+    left: Time,
+    returned: Option<Time>,
+    /// Its slices in order, each with the generation since which it had the slice.
+    slices: Vec<(Slice, Generation)>,
+}
+
+impl Departure {
+    /// Returns true if the task has just come back. Slices in a hand-off need more than one plan to reach it.
+    fn has_just_ended(&self, now: Time) -> bool {
+        self.returned.is_some_and(|returned| now.since(returned) < AGAIN)
+    }
+
+    /// Returns since when the task had a key, if it had it.
+    fn since(&self, key: SliceKey) -> Option<Generation> {
+        let at = self.slices.partition_point(|(slice, _)| slice.last() < key);
+        self.slices.get(at).filter(|(slice, _)| slice.contains(key)).map(|(_, since)| *since)
+    }
 }
 
 impl FormerSlices {
@@ -43,45 +67,67 @@ impl FormerSlices {
             return;
         };
         let after = &job.assignment;
-        self.away.retain(|_, (left, _)| now.since(*left) < KEPT_FOR);
-        self.returned.retain(|_, came| now.since(*came) < AGAIN);
-        for Task { session, info, .. } in after.serving_tasks() {
-            if self.away.contains_key(&info.name) && after.of(*session).next().is_some() {
-                self.away.remove(&info.name);
-                self.returned.insert(info.name.clone(), now);
+        self.departures.retain(|_, departure| now.since(departure.left) < KEPT_FOR);
+        for task in before.serving_tasks() {
+            let phase = after.tasks.get(&task.session).map(|task| task.phase);
+            if phase == Some(TaskPhase::Serving) {
+                continue;
+            }
+            let last = self.departures.remove(&task.info.name);
+            // If it crashes right after its return, one of its keys may be the cause.
+            if phase.is_some() || !last.is_some_and(|last| last.has_just_ended(now)) {
+                let slices = before.of(task.session).map(|(slice, it)| (slice, it.since)).collect();
+                let departure = Departure { left: now, returned: None, slices };
+                self.departures.insert(task.info.name.clone(), departure);
             }
         }
-        for task in before.serving_tasks() {
-            match after.tasks.get(&task.session).map(|task| task.phase) {
-                Some(TaskPhase::Serving) => {}
-                // It has crashed right after its return. One of its keys may be the cause.
-                None if self.returned.contains_key(&task.info.name) => {}
-                Some(TaskPhase::Draining) | None => self.note_departure(now, task, &before),
+        for task in after.serving_tasks() {
+            if let Some(departure) = self.departures.get_mut(&task.info.name) {
+                departure.returned.get_or_insert(now);
             }
         }
         self.before = Some(Arc::clone(after));
     }
 
-    /// Records the slices of a task, apart from those that it held for another one that is away.
-    fn note_departure(&mut self, now: Time, task: &Task, assignment: &Assignment) {
-        let lent = slice::union(self.away.values().flat_map(|(_, slices)| slices).copied());
-        let is_own = |slice: &Slice| {
-            let next = lent.partition_point(|lent| lent.last() < slice.first());
-            lent.get(next).is_none_or(|lent| slice.last() < lent.first())
-        };
-        let own: Vec<Slice> =
-            assignment.of(task.session).map(|(slice, _)| slice).filter(is_own).collect();
-        if !own.is_empty() {
-            self.away.entry(task.info.name.clone()).or_insert((now, own));
+    /// Returns the slices that tasks have not got back yet. Older claims come first.
+    pub(crate) fn due(&self, now: Time, assignment: &Assignment) -> Vec<FormerSlice> {
+        let mut due = Vec::new();
+        for task in assignment.serving_tasks() {
+            let departure = self.departures.get(&task.info.name);
+            let Some(departure) = departure.filter(|it| it.has_just_ended(now)) else { continue };
+            for (former, since) in &departure.slices {
+                let steps = self.steps(
+                    assignment,
+                    *former,
+                    Replica { session: task.session, since: *since },
+                );
+                due.extend(steps.map(|step| (*since, step)));
+            }
         }
+        due.sort_by_key(|(since, _)| *since);
+        due.into_iter().map(|(_, step)| step).collect()
     }
 
-    /// Returns the former slices of tasks that are back, each with the task's session.
-    pub(crate) fn due(&self, assignment: &Assignment) -> Vec<(Slice, SessionId)> {
-        let back = assignment.serving_tasks().filter_map(|task| {
-            let (_, slices) = self.away.get(&task.info.name)?;
-            Some(slices.iter().map(|slice| (*slice, task.session)))
-        });
-        back.flatten().collect()
+    /// Returns the moves that give a range back. Each replaces the task that was the last to get the keys.
+    fn steps(
+        &self,
+        assignment: &Assignment,
+        range: Slice,
+        claim: Replica,
+    ) -> impl Iterator<Item = FormerSlice> {
+        let lacking = assignment.slices.touching(range);
+        let lacking = lacking.filter(move |(_, it)| it.replicas.of(claim.session).is_none());
+        lacking.filter_map(move |(slice, assigned)| {
+            let slice = slice.overlap(range)?;
+            let first_had = |replica: &Replica| {
+                let task = assignment.tasks.get(&replica.session);
+                let departure = task.and_then(|task| self.departures.get(&task.info.name));
+                departure.and_then(|it| it.since(slice.first())).unwrap_or(replica.since)
+            };
+            let latest = assigned.replicas.as_slice().iter().max_by_key(|it| first_had(it));
+            let has_older_claim = latest.is_some_and(|latest| first_had(latest) <= claim.since);
+            let from = latest.map(|replica| replica.session);
+            (!has_older_claim).then_some(FormerSlice { slice, from, to: claim.session })
+        })
     }
 }

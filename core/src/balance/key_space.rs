@@ -35,6 +35,10 @@ pub(super) fn level(draft: &mut Draft<'_>) {
     if policy.frozen || policy.spec.churn_budget.millionths() == 0 || draft.budget.is_free {
         return;
     }
+    // The keys that were hot will probably be hot again, so the layout that suited them stays.
+    if draft.round.idle && !draft.holders.has_newcomer() {
+        return;
+    }
     let share = even_share(draft);
     let mut takers = takers(draft, share);
     if takers.is_empty() {

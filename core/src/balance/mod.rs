@@ -25,7 +25,7 @@ mod preview;
 use crate::plan::Plan;
 
 pub use preview::{RoundPreview, TaskPreview};
-pub use round::{BalancePolicy, MetricLoads, OngoingChanges, RecentMove, Round};
+pub use round::{BalancePolicy, FormerSlice, MetricLoads, OngoingChanges, RecentMove, Round};
 pub use tuning::Tuning;
 
 /// Plans a round.

@@ -4,7 +4,7 @@
 
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::split::cut_out;
-use crate::plan::Reason;
+use crate::plan::{Reason, SLICES_MAX};
 use crate::slice::Slice;
 
 /// Moves pinned keys to their task if it serves, and keys outside their home region back home.
@@ -58,18 +58,21 @@ pub(super) fn quarantine(draft: &mut Draft<'_>) {
     }
 }
 
-/// Gives tasks that are back their former keys, each in place of the replica that came last.
+/// Gives tasks that are back their former keys.
 pub(super) fn give_back(draft: &mut Draft<'_>) {
-    let round = draft.round;
-    for (range, session) in &round.ongoing.former_slices {
-        let to = draft.holders.find(*session).filter(|to| draft.meters[LOAD].takes(*to));
+    for former in &draft.round.ongoing.former_slices {
+        if draft.slices.count() + 2 > SLICES_MAX {
+            return;
+        }
+        let to = draft.holders.find(former.to).filter(|to| draft.meters[LOAD].takes(*to));
         let Some(to) = to else { continue };
-        for part in parts_within(draft, *range) {
-            let (_, assigned) = round.assignment.get(draft.slices.of(part).first());
-            let since =
-                |holder: &u32| Some(assigned.replicas.of(draft.holders[*holder].session)?.since);
-            let from = draft.replicas.of(part).iter().copied().max_by_key(since);
-            if !draft.fixed.has(part) && draft.may_take(part, to, from) {
+        let from = former.from.and_then(|from| draft.holders.find(from));
+        for part in parts_within(draft, former.slice) {
+            let is_as_known = match from {
+                Some(from) => draft.replicas.has(part, from),
+                None => draft.replicas.of(part).is_empty(),
+            };
+            if is_as_known && !draft.fixed.has(part) && draft.may_take(part, to, from) {
                 draft.shift(part, from, Some(to), Reason::Fill);
             }
         }

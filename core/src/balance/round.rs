@@ -49,6 +49,17 @@ pub struct RecentMove {
     pub from: SessionId,
 }
 
+/// Keys that a task had before it left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormerSlice {
+    /// The keys, within one slice.
+    pub slice: Slice,
+    /// The task that stands in, unless the keys are unserved.
+    pub from: Option<SessionId>,
+    /// The task that is back.
+    pub to: SessionId,
+}
+
 /// Changes of tasks and slices that are under way when a round is planned.
 #[derive(Clone, Debug, Default)]
 pub struct OngoingChanges {
@@ -61,8 +72,8 @@ pub struct OngoingChanges {
     pub away: BTreeSet<SessionId>,
     /// Slices of crashed tasks, in order, each with the session that gets it if it is still unserved.
     pub returns: Vec<(Slice, SessionId)>,
-    /// Slices that go back to a task that has returned, each with its session, whoever serves them now.
-    pub former_slices: Vec<(Slice, SessionId)>,
+    /// Keys that go back to tasks that have returned. If two tasks want the same replica, the first gets it.
+    pub former_slices: Vec<FormerSlice>,
     /// During a rollout, the newest session from before it. Tasks with later sessions have restarted.
     pub rollout: Option<SessionId>,
 }
@@ -97,6 +108,8 @@ pub struct Round {
     pub fresh: bool,
     /// Whether no task has had enough requests to tell its load from chance.
     pub too_few_requests: bool,
+    /// Whether no request came since the last round. The loads are only fading memories then.
+    pub idle: bool,
     /// For how many rounds an excess of load waits, including this one. The last plan says so.
     pub patience: u32,
     /// The balancing policy.
@@ -119,15 +132,18 @@ impl Round {
             surprise: Ratio::from_millionths(0),
             fresh: false,
             too_few_requests: false,
+            idle: false,
             patience: 0,
             policy,
         }
     }
 
-    /// Returns true if load is no reason to move or replicate a slice, because it may be chance. A fixed band holds
+    /// Returns true if load is no reason to move or replicate a slice, because it may be chance or is over. A fixed band holds
     /// whatever the counts are.
     pub const fn distrusts_load(&self) -> bool {
-        self.too_few_requests && !self.fresh && matches!(self.policy.spec.band, Band::Adaptive(_))
+        (self.too_few_requests || self.idle)
+            && !self.fresh
+            && matches!(self.policy.spec.band, Band::Adaptive(_))
     }
 
     /// Restricts the round to emergencies: nothing moves to even out load.

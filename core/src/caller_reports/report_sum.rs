@@ -10,7 +10,10 @@ use crate::report::{HotKey, keep_hottest, merge_by_key};
 /// A sum of reports. Its loads are amounts, not rates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReportSum {
-    /// The sum of the windows, and the longest one.
+    /// The number of reports without load. Their windows say nothing: that of an idle clerk also covers the silence
+    /// that follows it. So each counts as long as the longest other one.
+    idle_reports: u32,
+    /// The sum of the other windows, and the longest one.
     span: Duration,
     longest: Duration,
     /// Sorted. Slices overlap if the assignment has changed between two reports.
@@ -19,8 +22,13 @@ pub(super) struct ReportSum {
 }
 
 impl ReportSum {
-    /// Adds a report that stands for this much time.
-    pub(super) fn add(&mut self, report: &CallerReport, window: Duration) {
+    /// Adds a report.
+    pub(super) fn add(&mut self, report: &CallerReport) {
+        if report.slices.is_empty() {
+            self.idle_reports = self.idle_reports.saturating_add(1);
+            return;
+        }
+        let window = report.window;
         self.span += window;
         self.longest = self.longest.max(window);
         let (slices, hot) = scaled(&report.slices, &report.hot, window.as_millis(), 1_000);
@@ -43,7 +51,7 @@ impl ReportSum {
         self.slices.len()
     }
 
-    /// Returns true if there was no report.
+    /// Returns true if no report had any load.
     pub(super) const fn is_empty(&self) -> bool {
         self.span.is_zero()
     }
@@ -54,7 +62,8 @@ impl ReportSum {
     /// no rate. But some callers send nothing while they are idle. So the round counts as covered,
     /// apart from one window that may still be open.
     pub(super) fn mean(&self, round: Duration, newest: &CallerReport) -> CallerReport {
-        let window = self.span.max(round.saturating_sub(self.longest));
+        let covered = self.span + self.longest * self.idle_reports;
+        let window = covered.max(round.saturating_sub(self.longest));
         let (slices, hot) = scaled(&self.slices, &self.hot, 1_000, window.as_millis().max(1));
         CallerReport { window, slices, hot, avoided: newest.avoided.clone(), ..*newest }
     }

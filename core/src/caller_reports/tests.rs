@@ -135,7 +135,7 @@ fn all_reports_of_a_round_count_by_the_time_that_they_cover() {
         ("an hour's window", &[(2, 3_600, 36_000)], [10_000, 10_000]),
         ("no reports while idle", &[(1, 1, 4), (5, 1, 5)], [1_000, 0]),
         ("an idle clerk's long window", &[(2, 5, 100), (7, 60, 0)], [10_000, 0]),
-        ("the clerk wakes up", &[(2, 60, 0), (7, 5, 50)], [10_000, 10_000]),
+        ("the clerk wakes up", &[(1, 60, 0), (12, 60, 0), (17, 5, 100)], [0, 10_000]),
     ];
     for (what, reports, expected) in cases {
         assert_eq!(offered_in_two_rounds(reports), expected, "{what}");

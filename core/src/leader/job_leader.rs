@@ -359,7 +359,7 @@ impl JobLeader {
                 returns: self.returning.slices_to_return(now, &assignment),
                 former_slices: match job.frozen {
                     true => Vec::new(),
-                    false => self.former_slices.due(&assignment),
+                    false => self.former_slices.due(now, &assignment),
                 },
                 rollout: self.restarts.newest_before_rollout(),
             },

@@ -110,6 +110,7 @@ impl LoadMonitor {
             forecast_error: self.forecast.error(),
             surprise: self.forecast.surprise(),
             fresh: self.forecast.is_fresh(),
+            idle: self.forecast.is_idle(),
             too_few_requests: assignment.tasks.keys().all(|it| self.has_too_few_requests(*it)),
             ..Round::new(Arc::clone(assignment), loads, policy)
         }

@@ -181,11 +181,19 @@ fn cold_neighbours_of_one_task_are_merged_when_there_are_too_many() {
 }
 
 #[test]
-fn an_idle_job_evens_out_only_a_wide_gap_in_key_space() {
-    let idle =
+fn a_job_that_is_idle_for_a_while_stays_as_it_is() {
+    let mut idle = round("task a b\n 0000..0fff a 0\n 1000..ffff b 0");
+    assert!(plan(&idle).moves().count() > 0, "a fresh one becomes even in keys");
+    (idle.fresh, idle.idle) = (false, true);
+    assert_eq!(plan(&idle).moves().count(), 0);
+}
+
+#[test]
+fn only_a_wide_gap_in_key_space_is_evened_out() {
+    let after =
         |slices| keys_after(&Round { fresh: false, ..round(&format!("task a b\n{slices}")) });
-    assert_eq!(idle("0000..73ff a 0\n 7400..ffff b 0")[0], 29.0 / 64.0);
-    assert!(idle("0000..0fff a 0\n 1000..ffff b 0")[0] > 0.48);
+    assert_eq!(after("0000..73ff a 0\n 7400..ffff b 0")[0], 29.0 / 64.0);
+    assert!(after("0000..0fff a 0\n 1000..ffff b 0")[0] > 0.48);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use rand_xoshiro::SplitMix64;
 
 use crate::assignment::{Assignment, SliceAssignment};
 use crate::balance::tests::transcript::{SINCE, add_task};
-use crate::balance::{BalancePolicy, MetricLoads, RecentMove, Round, plan};
+use crate::balance::{BalancePolicy, FormerSlice, MetricLoads, RecentMove, Round, plan};
 use crate::command::Command;
 use crate::hand_off::{HandOffId, HandOffPhase, HandOffStep};
 use crate::key_hash::SliceKey;
@@ -208,6 +208,14 @@ fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, asked: &BalancePoli
     round.hot = hot;
     let sessions: Vec<_> = assignment.tasks.keys().copied().collect();
     for _ in 0..prng.random_range(0..4_u64) {
+        let key = SliceKey(prng.next_u64());
+        let (whole, assigned) = assignment.get(key);
+        let slice = Slice::new(key, whole.last()).unwrap();
+        let from = assigned.replicas.as_slice().first().map(|replica| replica.session);
+        let to = sessions[prng.random_range(0..sessions.len())];
+        round.ongoing.former_slices.push(FormerSlice { slice, from, to });
+    }
+    for _ in 0..prng.random_range(0..4_u64) {
         let slice = assignment.slices.slice_at(prng.random_range(0..count as u64) as usize);
         let from = sessions[prng.random_range(0..sessions.len() as u64) as usize];
         round.ongoing.recent_moves.push(RecentMove { slice, from });
@@ -219,7 +227,10 @@ fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, asked: &BalancePoli
 }
 
 fn spends_no_more_than_its_budget(round: &Round, seed: u64) {
-    let found = plan(round);
+    // Former slices need no budget.
+    let mut round = round.clone();
+    round.ongoing.former_slices.clear();
+    let found = plan(&round);
     let evened =
         |step: &&Move| matches!(step.reason, Reason::Load | Reason::Displace | Reason::Fill);
     let moved: Load = found.moves().filter(evened).map(|step| step.load).sum();

@@ -2,22 +2,29 @@
 
 use super::*;
 use crate::feature::Feature;
+use crate::spec::ReplicaBounds;
 
 /// Returns a job of four tasks under load, and their sessions.
 fn job(return_slices: bool) -> (Scene, [SessionId; 4]) {
+    job_with(JobSpec { return_slices, ..JobSpec::new(kv()) })
+}
+
+fn job_with(spec: JobSpec) -> (Scene, [SessionId; 4]) {
     let mut scene = Scene::new();
     scene.propose(Command::EnableFeature { feature: Feature::ReturnSlices });
-    let spec = JobSpec { return_slices, ..JobSpec::new(kv()) };
     scene.propose(Command::ApplyJob { spec, if_version: None });
     let sessions = [1, 2, 3, 4].map(|id| scene.register(id));
     scene.pass(30, &[], even);
     (scene, sessions)
 }
 
-/// Returns the task of each of a thousand keys.
-fn owners(scene: &Scene) -> Vec<u64> {
-    let owner = |key| name_of(scene, holder(scene, key).unwrap());
-    (0..1_000).map(|nth| owner(SliceKey(u64::MAX / 1_000 * nth))).collect()
+/// Returns the tasks of each of a thousand keys.
+fn owners(scene: &Scene) -> Vec<BTreeSet<u64>> {
+    let owners = |key| {
+        let (_, assigned) = scene.state.jobs[&kv()].assignment.get(key);
+        assigned.replicas.as_slice().iter().map(|it| name_of(scene, it.session)).collect()
+    };
+    (0..1_000).map(|nth| owners(SliceKey(u64::MAX / 1_000 * nth))).collect()
 }
 
 impl Scene {
@@ -49,12 +56,28 @@ fn after_a_rolling_restart_each_task_has_its_keys_only_if_the_job_asks() {
 
 #[test]
 fn keys_that_a_task_held_for_another_go_back_to_that_one() {
+    for (count, order) in [(1, [1, 2]), (1, [2, 1]), (2, [1, 2]), (2, [2, 1])] {
+        let replicas = ReplicaBounds { min: count, max: count };
+        let spec = JobSpec { return_slices: true, replicas, ..JobSpec::new(kv()) };
+        let (mut scene, [first, second, ..]) = job_with(spec);
+        let before = owners(&scene);
+        scene.stop(first, EndReason::Left);
+        scene.stop(second, EndReason::Left);
+        for id in order {
+            scene.register(id);
+        }
+        scene.pass(20, &[], even);
+        assert!(owners(&scene) == before, "{count} replicas, back in the order {order:?}");
+    }
+}
+
+#[test]
+fn keys_of_a_task_that_stays_away_count_as_those_of_their_new_task() {
     let (mut scene, [first, second, ..]) = job(true);
-    let before = owners(&scene);
     scene.stop(first, EndReason::Left);
+    let before = owners(&scene);
     scene.stop(second, EndReason::Left);
     scene.register(2);
-    scene.register(1);
     assert_eq!(owners(&scene), before);
 }
 

@@ -72,6 +72,22 @@ fn an_excess_moves_slices_only_if_it_lasts_for_four_rounds() {
 }
 
 #[test]
+fn a_skewed_job_moves_nothing_while_it_is_idle_and_when_it_wakes_up() {
+    let mut scene = Scene::new();
+    let sessions = [1, 2, 3, 4].map(|id| scene.register(id));
+    let hot = scene.state.jobs[&kv()].assignment.of(sessions[0]).next().unwrap().0;
+    let skewed = |slice: Slice| even(slice) * if slice.overlap(hot).is_some() { 30 } else { 1 };
+    scene.pass(300, &[], skewed);
+    let keys = |scene: &Scene| sessions.map(|session| scene.keys_of(session));
+    let before = keys(&scene);
+    assert!(before[0] < 0.2 || before.iter().any(|keys| *keys > 0.3), "{before:?}");
+    scene.pass(3_600, &[], |_| 0);
+    assert_eq!(keys(&scene), before);
+    scene.pass(120, &[], skewed);
+    assert_eq!(keys(&scene), before);
+}
+
+#[test]
 fn the_loads_of_a_job_are_stored_as_soon_as_there_are_any() {
     let mut scene = Scene::new();
     scene.register(1);
