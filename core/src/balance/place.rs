@@ -18,8 +18,8 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     vacant.extend(cuts.filter(|part| is_vacant(draft, *part, wanted)));
     vacant.retain(|part| !draft.fixed.is_quarantined(*part));
     if !draft.budget.is_free {
-        let pieces = key_space::cut_wide(draft, vacant.clone());
-        vacant.extend(pieces);
+        let cold = vacant.iter().copied().filter(|part| draft.is_cold(*part)).collect();
+        vacant.extend(key_space::cut_wide(draft, cold));
     }
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));
     for part in vacant {
