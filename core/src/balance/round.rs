@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::quarantine::Quarantine;
 use crate::report::HotKey;
 use crate::slice::Slice;
-use crate::spec::{Band, JobSpec, Pin, Ratio};
+use crate::spec::{JobSpec, Pin, Ratio};
 use crate::task::SessionId;
 use crate::time::Time;
 
@@ -138,12 +138,9 @@ impl Round {
         }
     }
 
-    /// Returns true if load is no reason to move or replicate a slice, because it may be chance or is over. A fixed band holds
-    /// whatever the counts are.
+    /// Returns true if load is no reason to move or replicate a slice, because it may be chance or is over.
     pub const fn distrusts_load(&self) -> bool {
-        (self.too_few_requests || self.idle)
-            && !self.fresh
-            && matches!(self.policy.spec.band, Band::Adaptive(_))
+        (self.too_few_requests || self.idle) && !self.fresh
     }
 
     /// Restricts the round to emergencies: nothing moves to even out load.

@@ -47,12 +47,14 @@ fn a_hot_task_gives_its_excess_and_no_more() {
 }
 
 #[test]
-fn too_few_requests_move_nothing_unless_the_band_is_fixed() {
+fn too_few_requests_move_nothing() {
     let mut round = round("task a b\n replicas 1..2\n 0000..7fff a 100\n 8000..ffff b 0");
     round.too_few_requests = true;
     round.forecast_error = Ratio::percent(30);
     assert_eq!(plan(&round).moves().count(), 0);
     round.policy.spec.band = Band::Fixed { ratio: Ratio::percent(10), of: BandOf::Mean };
+    assert_eq!(plan(&round).moves().count(), 0);
+    round.too_few_requests = false;
     assert!(plan(&round).moves().count() > 0);
 }
 
