@@ -13,6 +13,7 @@ use anyhow::{anyhow, bail};
 use clap::Args;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
+use mandoline_proto::pb;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -112,8 +113,7 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
     let mut tasks = [cluster.start_task("kv-0")?, cluster.start_task("kv-1")?];
     let mut found = CrashResults::default();
     for kill in 0..args.kills {
-        cluster.served("kv", tasks.len(), START_WITHIN).await?;
-        let (mut callers, keys) = until_both_own(&tasks).await?;
+        let (mut callers, keys) = freeze_with_both_owners(&cluster, &tasks).await?;
         // The golden ratio spreads the moments evenly over the heartbeat, for any number of kills.
         sleep(HEARTBEAT.mul_f64(f64::from(kill) * 0.618_034 % 1.0)).await;
         let victim = usize::from(kill % 2);
@@ -138,10 +138,39 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
             true => found.outages.push(outage),
             false => found.under_new_leader.push(outage),
         }
+        set_frozen(&cluster, false).await?;
         let name = tasks[victim].name.clone();
         tasks[victim] = cluster.start_task(&name)?;
     }
     Ok(found)
+}
+
+/// Freezes the job once each task serves some of the keys, and returns the keys of each. A key that the balancer moved
+/// later would look like one with two owners.
+async fn freeze_with_both_owners(
+    cluster: &Cluster,
+    tasks: &[TaskProcess; 2],
+) -> anyhow::Result<([RawClient; 2], [Vec<String>; 2])> {
+    let status = || cluster.served("kv", tasks.len(), START_WITHIN);
+    status().await?;
+    until_both_own(tasks).await?;
+    set_frozen(cluster, true).await?;
+    // Moves that began before the freeze still end.
+    loop {
+        let before = status().await?.generation;
+        let owned = until_both_own(tasks).await?;
+        if status().await?.generation == before {
+            return Ok(owned);
+        }
+    }
+}
+
+async fn set_frozen(cluster: &Cluster, frozen: bool) -> anyhow::Result<()> {
+    let ask = async |cluster: &Cluster| {
+        let request = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: !frozen };
+        cluster.admin(0).freeze_job(request).await.ok().map(drop)
+    };
+    cluster.until("a leader to freeze or unfreeze the job", START_WITHIN, ask).await
 }
 
 /// Waits until each task serves some of the keys, and returns the keys of each.
