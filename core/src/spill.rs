@@ -22,6 +22,10 @@
 //! task of its rendezvous order that is below the mean. Mostly hot keys spill, and a key too hot for two tasks goes on
 //! to a third.
 //!
+//! Counts of requests do not show a slow task, or costly keys. So a task is also full while it is *backed up*: this
+//! caller has far more requests under way there than at the other tasks. That rule comes first. If the other tasks are
+//! above the line, because they do the work of a slow one, they still take its requests.
+//!
 //! `sim` tests this with callers that each see a part of the requests and get answers late: `policy::spill`.
 
 mod window;
@@ -45,6 +49,9 @@ use crate::time::Time;
 /// The shortest window, several times the duration of an answer. With windows of more than a second, a mostly idle task
 /// could be filled at the end of one window, and again at the start of the next: 1.5 times the mean over a second.
 const WINDOW_MIN: Duration = Duration::from_millis(250);
+/// By how many standard deviations the requests under way at a task may exceed the cap. Without this margin a few
+/// requests that meet by chance would spill, and miss their cache. With three, a short queue overflows first.
+const IN_FLIGHT_DEVIATIONS: f64 = 2.0;
 /// The default number of spilled keys to remember.
 pub const MEMORY_SLOTS: usize = 1 << 14;
 
@@ -89,6 +96,7 @@ pub struct SpillRouter {
     // One over the total capacity.
     per_capacity: f64,
     window: LoadWindow,
+    regions: Vec<RegionTotals>,
     // The cost of one request.
     cost: u64,
     memory: SpillMemory,
@@ -106,6 +114,7 @@ impl SpillRouter {
             per_capacity: 0.0,
             // The first window is short, because the best length is unknown.
             window: LoadWindow::first(WINDOW_MIN),
+            regions: Vec::new(),
             cost: 1,
             memory: SpillMemory::new(MEMORY_SLOTS),
             prng: SplitMix64::seed_from_u64(seed),
@@ -133,6 +142,29 @@ impl SpillRouter {
         self.per_capacity = 1.0 / capacity.max(f64::MIN_POSITIVE);
         self.window.own = self.gauges.iter().map(TaskGauge::own).sum();
         self.window.load = self.gauges.iter().map(TaskGauge::load).sum();
+        self.sum_regions();
+    }
+
+    fn sum_regions(&mut self) {
+        let mut places = BTreeMap::new();
+        self.regions.clear();
+        for gauge in &mut self.gauges {
+            gauge.region = *places.entry(gauge.seat.region).or_insert_with(|| {
+                self.regions.push(RegionTotals::default());
+                self.regions.len() - 1
+            });
+            let region = &mut self.regions[gauge.region];
+            region.in_flight += u64::from(gauge.in_flight);
+            region.capacity += gauge.seat.capacity;
+        }
+    }
+
+    /// Sets the number of this caller's requests that a task has not answered yet.
+    pub fn set_in_flight(&mut self, seat: u32, requests: u32) {
+        let gauge = &mut self.gauges[seat as usize];
+        let before = std::mem::replace(&mut gauge.in_flight, requests);
+        let all = &mut self.regions[gauge.region].in_flight;
+        *all = *all - u64::from(before) + u64::from(requests);
     }
 
     /// Sets the average cost of a request in the units that tasks count. The initial value is 1, and zero counts as 1.
@@ -182,9 +214,12 @@ impl SpillRouter {
         }
         // Tasks below the mean come first. A task filled to the cap would spill keys of its own.
         let lines = [LoadLine::Plain(1.0), LoadLine::Plain(halfway), LoadLine::Other(self.cap)];
-        let found =
-            lines.into_iter().find_map(|line| self.walk(key, holder, holders, request(line)));
-        match found {
+        let below = |line| self.walk(key, holder, holders, |it| !self.is_above(it, request(line)));
+        let relief = || {
+            let is_needed = self.is_backed_up(holder);
+            is_needed.then(|| self.walk(key, holder, holders, |it| !self.is_backed_up(it)))?
+        };
+        match lines.into_iter().find_map(below).or_else(relief) {
             Some(seat) => {
                 self.memory.note(key, seat, now);
                 self.send(seat, cost, true)
@@ -210,13 +245,26 @@ impl SpillRouter {
         }
     }
 
+    /// Returns true if a task has far more requests under way than the others of its region, relative to its capacity.
+    fn is_backed_up(&self, seat: u32) -> bool {
+        let gauge = &self.gauges[seat as usize];
+        let (own, region) = (f64::from(gauge.in_flight), self.regions[gauge.region]);
+        // The task itself is left out of the mean, or its own queue would raise its limit.
+        let others = region.capacity - gauge.seat.capacity;
+        if own <= IN_FLIGHT_DEVIATIONS || others <= 0.0 {
+            return false;
+        }
+        let usual = (region.in_flight as f64 - own) * gauge.seat.capacity / others;
+        own > self.cap * usual + IN_FLIGHT_DEVIATIONS * (usual + 1.0).sqrt()
+    }
+
     /// Returns true if a request would put the task above a line, or this caller above its own share of it.
     fn is_above(&self, seat: u32, SpillRequest { line, cost, draw }: SpillRequest) -> bool {
         let gauge = &self.gauges[seat as usize];
         let (window, capacity) = (&self.window, gauge.seat.capacity);
         let bound =
             line.cap() * window.mean * capacity + window.noise * line.noise(1.0) * capacity.sqrt();
-        if (gauge.load() + cost) as f64 > bound {
+        if (gauge.load() + cost) as f64 > bound || self.is_backed_up(seat) {
             return true;
         }
         let share = window.share;
@@ -249,26 +297,27 @@ impl SpillRouter {
     fn least_loaded(&self, holders: &[u32]) -> Option<u32> {
         let relative = |seat: &u32| {
             let gauge = &self.gauges[*seat as usize];
-            gauge.load() as f64 / gauge.seat.capacity
+            let load = gauge.load() as f64 / gauge.seat.capacity;
+            if self.is_backed_up(*seat) { f64::INFINITY } else { load }
         };
         holders.iter().copied().min_by(|a, b| relative(a).total_cmp(&relative(b)))
     }
 
-    /// Finds the first task in the key's order that is below a line, in one pass. The order is a hash of key and task
+    /// Finds the first task in the key's order that has room, in one pass. The order is a hash of key and task
     /// (rendezvous hashing), so a task that joins or leaves does not change the order of the others.
     fn walk(
         &self,
         key: SliceKey,
         holder: u32,
         holders: &[u32],
-        request: SpillRequest,
+        has_room: impl Fn(u32) -> bool,
     ) -> Option<u32> {
         let mut best = None;
         for (seat, gauge) in (0..).zip(&self.gauges) {
             let place = mix(key.0 ^ gauge.seat.name);
             if best.is_none_or(|(first, _)| place > first)
                 && self.may_take(seat, holder)
-                && !self.is_above(seat, request)
+                && has_room(seat)
                 && !holders.contains(&seat)
             {
                 best = Some((place, seat));
@@ -281,6 +330,13 @@ impl SpillRouter {
         self.window.send(cost);
         SpillChoice { seat, spilled, sent_mark: self.gauges[seat as usize].send(cost) }
     }
+}
+
+/// Sums over the tasks of a region. Requests to other regions take longer, or go through a gateway and are not counted.
+#[derive(Clone, Copy, Debug, Default)]
+struct RegionTotals {
+    in_flight: u64,
+    capacity: f64,
 }
 
 /// A request, and the line that its task must stay below.

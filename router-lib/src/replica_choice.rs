@@ -153,6 +153,11 @@ impl TaskHealth {
         until > 0 && now.as_nanos() < until
     }
 
+    /// Returns the clerk's requests under way.
+    pub(crate) fn in_flight(&self) -> u32 {
+        self.in_flight.load(Relaxed)
+    }
+
     /// Returns true while callers avoid the task.
     pub(crate) fn is_avoided(&self) -> bool {
         self.out_until.load(Relaxed) > 0 && self.is_out(self.clock.now())

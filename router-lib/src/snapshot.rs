@@ -167,6 +167,11 @@ impl Snapshot {
         self.gauges.get(task as usize).is_some_and(|gauge| gauge.is_avoided())
     }
 
+    /// Returns the clerk's requests under way at a task, given by its index.
+    pub(crate) fn in_flight(&self, task: u32) -> u32 {
+        self.gauges.get(task as usize).map_or(0, |gauge| gauge.in_flight())
+    }
+
     /// Returns the tasks avoided because of failures.
     pub(crate) fn avoided(&self) -> impl Iterator<Item = &Arc<Task>> {
         let avoided = self.tasks.iter().zip(&self.gauges).filter(|(_, gauge)| gauge.is_avoided());
@@ -264,7 +269,8 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
     }
 
     /// Counts a request to the task, until the result is dropped. With these counts a clerk chooses better among
-    /// replicas: it prefers the less loaded of two, and avoids failing ones.
+    /// replicas: it prefers the less loaded of two, and avoids failing ones. In a job with spill it also relieves a
+    /// slow task.
     pub fn begin(&self) -> Call {
         Call::begin(&self.held.gauges[self.task as usize])
     }

@@ -101,6 +101,8 @@ pub(crate) struct CallerSpill {
     thousandths: u64,
     /// The last load of each task.
     heard: Vec<(SessionId, Utilisation)>,
+    /// The task whose requests under way were read last, in turn.
+    polled: u32,
 }
 
 impl CallerSpill {
@@ -116,6 +118,7 @@ impl CallerSpill {
             requests: 0,
             thousandths: 0,
             heard: Vec::new(),
+            polled: 0,
         }
     }
 
@@ -136,6 +139,7 @@ impl CallerSpill {
             spill.follow(snapshot);
         }
         let holders = snapshot.holders(key)?;
+        spill.read_in_flight(snapshot, holders);
         let mut choice = spill.overflow.choose(spill.clock.now(), key, holders, 1);
         // A failing task is avoided even below the load cap.
         if snapshot.is_avoided(choice.seat) {
@@ -145,6 +149,19 @@ impl CallerSpill {
         let session = snapshot.tasks[choice.seat as usize].session;
         let sent = SendReceipt { session, ticket: choice.sent_mark, lane: spill.lane };
         Ok(SpillRoute { found: choice.seat, sent, is_spilled: choice.spilled })
+    }
+
+    /// Reads the requests under way at a key's first holders, and at a few other tasks in turn. So the work does not
+    /// grow with the job, and the counts of a small job are all fresh.
+    fn read_in_flight(&mut self, snapshot: &Snapshot, holders: &[u32]) {
+        let tasks = snapshot.tasks.len();
+        for seat in holders.iter().take(POLLED_MAX) {
+            self.overflow.set_in_flight(*seat, snapshot.in_flight(*seat));
+        }
+        for _ in 0..tasks.min(POLLED_MAX) {
+            self.polled = (self.polled + 1) % tasks as u32;
+            self.overflow.set_in_flight(self.polled, snapshot.in_flight(self.polled));
+        }
     }
 
     /// Records the load in an answer.
@@ -187,6 +204,8 @@ impl CallerSpill {
     }
 }
 
+/// How many tasks' counts to read for a request. Other threads write them, so each may be a cache miss.
+const POLLED_MAX: usize = 4;
 /// The number of requests between two updates of the mean cost.
 const REQUESTS_PER_COST_UPDATE: u64 = 1_000;
 
@@ -337,6 +356,22 @@ mod tests {
         );
         clerk.record_utilisation(SendReceipt { lane: 999, ..sent }, Utilisation::default());
         clerk.record_utilisation(sent, Utilisation { requests: 1, thousandths: 1_000 });
+    }
+
+    #[test]
+    fn a_task_that_does_not_answer_gets_no_more_until_it_does() {
+        let clerk = Clerk::frozen(assignment(Some(Ratio::percent(1_000))));
+        let mut unanswered = Vec::new();
+        for n in 0..100_u64 {
+            let target = clerk.route(&n.to_be_bytes()).unwrap();
+            let call = target.begin();
+            if !target.is_spilled() {
+                unanswered.push(call);
+            }
+        }
+        assert_eq!(unanswered.len(), 3);
+        unanswered.clear();
+        assert!(!clerk.route(b"x").unwrap().is_spilled());
     }
 
     #[test]

@@ -7,6 +7,10 @@ use crate::time::Time;
 #[derive(Clone, Debug, Default)]
 pub(super) struct TaskGauge {
     pub(super) seat: SpillTask,
+    // The index of its region's totals.
+    pub(super) region: usize,
+    // The requests of this caller without an answer yet.
+    pub(super) in_flight: u32,
     // The requests sent by this caller, now and when the window began.
     sent: u64,
     sent_before: u64,

@@ -179,3 +179,72 @@ fn windows_are_as_short_as_the_number_of_requests_allows() {
     }
     assert_eq!(idle.window.length, ROUND);
 }
+
+/// The shares of all requests that failed, and that spilled, in percent.
+#[derive(Debug)]
+struct QueueOutcome {
+    failed: f64,
+    spilled: f64,
+}
+
+/// Sends 40 requests a second at random times to tasks that serve one at a time, in these many milliseconds. A task
+/// refuses a request while eight are waiting. Each key has `replicas` holders.
+fn through_queues(service_millis: [u64; 4], replicas: u64, counts_in_flight: bool) -> QueueOutcome {
+    const REQUESTS: u32 = 20_000;
+    let (mut router, mut prng) = (overflow(4), SplitMix64::seed_from_u64(7));
+    let mut queues: [Vec<u64>; 4] = Default::default();
+    let (mut now, mut failed, mut spilled) = (0, 0, 0);
+    for _ in 0..REQUESTS {
+        now += (-25.0 * (1.0 - prng.random::<f64>()).ln()).round() as u64;
+        for (seat, ends) in (0..).zip(&mut queues) {
+            ends.retain(|end| *end > now);
+            router.set_in_flight(seat, if counts_in_flight { ends.len() as u32 } else { 0 });
+        }
+        let key = prng.random_range(0..1_000);
+        let holders: Vec<u32> = (key..key + replicas).map(|seat| (seat % 4) as u32).collect();
+        let choice = router.choose(Time::from_millis(now), SliceKey(mix(key)), &holders, 1);
+        spilled += u32::from(choice.spilled);
+        let ends = &mut queues[choice.seat as usize];
+        match ends.len() {
+            8.. => failed += 1,
+            _ => ends.push(ends.last().unwrap_or(&now) + service_millis[choice.seat as usize]),
+        }
+    }
+    let percent = |count: u32| 100.0 * f64::from(count) / f64::from(REQUESTS);
+    QueueOutcome { failed: percent(failed), spilled: percent(spilled) }
+}
+
+#[test]
+fn a_slow_task_gets_only_what_it_can_serve() {
+    let slow = [200, 50, 50, 50];
+    let blind = through_queues(slow, 1, false);
+    assert!(blind.failed > 10.0, "{blind:?}");
+    let outcome = through_queues(slow, 1, true);
+    assert!(outcome.failed < 0.1, "{outcome:?}");
+}
+
+#[test]
+fn another_holder_relieves_a_slow_task_before_keys_spill() {
+    let slow = [200, 50, 50, 50];
+    let (alone, replicated) = (through_queues(slow, 1, true), through_queues(slow, 2, true));
+    assert!(replicated.failed < 0.1 && replicated.spilled < alone.spilled, "{replicated:?}");
+}
+
+#[test]
+fn requests_that_meet_by_chance_rarely_spill() {
+    let (blind, outcome) = (through_queues([50; 4], 1, false), through_queues([50; 4], 1, true));
+    assert!(outcome.spilled < blind.spilled + 3.0, "{outcome:?}, against {blind:?}");
+}
+
+#[test]
+fn requests_under_way_are_compared_within_a_region() {
+    let mut router = SpillRouter::new(CAP, ROUND, 1);
+    let tasks =
+        [0, 0, 1, 1].into_iter().zip(1..).map(|(region, n)| SpillTask { region, ..seat(n) });
+    router.set_tasks(&tasks.collect::<Vec<_>>());
+    router.set_in_flight(0, 50);
+    router.set_in_flight(1, 40);
+    assert!(!router.is_backed_up(0));
+    router.set_in_flight(1, 20);
+    assert!(router.is_backed_up(0));
+}
