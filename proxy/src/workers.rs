@@ -266,6 +266,8 @@ pub(crate) struct Worker {
     pub(crate) pseudonym: String,
     /// Limits the log lines about gateways that reject requests.
     pub(crate) gateway_log_throttle: LogThrottle,
+    /// Limits the log lines about invalid costs in responses.
+    pub(crate) cost_log_throttle: LogThrottle,
     /// The buffers for clients' connections that have something to read.
     pub(crate) buffers: Rc<BufferPool>,
     /// The short messages that wait to be written together.
@@ -315,6 +317,7 @@ impl Worker {
             stopping: Cell::new(false),
             prng: RefCell::new(SplitMix64::seed_from_u64(seed)),
             gateway_log_throttle: LogThrottle::default(),
+            cost_log_throttle: LogThrottle::default(),
             buffers: Rc::default(),
             writes,
             deadlines: DeadlinePool::default(),

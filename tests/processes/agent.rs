@@ -56,6 +56,10 @@ impl Plain {
                     let answer = http::Response::builder()
                         .status(status)
                         .header("mandoline-task", name)
+                        .header(
+                            "mandoline-cost",
+                            if request.uri().path() == COSTLY { 50 } else { 1 },
+                        )
                         .body(Full::new(Bytes::from_static(name.as_bytes())));
                     std::future::ready(answer)
                 });
@@ -82,6 +86,9 @@ impl Drop for Plain {
         self.stop.cancel();
     }
 }
+
+/// The path whose requests cost fifty times as much as others.
+pub(crate) const COSTLY: &str = "/kv/costly";
 
 pub(crate) const ANY: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);

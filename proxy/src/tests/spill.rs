@@ -77,3 +77,12 @@ async fn without_spill_a_load_is_kept_from_clients_too() {
     assert!(answer.ends_with("owner unmarked") && !answer.contains("mandoline-load"), "{answer}");
     assert_eq!(stage.stats().spilled, 0);
 }
+
+#[tokio::test]
+async fn a_cost_is_kept_from_clients_even_if_it_is_invalid() {
+    for cost in ["50", "0.5", "0", "1000000", "1000001", "-1", "NaN", "inf", "", "50 ms"] {
+        let owner = Backend::serve(async move |_| status(200, &[("mandoline-cost", cost)])).await;
+        let answer = Stage::new(Owners::all(owner.address).await).talk(GET).await;
+        assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("cost"), "{cost}: {answer}");
+    }
+}

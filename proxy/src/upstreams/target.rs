@@ -25,7 +25,7 @@ const FRESH_WAIT: Duration = Duration::from_millis(200);
 /// it. A clerk leaves a source that is behind after half a second, and the next one after another second.
 const NAMED_WAIT: Duration = Duration::from_secs(2);
 
-/// The cost of a request, as far as the proxy knows.
+/// The cost of a request, unless its response names a higher one.
 const ONE: f64 = 1.0;
 
 /// Finds the owners of a job's keys for one worker, in the latest snapshot.
@@ -82,6 +82,14 @@ impl OwnerLookup {
     /// Counts a request for a key, regardless of its outcome.
     pub(crate) fn count_offered(&self, key: SliceKey) {
         self.clerk.offer_at(key, ONE).expect("1 is a valid cost");
+    }
+
+    /// Counts the rest of a request's cost. Its first unit was counted when it came, because it might have got no
+    /// response.
+    pub(crate) fn count_cost(&self, key: SliceKey, cost: f64) {
+        if cost > ONE {
+            self.clerk.offer_at(key, cost - ONE).expect("the header's reader checks the cost");
+        }
     }
 
     /// Counts the failure of a request.

@@ -19,6 +19,9 @@ pub const SPILL: HeaderName = HeaderName::from_static("mandoline-spill");
 /// In an answer: the load that the task has served since it began, as `requests=5120, units=5120.5`. The proxy does not
 /// pass it on.
 pub const LOAD: HeaderName = HeaderName::from_static("mandoline-load");
+/// In an answer: the cost of this request in the job's units of load, such as `50`. The proxy counts it, and does not pass
+/// it on.
+pub const COST: HeaderName = HeaderName::from_static("mandoline-cost");
 
 /// In a request: the number of hops left. A task without the key answers 421 at 0 hops. So does a gateway at 1 hop, if
 /// the key lives in another region.

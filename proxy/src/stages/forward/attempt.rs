@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use http::header::HeaderMap;
+use http::header::{HeaderMap, HeaderValue};
 use http::{Response, StatusCode, Version};
 use mandoline::Verdict;
 use mandoline::gateways::Region;
@@ -77,6 +77,9 @@ pub(crate) async fn exchange(
                 if let Some(load) = message::load(&mut response) {
                     admitted.job.owners.record_load(target, load);
                 }
+                if let Some(cost) = message::cost(&mut response) {
+                    count_cost(forwarded, cost);
+                }
                 if forwarded.has_owner()
                     && let Some(error) = message::refused(&response, forwarded.is_grpc)
                 {
@@ -116,6 +119,20 @@ pub(crate) async fn exchange(
             }
             (Fate::Unknown, _) => return Err(AttemptError::Broken),
         }
+    }
+}
+
+/// Counts the cost that a server named. Pools have no keys to count it for, and model servers count in tokens.
+fn count_cost(forwarded: &ForwardedRequest<'_>, cost: Result<f64, HeaderValue>) {
+    let ForwardedRequest { worker, admitted, key, .. } = forwarded;
+    match cost {
+        Ok(_) if !forwarded.has_owner() || admitted.route.is_llm => {}
+        Ok(cost) => admitted.job.owners.count_cost(*key, cost),
+        Err(value) if worker.cost_log_throttle.is_due(Instant::now()) => {
+            let job = &admitted.job.name;
+            warn!(%job, ?value, "A server sent an invalid mandoline-cost, so its request counts as 1; send a number from 1 to 1000000");
+        }
+        Err(_) => {}
     }
 }
 

@@ -9,9 +9,10 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 use mandoline::http::headers::{
-    GENERATION, HOPS, LOAD, SPILL, has_rare, remove_rare, strip_hop_by_hop,
+    COST, GENERATION, HOPS, LOAD, SPILL, has_rare, remove_rare, strip_hop_by_hop,
 };
 use mandoline::http::rejection::Rejection;
+use mandoline::slicelet::COST_MAX_UNITS;
 use mandoline::{Utilisation, retry};
 use mandoline_core::key_hash::SliceKey;
 use tokio::time::Instant;
@@ -122,6 +123,13 @@ pub(crate) fn request<'a>(
 /// Takes out of an answer what its task says of its load. What cannot be read is as good as nothing, for the client waits.
 pub(crate) fn load(response: &mut Response<ResponseBody>) -> Option<Utilisation> {
     remove_rare(response.headers_mut(), &LOAD)?.to_str().ok()?.parse().ok()
+}
+
+/// Takes the cost of the request out of its answer. Returns the header as the error if it is no cost.
+pub(crate) fn cost(response: &mut Response<ResponseBody>) -> Option<Result<f64, HeaderValue>> {
+    let header = remove_rare(response.headers_mut(), &COST)?;
+    let cost = header.to_str().ok().and_then(|text| text.parse().ok());
+    Some(cost.filter(|cost| (0.0..=COST_MAX_UNITS).contains(cost)).ok_or(header))
 }
 
 /// Finds in an answer that the task took no part in the request, so another try may help: it does not own the key, hands it off, or has no
