@@ -59,6 +59,8 @@ pub struct Restarts {
     known_tasks: BTreeMap<TaskName, KnownTask>,
     /// Tasks that left and are not back.
     away: BTreeMap<TaskName, Absence>,
+    /// Tasks that have just joined in nobody's place, each with its time. Each replaces the next task that drains.
+    spares: BTreeMap<TaskName, Time>,
     /// Tasks that may restart but are still there, each with the end of its permission.
     permitted: BTreeMap<TaskName, (SessionId, Time)>,
     /// Reserved slices by task, each with the end of the grace period.
@@ -89,6 +91,8 @@ struct Absence {
 enum AbsenceCause {
     /// The task drained, so it is probably part of a rollout.
     Drain,
+    /// The task drained after another one had joined, so it is probably not coming back.
+    Replaced,
     /// This leader saw the task end without a drain, and without a grace period.
     Loss,
     /// The cause is unknown, or does not matter.
@@ -160,6 +164,7 @@ impl Restarts {
         let unknown_until = has_tasks.then_some(now + PERMITTED_FOR);
         let mut restarts = Self { unknown_until, ..Self::default() };
         restarts.sync(now, job);
+        restarts.spares.clear();
         let just_gone = Absence { since: now, cause: AbsenceCause::Other };
         restarts.away = job.departed.iter().map(|name| (name.clone(), just_gone)).collect();
         restarts
@@ -187,29 +192,46 @@ impl Restarts {
             |tasks: &BTreeMap<TaskName, KnownTask>| tasks.values().map(|seen| seen.session).max();
         let before = newest(&self.known_tasks).or_else(|| newest(&tasks)).unwrap_or(SessionId(0));
         let seen = std::mem::replace(&mut self.known_tasks, tasks);
-        let came = self.known_tasks.keys().filter(|name| !seen.contains_key(*name));
-        for name in came {
-            // If task names are random, as in a Kubernetes Deployment, a new task counts as the return of the one that
-            // has been away longest.
-            let longest = self.away.iter().min_by_key(|(_, away)| away.since).map(|(name, _)| name);
-            let stands_for = self.away.contains_key(name).then_some(name).or(longest).cloned();
-            stands_for.map(|name| self.away.remove(&name));
-        }
-        for (name, seen) in seen {
-            if !self.known_tasks.contains_key(&name) {
-                let cause = match (seen.leaves, job.reserved.contains_key(&name)) {
-                    (true, _) => AbsenceCause::Drain,
-                    (false, true) => AbsenceCause::Other,
-                    (false, false) => AbsenceCause::Loss,
-                };
-                self.away.insert(name, Absence { since: now, cause });
-            }
-        }
+        self.note_arrivals(now, &seen);
+        self.note_departures(now, seen, job);
         let tasks = &self.known_tasks;
         self.permitted.retain(|name, (session, _)| {
             tasks.get(name).is_some_and(|seen| seen.session == *session && !seen.leaves)
         });
         self.update_rollout(now, before, !job.reserved.is_empty());
+    }
+
+    /// Ends one absence for each task that has joined.
+    fn note_arrivals(&mut self, now: Time, before: &BTreeMap<TaskName, KnownTask>) {
+        let is_replaced = |away: &Absence| away.cause == AbsenceCause::Replaced;
+        for name in self.known_tasks.keys().filter(|name| !before.contains_key(*name)) {
+            // If task names are random, as in a Kubernetes Deployment, a new task counts as the return of the one that
+            // has been away longest.
+            let longest = self.away.iter().min_by_key(|(_, away)| (is_replaced(away), away.since));
+            let same = self.away.get_key_value(name);
+            let stands_for = same.or(longest).map(|(name, _)| name.clone());
+            let ended = stands_for.and_then(|name| self.away.remove(&name));
+            if ended.as_ref().is_none_or(is_replaced) {
+                self.spares.insert(name.clone(), now);
+            }
+        }
+    }
+
+    /// Begins an absence for each task that has left.
+    fn note_departures(&mut self, now: Time, before: BTreeMap<TaskName, KnownTask>, job: &Job) {
+        self.spares.retain(|name, _| self.known_tasks.contains_key(name));
+        for (name, seen) in before {
+            if self.known_tasks.contains_key(&name) {
+                continue;
+            }
+            let cause = match (seen.leaves, job.reserved.contains_key(&name)) {
+                (true, _) if self.spares.pop_first().is_some() => AbsenceCause::Replaced,
+                (true, _) => AbsenceCause::Drain,
+                (false, true) => AbsenceCause::Other,
+                (false, false) => AbsenceCause::Loss,
+            };
+            self.away.insert(name, Absence { since: now, cause });
+        }
     }
 
     /// Records a change, which begins a rollout or continues it.
@@ -254,6 +276,10 @@ impl Restarts {
     /// Removes expired entries.
     fn expire(&mut self, now: Time) {
         self.away.retain(|_, away| now.since(away.since) < AWAY_FOR);
+        // A drain can take long, and its replacement has joined at its beginning.
+        let drains = || self.known_tasks.values().any(|task| task.leaves);
+        let is_draining = !self.spares.is_empty() && drains();
+        self.spares.retain(|_, joined| is_draining || now.since(*joined) < self.rest);
         self.permitted.retain(|_, (_, until)| now < *until);
         self.unknown_until = self.unknown_until.filter(|until| now < *until);
         let waits =

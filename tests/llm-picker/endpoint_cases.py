@@ -177,8 +177,6 @@ def m5(c: Cluster) -> str:
     gateway, old = c.gateways["cut-off"], c.servers[0]
     name = next(n for n in range(999) if c.gateways["a"].ask(session(n)).server == old.address)
     c.servers[0] = ModelServer("model-5", c.free_port())
-    c.list_servers([old, *c.servers])
-    until("the new server has joined", lambda: c.servers[0].address in c.tasks())
     c.list_servers(c.servers)
     c.spread(c.servers)
     c.start_distributor()

@@ -111,6 +111,25 @@ fn one_task_that_restarts_is_filled_before_long() {
 }
 
 #[test]
+fn a_task_that_joins_while_another_drains_is_not_kept_empty_for_its_return() {
+    for drain_seconds in [0, 50] {
+        let mut scene = Scene::new();
+        let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
+        scene.pass(60, &[], uneven);
+        scene.propose(Command::Drain { job: kv(), session: tasks[0] });
+        let new = scene.begin(5, 5, "");
+        scene.pass(drain_seconds, &[], uneven);
+        scene.propose(Command::EndSession {
+            job: kv(),
+            session: tasks[0],
+            reason: EndReason::Left,
+        });
+        scene.pass(50, &[], uneven);
+        assert!(scene.keys_of(new) > 0.1, "{drain_seconds} s: {}", scene.keys_of(new));
+    }
+}
+
+#[test]
 fn where_all_leave_nobody_waits() {
     let mut scene = Scene::new();
     let [one, two] = [1, 2].map(|id| scene.begin(id, id, ""));
