@@ -53,7 +53,7 @@ pub(crate) enum LastCheck {
 /// What assigners learn of the tasks.
 #[derive(Debug, Args)]
 pub(crate) struct TaskInfoArgs {
-    /// Capacity of each server, as a multiple of an ordinary task
+    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its own: capacity=3
     #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
     capacity: f64,
     /// Labels for placement, such as zone=a,region=eu; in a file, each task can have more
@@ -113,11 +113,15 @@ impl HealthArgs {
 impl AgentContext {
     fn start(&self, entry: &ServerEntry) -> Result<Slicelet, UserError> {
         let address = self.advertise.as_ref().unwrap_or(&entry.address);
+        let capacity = entry.capacity().unwrap_or_else(|error| {
+            eprintln!("agent: task {} gets the agent's --capacity, since {error}", entry.name);
+            None
+        });
         let mut builder =
             Slicelet::builder(self.job.as_str(), entry.name.as_str(), address.as_str())
                 .assigners(self.assigners.iter().map(Address::as_str))
                 .connector(self.connector.clone())
-                .capacity(self.info.capacity)
+                .capacity(capacity.unwrap_or(self.info.capacity))
                 .revision(&self.info.revision)
                 .grace(self.info.grace.0)
                 .probe(tokio::runtime::Handle::current());

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use mandoline_core::name::{NameError, TaskName};
-use mandoline_core::task::Address;
+use mandoline_core::task::{Address, Capacity};
 use mandoline_terminal::server_defaults::Label;
 
 /// A server to register as a task.
@@ -21,6 +21,18 @@ impl ServerEntry {
     /// Returns a server without labels.
     pub(crate) const fn new(name: TaskName, address: Address) -> Self {
         Self { name, address, labels: Vec::new(), process: None }
+    }
+
+    /// Returns the server's own capacity, from its label `capacity`.
+    pub(crate) fn capacity(&self) -> Result<Option<f64>, String> {
+        let Some(Label { value, .. }) = self.labels.iter().rfind(|label| label.key == "capacity")
+        else {
+            return Ok(None);
+        };
+        match value.parse() {
+            Ok(times) if Capacity::new(times).is_ok() => Ok(Some(times)),
+            _ => Err(format!("{value:?} is no capacity: give a number from 0.001 to 1000000")),
+        }
     }
 }
 
@@ -69,4 +81,20 @@ pub(crate) fn name_from_address(address: &Address) -> Result<TaskName, NameError
         None => address.as_str().chars().map(plain).collect(),
     };
     TaskName::new(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_gives_a_server_its_own_capacity() {
+        let capacity =
+            |labels| format!("a=h:1 {labels}").parse::<ServerEntry>().unwrap().capacity();
+        assert_eq!(capacity("zone=a capacity=2.5"), Ok(Some(2.5)));
+        assert_eq!(capacity("zone=a"), Ok(None));
+        for bad in ["capacity=large", "capacity=0", "capacity=NaN", "capacity=2,5"] {
+            assert!(capacity(bad).unwrap_err().contains("is no capacity"), "{bad}");
+        }
+    }
 }
