@@ -253,10 +253,22 @@ impl Draft<'_> {
 
     /// Moves a part to even out load, and charges the budget.
     pub(crate) fn even_out(&mut self, part: u32, from: u32, to: u32, reason: Reason) {
-        let moved = self.share(LOAD, part);
+        let moved = self.price(part);
         self.budget.spend(moved);
         self.budget.give(to, moved);
         self.shift(part, Some(from), Some(to), reason);
+    }
+
+    /// Returns how much of the budget a part's move spends.
+    pub(super) fn price(&self, part: u32) -> u64 {
+        self.share(self.budget.meter, part)
+    }
+
+    /// Begins a budget in the units of a metric, for a round whose load says nothing.
+    pub(super) fn budget_by(&mut self, meter: usize) {
+        let total = self.holders.all().map(|holder| self.meters[meter].held(holder)).sum();
+        let amounts = [total, self.meters[meter].limits.mean];
+        self.budget = ChurnBudget::of_metric(self.round, meter, amounts, self.holders.count());
     }
 
     /// Makes `to` the only holders of a part, all for the same reason.

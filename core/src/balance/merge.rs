@@ -1,7 +1,7 @@
 //! Merges neighbouring slices with the same tasks. This moves nothing.
 
 use crate::assignment::SliceAssignment;
-use crate::balance::draft::{Draft, LOAD};
+use crate::balance::draft::Draft;
 
 /// Merges cold neighbours with the same holders while there are more slices than needed. Parts cut in this round can
 /// merge in the next one, and parts in a hand-off after it ends.
@@ -12,15 +12,18 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     if spare == 0 || draft.round.policy.frozen || draft.holders.has_newcomer() {
         return;
     }
-    let cold = draft.tuning.merge_below.of(draft.meters[LOAD].limits.mean);
+    let cold = |meter: usize| draft.tuning.merge_below.of(draft.meters[meter].limits.mean);
+    let cold: Vec<u64> = (0..draft.meters.len()).map(cold).collect();
     let slices = &draft.round.assignment.slices;
     let mut runs = Vec::new();
-    let (mut first, mut weight) = (0, 0);
+    // The first part of the run, and its weight on each meter.
+    let (mut first, mut weights) = (0, vec![0; cold.len()]);
     for part in 0..slices.count() as u32 {
-        let own = draft.meters[LOAD].weight(part);
+        let own = || draft.meters.iter().map(|meter| meter.weight(part));
+        weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight += own);
         let joins = part > first
             && spare > 0
-            && weight + own < cold
+            && weights.iter().zip(&cold).all(|(weight, cold)| weight < cold)
             && draft.replicas.of(first) == draft.replicas.of(part)
             && draft.slices.is_whole(first)
             && draft.slices.is_whole(part)
@@ -31,13 +34,13 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
             && !draft.hands_over(first)
             && !draft.hands_over(part);
         if joins {
-            weight += own;
             spare -= 1;
         } else {
             if part > first + 1 {
                 runs.push((first, part - 1));
             }
-            (first, weight) = (part, own);
+            first = part;
+            weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight = own);
         }
     }
     if slices.count() as u32 > first + 1 {

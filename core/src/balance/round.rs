@@ -103,7 +103,7 @@ pub struct Round {
     /// How far the worst task's load recently exceeded its forecast, beyond chance. No plan could have avoided that, so
     /// it widens an adaptive band.
     pub surprise: Ratio,
-    /// Whether the job's load was never measured. Then moves cost nothing, and tasks are evened out by number of keys.
+    /// Whether neither load nor a metric was ever measured. Then moves cost nothing, and tasks are evened out by number of keys.
     /// A job that is idle for a while is not fresh.
     pub fresh: bool,
     /// Whether no task has had enough requests to tell its load from chance.

@@ -6,14 +6,17 @@ use std::collections::BTreeSet;
 use crate::balance::band::PressureLimits;
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::proportion::scale;
+use crate::balance::split::split_by_metric;
 use crate::key_hash::SliceKey;
 use crate::plan::Reason;
 
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
 /// other.
 pub(super) fn shed(draft: &mut Draft<'_>) {
-    let first = if draft.round.distrusts_load() { LOAD + 1 } else { LOAD };
-    for meter in first..draft.meters.len() {
+    for meter in draft.first_trusted_meter()..draft.meters.len() {
+        if draft.round.distrusts_load() {
+            draft.budget_by(meter);
+        }
         relieve(draft, meter);
     }
 }
@@ -25,9 +28,14 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
     }
     let over: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
+    // Only the next report tells which of the new pieces are heavy, so their holders wait for it.
+    let mut stuck = match meter {
+        LOAD => BTreeSet::new(),
+        _ => split_by_metric(draft, meter, &over),
+    };
     draft.replicas.list_parts(|holder| over[holder as usize]);
     draft.meters[meter].sort();
-    let (mut stuck, mut solid) = (BTreeSet::new(), None);
+    let mut solid = None;
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this would go in circles.
     for _ in 0..4 * draft.holders.count() + 16 {
         let over =
@@ -71,7 +79,7 @@ fn give_parts(
     draft.meters[meter].detach(hot);
     for part in parts {
         if draft.share(meter, part) <= largest
-            && draft.share(LOAD, part) <= draft.budget.left()
+            && draft.price(part) <= draft.budget.left()
             && let Some(to) = draft.find_taker(meter, part, Some(hot), below)
         {
             draft.even_out(part, hot, to, Reason::Load);
@@ -142,7 +150,7 @@ fn displace(draft: &mut Draft<'_>, meter: usize, hot: u32, known: &mut Option<Ve
         .into_iter()
         .filter(|part| is_solid(draft, *part) && !draft.fixed.has(*part))
         .map(|part| (draft.share(meter, part), part))
-        .filter(|(share, part)| *share > 0 && draft.budget.left() >= draft.share(LOAD, *part))
+        .filter(|(share, part)| *share > 0 && draft.budget.left() >= draft.price(*part))
         .collect();
     if candidates.is_empty() {
         return false;
@@ -187,7 +195,7 @@ fn is_solid(draft: &Draft<'_>, part: u32) -> bool {
 fn solid(draft: &Draft<'_>, meter: usize) -> Vec<u64> {
     let mut solid = vec![0; draft.holders.count()];
     for part in draft.slices.all() {
-        if draft.meters[LOAD].weight(part) > 0 && is_solid(draft, part) {
+        if draft.meters[meter].weight(part) > 0 && is_solid(draft, part) {
             let share = draft.share(meter, part);
             for holder in draft.replicas.of(part) {
                 solid[*holder as usize] += share;

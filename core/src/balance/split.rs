@@ -2,7 +2,7 @@
 //! slices of their own. Only then can they be replicated, or moved without their neighbours.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
 use crate::balance::draft::{Draft, LOAD};
 use crate::load::Load;
@@ -65,6 +65,34 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
     }
 }
 
+/// Splits the parts that are too heavy for balancing by a metric, on the holders that are `over` its limit. Returns the
+/// holders of these parts.
+///
+/// A metric is known only for whole slices. So this is a search, which each report takes one step further.
+pub(super) fn split_by_metric(draft: &mut Draft<'_>, meter: usize, over: &[bool]) -> BTreeSet<u32> {
+    let heavy = draft.tuning.grow_above.of(draft.meters[meter].limits.mean);
+    let is_heavy = |part: &u32| {
+        draft.share(meter, *part) > heavy
+            && !draft.fixed.has(*part)
+            && draft.replicas.of(*part).iter().any(|holder| over[*holder as usize])
+    };
+    let mut holders = BTreeSet::new();
+    for part in draft.slices.all().filter(is_heavy).collect::<Vec<_>>() {
+        let mut pieces = vec![part];
+        while pieces.len() < SEARCH_PIECES
+            && draft.slices.count() + pieces.len() <= draft.parts_max()
+        {
+            let uppers: Vec<u32> = pieces.iter().filter_map(|piece| draft.halve(*piece)).collect();
+            if uppers.is_empty() {
+                break;
+            }
+            pieces.extend(uppers);
+            holders.extend(draft.replicas.of(part));
+        }
+    }
+    holders
+}
+
 /// Splits the heaviest parts until there are enough for the serving tasks.
 pub(super) fn split(draft: &mut Draft<'_>) {
     let wanted = (draft.tuning.slices_min as usize * draft.holders.serving_count()).min(SLICES_MAX);
@@ -85,3 +113,6 @@ pub(super) fn split(draft: &mut Draft<'_>) {
         }
     }
 }
+
+/// The pieces of one step of a search. A group is found in seven steps, and a single key in fifteen.
+const SEARCH_PIECES: usize = 16;

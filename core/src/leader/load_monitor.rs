@@ -102,14 +102,16 @@ impl LoadMonitor {
     /// Returns a round for this assignment with all loads, and nothing else.
     pub(super) fn round(&self, assignment: &Arc<Assignment>, policy: BalancePolicy) -> Round {
         let (loads, usual) = self.forecast.loads_now_and_usual(assignment);
+        let metrics = self.sizes.further(assignment, &policy.spec.metrics);
         Round {
             usual,
+            // Tasks that report a metric have something to lose, even without requests.
+            fresh: self.forecast.is_fresh() && metrics.is_empty(),
             hot: self.forecast.hot().to_vec(),
-            metrics: self.sizes.further(assignment, &policy.spec.metrics),
+            metrics,
             costs: self.sizes.costs(assignment),
             forecast_error: self.forecast.error(),
             surprise: self.forecast.surprise(),
-            fresh: self.forecast.is_fresh(),
             idle: self.forecast.is_idle(),
             too_few_requests: assignment.tasks.keys().all(|it| self.has_too_few_requests(*it)),
             ..Round::new(Arc::clone(assignment), loads, policy)

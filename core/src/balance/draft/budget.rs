@@ -1,10 +1,13 @@
 //! How much load a round may move to even it out.
 
+use crate::balance::draft::LOAD;
 use crate::balance::round::Round;
 use crate::spec::Ratio;
 
 /// The load that evening out may still move. Emergencies need no budget.
 pub(crate) struct ChurnBudget {
+    /// The meter whose weights are spent.
+    pub(crate) meter: usize,
     left: u64,
     /// Whether nothing was measured yet: moves cost nothing, and tasks are evened out by number of keys.
     pub(crate) is_free: bool,
@@ -28,12 +31,23 @@ impl ChurnBudget {
             false => policy.spec.churn_budget.of(measured),
         };
         Self {
+            meter: LOAD,
             left,
             is_free,
             given: vec![0; holders],
             given_max: policy.spec.fill_rate.of(mean),
             is_bounded: !is_free && policy.spec.fill_rate < Ratio::percent(100),
         }
+    }
+
+    /// Computes the budget in the units of a metric, with its total and its mean.
+    pub(super) fn of_metric(
+        round: &Round,
+        meter: usize,
+        [total, mean]: [u64; 2],
+        holders: usize,
+    ) -> Self {
+        Self { meter, ..Self::new(round, total, mean, holders) }
     }
 
     /// Returns the load that may still move.

@@ -27,6 +27,11 @@ impl Draft<'_> {
         })
     }
 
+    /// Returns the first meter that may cause or prevent a move. The job's load may not, while it is distrusted.
+    pub(crate) const fn first_trusted_meter(&self) -> usize {
+        if self.round.distrusts_load() { LOAD + 1 } else { LOAD }
+    }
+
     /// Returns the home region of a part.
     fn home_of(&self, part: u32) -> Option<&str> {
         let homes = &self.round.policy.spec.homes;
@@ -52,14 +57,15 @@ impl Draft<'_> {
         self.meters[meter].sort();
         let main = &self.meters[meter];
         let (weight, edge) = need(main);
-        let moved = self.meters[LOAD].weight(part) / replicas;
+        let moved = self.meters[self.budget.meter].weight(part) / replicas;
+        let others = &self.meters[self.first_trusted_meter()..];
         let has_room = |holder: u32| {
             let fits = |meter: &LoadMeter| {
                 let (weight, edge) = need(meter);
                 weight <= meter.room(holder, edge)
             };
             weight <= main.room(holder, edge)
-                && (self.meters.len() == 1 || self.meters.iter().all(fits))
+                && (self.meters.len() == 1 || others.iter().all(fits))
                 && self.budget.may_give(holder, moved)
         };
         let mut refused = 0;

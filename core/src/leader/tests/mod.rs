@@ -10,6 +10,7 @@ mod reports;
 mod plans;
 mod rollouts;
 mod former_slices;
+mod metrics;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,9 +22,9 @@ use crate::caller_reports::{CallerId, CallerLoad, CallerReport};
 use crate::command::EndReason;
 use crate::hand_off::{HandOffId, HandOffPhase, Transit};
 use crate::key_hash::SliceKey;
-use crate::report::{Report, Size};
+use crate::report::Report;
 use crate::slice::Slice;
-use crate::spec::{Band, BandOf, Consistency, JobSpec, Metric, Ratio};
+use crate::spec::{Consistency, JobSpec, Ratio};
 use crate::state::{CommandError, CommandReply};
 use crate::task::TaskInfo;
 
@@ -203,53 +204,6 @@ fn moves_of_a_new_leader(with_away: bool) -> u64 {
     scene.leader.tick(scene.now, &scene.state, &mut out);
     scene.carry_out(out);
     scene.state.jobs[&kv()].churn.moves - before
-}
-
-/// Returns how uneven the memory of two tasks is in the end. Their load is always even, but one begins with three times
-/// as much memory.
-fn memory_of_the_fuller(metrics: Vec<Metric>) -> f64 {
-    let mut scene = Scene::new();
-    // The band is wide enough for moving memory, which also moves load.
-    let band = Band::Fixed { ratio: Ratio::percent(50), of: BandOf::Mean };
-    let spec = JobSpec { band, metrics, ..JobSpec::new(kv()) };
-    scene.propose(Command::ApplyJob { spec, if_version: None });
-    let tasks = [scene.register(1), scene.register(2)];
-    // The initial slices of the first task are large.
-    let start = Arc::clone(&scene.state.jobs[&kv()].assignment);
-    let memory = |slice: Slice| match start.get(slice.first()).1.replicas.of(tasks[0]) {
-        Some(_) => 30_000,
-        None => 10_000,
-    };
-    let mut held = [0.0; 2];
-    for _ in 0..10 {
-        let assignment = Arc::clone(&scene.state.jobs[&kv()].assignment);
-        for (at, session) in tasks.into_iter().enumerate() {
-            let slices: Vec<_> = assignment.of(session).map(|(slice, _)| slice).collect();
-            let load = |slice: Slice| Load::from_milli((slice.width() >> 44) as u64);
-            let loads = slices.iter().map(|slice| (*slice, load(*slice))).collect();
-            let window = Duration::from_secs(5);
-            let mut report = Report::new(session, assignment.generation, window, loads);
-            let milli =
-                |slice: Slice| ((memory(slice) as u128 * (slice.width() >> 32)) >> 32) as u64;
-            let size = |slice: &Slice| Size {
-                slice: *slice,
-                metrics: vec![Load::from_milli(milli(*slice))],
-                move_cost: None,
-            };
-            report.sizes = slices.iter().map(size).collect();
-            held[at] = slices.iter().map(|slice| milli(*slice)).sum::<u64>() as f64;
-            scene.happen(LeaderEvent::Reported { job: kv(), report: report.try_into().unwrap() });
-        }
-        scene.pass(10, &[], |slice| (slice.width() >> 44) as u64);
-    }
-    held[0].max(held[1]) * 2.0 / (held[0] + held[1])
-}
-
-#[test]
-fn a_further_metric_is_kept_in_its_band_as_well() {
-    let memory = Metric { name: "memory".to_owned(), band: Ratio::percent(10) };
-    let (without, with) = (memory_of_the_fuller(vec![]), memory_of_the_fuller(vec![memory]));
-    assert!(with < 1.12 && without > 1.3, "{with} with the metric, {without} without");
 }
 
 #[test]
