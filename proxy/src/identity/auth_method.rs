@@ -211,15 +211,22 @@ impl TokenKeys {
         self.latest.borrow().keys.clone()
     }
 
-    /// Waits for keys that are newer than the current ones. Returns false if there will be none for now.
-    pub async fn wait_for_newer(&self) -> bool {
-        let mut latest = self.latest.clone();
-        let tried = latest.borrow_and_update().tried;
+    /// Marks the current keys as seen by this clone.
+    pub fn mark_seen(&mut self) {
+        self.latest.mark_unchanged();
+    }
+
+    /// Waits for keys that are newer than the marked ones. Returns false if there will be none for now.
+    pub async fn wait_for_newer(&mut self) -> bool {
+        let tried = self.latest.borrow().tried;
+        if self.latest.has_changed().unwrap_or(false) {
+            return true;
+        }
         if tried.is_some_and(|tried| tried.elapsed() < self.shared.pause) {
             return false;
         }
         self.shared.ask.notify_one();
-        matches!(timeout(WAIT, latest.changed()).await, Ok(Ok(())))
+        matches!(timeout(WAIT, self.latest.changed()).await, Ok(Ok(())))
     }
 
     /// Returns the number of failed fetches.
@@ -253,5 +260,20 @@ impl KeyFetcher {
             () = tokio::time::sleep(every) => true,
             () = asked => true,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_fetch_that_ends_during_a_check_counts_as_newer() {
+        let (mut keys, fetcher) = TokenKeys::fetched(Duration::MAX);
+        keys.mark_seen();
+        fetcher.publish(None);
+        assert!(keys.wait_for_newer().await);
+        keys.mark_seen();
+        assert!(!keys.wait_for_newer().await, "the next fetch is not due");
     }
 }

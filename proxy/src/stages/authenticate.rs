@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::identity::auth_method::{AuthVerdict, RequestHead, RouteAuth};
+use crate::identity::auth_method::{AuthVerdict, RequestHead, RouteAuth, TokenKeys};
 use crate::identity::callers::{Caller, check};
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
@@ -59,16 +59,20 @@ async fn find_caller<E: Effects>(
     auth: &RouteAuth,
 ) -> Result<Option<Rc<Caller>>, AuthError> {
     let callers = &request.setup.callers;
-    let failed = match check(auth, &request.head, callers) {
+    let mut failed = match check(auth, &request.head, callers) {
         Ok(caller) => return Ok(caller),
         Err(failed) => failed,
     };
-    if request.exchange.explanation().is_some() {
+    if failed.keys.is_empty() || request.exchange.explanation().is_some() {
         return Err(failed.error);
     }
-    // The issuer may have begun to use a new key.
+    // The issuer may have begun to use a new key. It may even have come since the check, which then must be repeated.
+    failed.keys.iter_mut().for_each(TokenKeys::mark_seen);
+    if let Ok(caller) = check(auth, &request.head, callers) {
+        return Ok(caller);
+    }
     let mut is_newer = false;
-    for keys in &failed.keys {
+    for keys in &mut failed.keys {
         is_newer |= keys.wait_for_newer().await;
     }
     if is_newer {

@@ -229,17 +229,15 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
         let token = token(&signer(nth));
         stage.talk(&get(&format!("authorization: Bearer {token}\r\n"))).await
     };
-    let fetching = async {
-        // The first request waits for the first keys, and the second one for the next.
-        for nth in [0, 1] {
+    // The first request needs the first keys, and the second one the next.
+    for nth in [0, 1] {
+        let fetching = async {
             assert!(fetcher.wait_until_due().await);
             fetcher.publish(Some(keys_of(&signer(nth))));
-        }
-    };
-    let asking = async { [ask(0).await, ask(1).await] };
-    let ([first, second], ()) = tokio::join!(asking, fetching);
-    assert!(first.starts_with("HTTP/1.1 200"), "{first}");
-    assert!(second.starts_with("HTTP/1.1 200"), "{second}");
+        };
+        let (answer, ()) = tokio::join!(ask(nth), fetching);
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    }
     // The old key is withdrawn, and no newer keys come.
     let refused = clock.run_until(ask(0)).await;
     assert!(refused.starts_with("HTTP/1.1 401"), "{refused}");
