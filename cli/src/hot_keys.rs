@@ -19,7 +19,7 @@ use crate::admin_commands::AdminArgs;
 /// Shows the hot keys of a job, hottest first, with their tasks
 ///
 /// The load comes from the latest reports of the tasks, in units per second. A request is one unit unless the
-/// application sets another cost. If the task did not report a key's text, the table shows `@` and the key's hash. A
+/// application sets another cost. If no task or proxy reported a key's text, the table shows `@` and the key's hash. A
 /// hot group is shown by its range, with the load of the members that have no row of their own. If no key stands out,
 /// the table shows the busiest slices.
 ///

@@ -29,6 +29,7 @@ use crate::assignment::Assignment;
 use crate::brake::CallerVerdict;
 use crate::caller_reports::comparison::OfferedSums;
 use crate::caller_reports::report_sum::ReportSum;
+use crate::key_hash::{KeyText, SliceKey};
 use crate::load::Load;
 use crate::load_table::{LoadCorrections, LoadTable};
 use crate::report::{HotKey, ReportError, check_hot, check_window, merge_by_key, out_of_order};
@@ -43,6 +44,8 @@ pub const CALLERS_MAX: usize = 20_000;
 /// The most slices in one report, 200 KB on the wire. Callers report the heaviest. Slices left out count as not
 /// offered, which does no harm.
 pub const CALLER_SLICES_MAX: usize = 4_096;
+/// The most texts of keys to keep of one report. `mandoline hot` shows as many keys.
+pub const CALLER_TEXTS_MAX: usize = 20;
 /// The most ejected tasks in one report. If more tasks fail together, the fault lies elsewhere.
 pub const AVOIDED_MAX: usize = 256;
 /// The most slices in the newest reports for one job, 48 MB. The sums of a round may have as many.
@@ -70,6 +73,8 @@ pub struct CallerReport {
     pub slices: Vec<CallerLoad>,
     /// The hottest keys, sorted.
     pub hot: Vec<HotKey>,
+    /// The texts of some hot keys, for people.
+    pub texts: Vec<(SliceKey, KeyText)>,
     /// Tasks that the caller has ejected because their requests fail, sorted.
     pub avoided: Vec<SessionId>,
     /// The caller does not know which of its requests failed.
@@ -150,8 +155,9 @@ pub struct CheckedCallerReport(CallerReport);
 impl TryFrom<CallerReport> for CheckedCallerReport {
     type Error = CallerReportError;
 
-    fn try_from(offer: CallerReport) -> Result<Self, CallerReportError> {
+    fn try_from(mut offer: CallerReport) -> Result<Self, CallerReportError> {
         offer.check()?;
+        offer.texts.truncate(CALLER_TEXTS_MAX);
         Ok(Self(offer))
     }
 }
@@ -340,6 +346,12 @@ impl CallerReports {
     /// Returns the hot keys in the callers' newest reports, in order, each with its total load.
     pub fn hot(&self) -> Vec<HotKey> {
         total_hot(self.callers.values().map(|caller| &caller.newest))
+    }
+
+    /// Returns the texts of keys in the callers' newest reports.
+    pub fn texts(&self) -> impl Iterator<Item = (&SliceKey, &KeyText)> {
+        let texts = self.callers.values().flat_map(|caller| &caller.newest.texts);
+        texts.map(|(key, text)| (key, text))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::task::SessionId;
 pub struct HotRange {
     /// Its range in the key space; one slice key for a single key.
     pub slice: Slice,
-    /// The text of the key, if a task has reported it.
+    /// The text of the key, if a task or a caller has reported it.
     pub text: Option<KeyText>,
     /// Its load.
     pub load: Load,
@@ -82,11 +82,23 @@ impl HotKeys {
             *known = hot.load.max(*known);
         }
         let mut hot = hottest(assignment, loads.into_iter().collect(), most);
-        for hot in hot.iter_mut().filter(|hot| hot.slice.width() == 1) {
-            let key = hot.slice.first();
-            hot.text = self.tasks.values().find_map(|newest| newest.texts.get(&key)).cloned();
-        }
+        let texts = self.tasks.values().flat_map(|newest| &newest.texts);
+        add_texts(&mut hot, texts);
         hot
+    }
+}
+
+/// Gives each single key without a text its text from a list.
+pub fn add_texts<'a>(
+    hot: &mut [HotRange],
+    texts: impl Iterator<Item = (&'a SliceKey, &'a KeyText)>,
+) {
+    let unnamed = hot.iter_mut().filter(|hot| hot.slice.width() == 1 && hot.text.is_none());
+    let mut unnamed: BTreeMap<SliceKey, _> = unnamed.map(|hot| (hot.slice.first(), hot)).collect();
+    for (key, text) in texts {
+        if let Some(hot) = unnamed.remove(key) {
+            hot.text = Some(text.clone());
+        }
     }
 }
 

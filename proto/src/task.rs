@@ -113,12 +113,7 @@ pair!((Slice, Load) = SliceLoad { slice, load });
 
 impl From<&Report> for pb::Report {
     fn from(report: &Report) -> Self {
-        let text = |key| {
-            let known = report.texts.iter().find(|(known, _)| *known == key);
-            known.map_or_else(Bytes::new, |(_, text)| Bytes::copy_from_slice(text.as_bytes()))
-        };
-        let (mut hot, hot_groups) = hot_to_wire(&report.hot);
-        hot.iter_mut().for_each(|hot| hot.text = text(SliceKey(hot.key)));
+        let (hot, hot_groups) = hot_to_wire(&report.hot, &report.texts);
         Self {
             generation: Some(report.generation.into()),
             window_ms: report.window.to_wire(),
@@ -141,9 +136,18 @@ impl Field<pb::HotKey> for HotKey {
 }
 
 /// Writes keys and groups as two lists. An older leader would take a group in the first one for a key.
-fn hot_to_wire(hot: &[HotKey]) -> (Vec<pb::HotKey>, Vec<pb::HotKey>) {
-    let list = |groups| hot.iter().filter(|it| it.is_group == groups).map(Field::to_wire).collect();
-    (list(false), list(true))
+fn hot_to_wire(
+    hot: &[HotKey],
+    texts: &[(SliceKey, KeyText)],
+) -> (Vec<pb::HotKey>, Vec<pb::HotKey>) {
+    let list = |groups| hot.iter().filter(move |it| it.is_group == groups).map(Field::to_wire);
+    let with_text = |hot: pb::HotKey| {
+        let known = texts.iter().find(|(key, _)| key.0 == hot.key);
+        let text =
+            known.map_or_else(Bytes::new, |(_, text)| Bytes::copy_from_slice(text.as_bytes()));
+        pb::HotKey { text, ..hot }
+    };
+    (list(false).map(with_text).collect(), list(true).collect())
 }
 
 fn hot_from_wire(keys: Vec<pb::HotKey>, groups: Vec<pb::HotKey>) -> Result<Vec<HotKey>, WireError> {
@@ -156,16 +160,20 @@ fn hot_from_wire(keys: Vec<pb::HotKey>, groups: Vec<pb::HotKey>) -> Result<Vec<H
     Ok(hot)
 }
 
+/// Reads the texts of the hot keys that have one.
+fn key_texts(hot: &[pb::HotKey]) -> Vec<(SliceKey, KeyText)> {
+    let named = hot.iter().filter(|hot| !hot.text.is_empty());
+    named.map(|hot| (SliceKey(hot.key), KeyText::new(&hot.text))).collect()
+}
+
 /// Reads the load report of a session.
 pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, WireError> {
-    let told = report.hot.iter().filter(|hot| !hot.text.is_empty());
-    let texts = told.map(|hot| (SliceKey(hot.key), KeyText::new(&hot.text))).collect();
     let report = Report {
         session,
         generation: read(report.generation, "generation")?,
         window: read(report.window_ms, "window_ms")?,
         slices: read(report.slices, "slices")?,
-        texts,
+        texts: key_texts(&report.hot),
         hot: hot_from_wire(report.hot, report.hot_groups)?,
         sizes: read(report.sizes, "sizes")?,
     };
@@ -174,7 +182,7 @@ pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, W
 
 /// Writes a caller's load report for `job`.
 pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
-    let (hot, hot_groups) = hot_to_wire(&offer.hot);
+    let (hot, hot_groups) = hot_to_wire(&offer.hot, &offer.texts);
     pb::Offer {
         job: job.to_string(),
         caller: offer.caller.0,
@@ -194,6 +202,7 @@ pub fn caller_report(offer: pb::Offer) -> Result<(JobName, CheckedCallerReport),
         caller: CallerId(offer.caller),
         window: read(offer.window_ms, "window_ms")?,
         slices: read(offer.slices, "slices")?,
+        texts: key_texts(&offer.hot),
         hot: hot_from_wire(offer.hot, offer.hot_groups)?,
         avoided: offer.avoided.into_iter().map(SessionId).collect(),
         lacks_outcomes: offer.lacks_outcomes,

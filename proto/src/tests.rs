@@ -596,6 +596,7 @@ fn offers_come_back() {
             HotKey::group(SliceKey(7), Load::from_milli(5)),
             HotKey::new(SliceKey(7), Load::from_milli(9)),
         ],
+        texts: vec![(SliceKey(7), KeyText::new(b"user-7"))],
         avoided: vec![SessionId(3), SessionId(8)],
         lacks_outcomes: true,
     };

@@ -32,6 +32,7 @@ use crate::clerk::publisher::ClerkPublisher;
 use crate::clerk::router::next_turn;
 use crate::clerk::state::{LastContact, initial_state};
 use crate::counters::{CostError, thousandths};
+use crate::key_texts;
 use crate::replica_choice::TaskHealthTable;
 use crate::runtime_thread::spawn_shared;
 use crate::snapshot::{NoTask, SendReceipt, Snapshot, Target};
@@ -224,6 +225,17 @@ impl Clerk {
             offered.offer(key, cost);
         }
         Ok(())
+    }
+
+    /// Records the text of an offered key. If the key is hot, `mandoline hot` shows its first 64 bytes, so leave out
+    /// secret keys. Calls `text` only for a sample of the requests.
+    pub fn name_offered(&self, key: SliceKey, text: impl FnOnce() -> Option<Vec<u8>>) {
+        if let Some(offered) = &self.inner.offered
+            && key_texts::is_due()
+            && let Some(text) = text()
+        {
+            offered.name(key, &text);
+        }
     }
 
     /// Counts the failure of an offered request: refused, timed out, or never answered.

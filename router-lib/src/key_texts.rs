@@ -17,7 +17,7 @@ const PLACES: usize = 1_024;
 /// none of them.
 const EVERY: u32 = 17;
 
-/// The texts of recently requested keys. The table is empty before the first text, since callers have none.
+/// The texts of recently requested keys. The table is empty before the first text, since many callers have none.
 #[derive(Default)]
 pub(crate) struct KeyTexts(Mutex<Box<[KeyTextSlot]>>);
 

@@ -34,7 +34,6 @@ async fn a_server_without_the_library_names_the_cost_of_a_key() {
     cluster.served("kv", 1, PATIENCE).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let assigners = cluster.addresses()[0].to_string();
-    let costly = mandoline::SliceKey::of(b"costly").to_string();
     until("the costly key to have most of the load", || {
         for path in [COSTLY, "/kv/cheap", "/kv/cheap", "/kv/cheap"].repeat(50) {
             ask(proxy.address, "GET", path, "")?;
@@ -42,6 +41,6 @@ async fn a_server_without_the_library_names_the_cost_of_a_key() {
         let shown = run(&["hot", "kv", "--json", "--assigners", &assigners]);
         let shown: serde_json::Value = serde_json::from_str(&text(&shown.stdout)).ok()?;
         let hottest = &shown["hot"][0];
-        (hottest["slice_key"] == costly && hottest["share"].as_f64()? > 0.8).then_some(())
+        (hottest["key"] == "costly" && hottest["share"].as_f64()? > 0.8).then_some(())
     });
 }

@@ -64,7 +64,15 @@ impl KeyCounts {
             failed: Load::ZERO,
         };
         let slices = heaviest(amounts.into_iter().map(part).collect());
-        CallerReport { caller, window, slices, hot, avoided: Vec::new(), lacks_outcomes: true }
+        CallerReport {
+            caller,
+            window,
+            slices,
+            hot,
+            texts: Vec::new(),
+            avoided: Vec::new(),
+            lacks_outcomes: true,
+        }
     }
 }
 

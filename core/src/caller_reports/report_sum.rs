@@ -56,7 +56,7 @@ impl ReportSum {
         self.span.is_zero()
     }
 
-    /// Returns the caller's mean load in a round of this length. Other fields are those of `newest`.
+    /// Returns the caller's mean load in a round of this length. Other fields are those of `newest`, without texts.
     ///
     /// The sum is divided by the time that it covers, so a report that comes twice or late changes
     /// no rate. But some callers send nothing while they are idle. So the round counts as covered,
@@ -65,7 +65,14 @@ impl ReportSum {
         let covered = self.span + self.longest * self.idle_reports;
         let window = covered.max(round.saturating_sub(self.longest));
         let (slices, hot) = scaled(&self.slices, &self.hot, 1_000, window.as_millis().max(1));
-        CallerReport { window, slices, hot, avoided: newest.avoided.clone(), ..*newest }
+        CallerReport {
+            window,
+            slices,
+            hot,
+            texts: Vec::new(),
+            avoided: newest.avoided.clone(),
+            ..*newest
+        }
     }
 }
 

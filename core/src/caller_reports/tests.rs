@@ -54,6 +54,7 @@ fn offer(caller: u64, slices: &[(Slice, u64)]) -> CallerReport {
         |&(slice, load): &(Slice, u64)| CallerLoad { slice, load: units(load), failed: Load::ZERO };
     let slices = slices.iter().map(part).collect();
     CallerReport {
+        texts: vec![],
         caller: CallerId(caller),
         window: FIVE,
         slices,
@@ -331,6 +332,7 @@ fn callers_say_of_whom_they_are_served() {
         let slices = parts.iter().map(part).collect();
         let (hot, avoided) = (vec![], vec![]);
         CallerReport {
+            texts: vec![],
             caller: CallerId(caller),
             window: FIVE,
             slices,

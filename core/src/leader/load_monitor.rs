@@ -88,7 +88,8 @@ impl LoadMonitor {
     /// slices otherwise.
     pub(super) fn hottest(&self, assignment: &Assignment, most: usize) -> (Vec<HotRange>, Load) {
         let CallerTotals { load: offered, suspects, .. } = &self.caller_reports.totals;
-        let keys = self.hottest.keys(assignment, &self.caller_reports.hot(), suspects, most);
+        let mut keys = self.hottest.keys(assignment, &self.caller_reports.hot(), suspects, most);
+        hot_keys::add_texts(&mut keys, self.caller_reports.texts());
         let total = self.hottest.total(suspects).max(*offered);
         if !keys.is_empty() {
             return (keys, total);

@@ -125,6 +125,7 @@ mod tests {
         let submit = |caller: usize, seconds| {
             let (caller, window) = (CallerId(caller as u64), Duration::from_secs(seconds));
             let report = CallerReport {
+                texts: vec![],
                 caller,
                 window,
                 slices: vec![],

@@ -53,7 +53,11 @@ pub(crate) async fn key<E: Effects>(
     let (key, translated) = match &route.lookup {
         None => {
             let found = match body {
-                None => key.find_in(&asked),
+                None => key.find_in(&asked).inspect(|found| {
+                    if key.is_public() {
+                        job.owners.clerk.name_offered(*found, || key.bytes_in(&asked).ok());
+                    }
+                }),
                 Some(body) => Box::pin(body.search(key, asked, KeyFrom::find_in)).await,
             };
             (found.map_err(refusal)?, None)

@@ -8,11 +8,14 @@
 //! does no harm.
 
 use std::cell::LazyCell;
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mandoline_core::caller_reports::{AVOIDED_MAX, CallerId, CallerLoad, CallerReport, heaviest};
+use mandoline_core::caller_reports::{
+    AVOIDED_MAX, CALLER_TEXTS_MAX, CallerId, CallerLoad, CallerReport, heaviest,
+};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
@@ -66,6 +69,11 @@ impl OfferCounters {
         self.hot.note(key, thousandths);
     }
 
+    /// Stores the text of a key.
+    pub(crate) fn name(&self, key: SliceKey, text: &[u8]) {
+        self.hot.key_texts.note(key, text);
+    }
+
     /// Counts the failure of an offered request.
     pub(crate) fn fail(&self, key: SliceKey, thousandths: u64) {
         let view = self.view.load();
@@ -106,8 +114,11 @@ impl OfferCounters {
         let parts = (0..slices.count()).map(part).filter(|part| part.load > Load::ZERO);
         let slices = heaviest(parts.collect());
         let hot = self.hot.take().hot_keys(window);
+        let mut keys: Vec<_> = hot.iter().filter(|hot| !hot.is_group).collect();
+        keys.sort_unstable_by_key(|hot| Reverse(hot.load));
+        let texts = self.hot.key_texts.of(keys.iter().take(CALLER_TEXTS_MAX).map(|hot| hot.key));
         let avoided = view.snapshot.avoided().map(|task| task.session).take(AVOIDED_MAX).collect();
-        CallerReport { caller, window, slices, hot, avoided, lacks_outcomes: false }
+        CallerReport { caller, window, slices, hot, texts, avoided, lacks_outcomes: false }
     }
 }
 

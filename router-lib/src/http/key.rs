@@ -118,6 +118,12 @@ impl KeyFrom {
         matches!(self.0, KeyRule::Part(_))
     }
 
+    /// Returns true if the key is the host or a segment of the path. Other parts of a request often hold secrets.
+    pub const fn is_public(&self) -> bool {
+        use KeySource::{Host, Path};
+        matches!(self.0, KeyRule::Part(KeyRecipe::Part(Path(_) | Host) | KeyRecipe::Pattern(_)))
+    }
+
     /// Returns the key's bytes, for other look-ups by this key. A typed or grouped key has none.
     pub fn bytes_in(&self, asked: &KeyInput<'_>) -> Result<Vec<u8>, KeyError> {
         let fields = HeaderFields(&asked.head.headers);

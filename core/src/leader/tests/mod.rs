@@ -426,6 +426,7 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
             let window = Duration::from_secs(5);
             let caller = CallerId(1);
             let offer = CallerReport {
+                texts: vec![],
                 caller,
                 window,
                 slices,
