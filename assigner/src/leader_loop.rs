@@ -116,7 +116,11 @@ impl LeaderLoop {
             let avoided_by =
                 offered.and_then(|all| all.outliers.get(&session)).copied().unwrap_or_default();
             let too_few_requests = leader.has_too_few_requests(job, session);
-            (session, TaskMeasurement { load, connected, suspect, avoided_by, too_few_requests })
+            let metrics = leader.metrics_of(job, session);
+            (
+                session,
+                TaskMeasurement { load, connected, suspect, avoided_by, too_few_requests, metrics },
+            )
         };
         known.assignment.tasks.keys().copied().map(measure).collect()
     }

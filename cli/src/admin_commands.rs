@@ -250,7 +250,7 @@ async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, U
     };
     let json = jobs.iter().flat_map(|status| {
         status.tasks.iter().map(|task| {
-            let mut json = status_output::task_json(task);
+            let mut json = status_output::task_json(status, task);
             json["job"] = job_name(status).into();
             json
         })

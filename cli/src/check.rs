@@ -10,7 +10,7 @@ use mandoline_input::units::age;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::job_name;
+use mandoline_terminal::status_output::{hint_json, hints, job_name};
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -23,8 +23,8 @@ pub(crate) struct ClusterCheck {
     nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>,
     /// The alarms, each once.
     alarms: Vec<pb::Alarm>,
-    /// The jobs that never had a task. They are no alarm: their tasks may start later.
-    jobs_without_task: Vec<String>,
+    /// The jobs. Their hints are no alarms, and neither is a job that never had a task: its tasks may start later.
+    jobs: Vec<pb::JobStatus>,
 }
 
 /// The answer of a node.
@@ -56,9 +56,11 @@ impl ClusterCheck {
         });
         let nodes = join_all(asked).await;
         let alarms = all_alarms(&nodes);
-        let jobs_without_task = jobs.iter().filter(|job| never_had_a_task(job));
-        let jobs_without_task = jobs_without_task.map(|job| job_name(job).to_owned()).collect();
-        Ok(Self { nodes, alarms, jobs_without_task })
+        Ok(Self { nodes, alarms, jobs })
+    }
+
+    fn jobs_without_task(&self) -> impl Iterator<Item = &str> {
+        self.jobs.iter().filter(|job| never_had_a_task(job)).map(job_name)
     }
 
     /// Returns the answers for programs.
@@ -94,10 +96,17 @@ impl ClusterCheck {
                 "seconds_ago": call.before_ms / 1_000,
             })
         };
+        let hints = self.jobs.iter().flat_map(|job| job.hints.iter().map(move |hint| (job, hint)));
+        let hint = |(job, hint)| {
+            let mut json = hint_json(hint);
+            json["job"] = job_name(job).into();
+            json
+        };
         json!({
             "nodes": self.nodes.iter().map(node).collect::<Value>(),
             "alarms": self.alarms.iter().map(alarm).collect::<Value>(),
-            "jobs_without_task": self.jobs_without_task,
+            "jobs_without_task": self.jobs_without_task().collect::<Value>(),
+            "hints": hints.map(hint).collect::<Value>(),
             "calls": self.calls().map(call).collect::<Value>(),
         })
     }
@@ -139,9 +148,10 @@ impl ClusterCheck {
         if self.alarms.is_empty() {
             text += "no alarms\n";
         }
-        for job in &self.jobs_without_task {
+        for job in self.jobs_without_task() {
             text += &format!("job {job} has no task yet, so requests for its keys fail\n");
         }
+        text += &hints(&self.jobs);
         let mut calls = TextTable::new(&["NODE", "CALLER", "SINCE ITS START", "TIMES", "LATEST"]);
         for (node, pb::CallCount { caller, what, count, before_ms }) in self.calls() {
             let latest = format!("{} ago", age(Duration::from_millis(*before_ms)));
@@ -230,7 +240,13 @@ mod tests {
 
     fn text(nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>) -> String {
         let alarms = all_alarms(&nodes);
-        ClusterCheck { nodes, alarms, jobs_without_task: vec!["hello".to_owned()] }.text()
+        let spec = Some(pb::JobSpec { name: "hello".to_owned(), ..pb::JobSpec::default() });
+        ClusterCheck {
+            nodes,
+            alarms,
+            jobs: vec![pb::JobStatus { spec, ..pb::JobStatus::default() }],
+        }
+        .text()
     }
 
     #[test]

@@ -89,6 +89,7 @@ fn as_json(job: &JobName, key: Option<&str>, reply: &pb::ExplainKeyReply) -> Val
         "generation": generation(reply.generation),
         "load": units(reply.load),
         "share": share(reply),
+        "metrics": reply.metrics.iter().map(|it| (&it.name, units(it.value))).collect::<Value>(),
         "owners": reply.owners.iter().map(owner).collect::<Vec<_>>(),
         "transit": transit,
         "last_move": reply.moves.first().map(move_json),
@@ -109,6 +110,7 @@ fn as_text(key: Option<&str>, reply: &pb::ExplainKeyReply, now: Duration) -> Str
     rows.push(("slice", slice(reply.slice)));
     let percent = 100.0 * share(reply);
     rows.push(("load", format!("{:.1} ({percent:.1}% of the job)", units(reply.load))));
+    rows.extend(reply.metrics.iter().map(|metric| (metric.name.as_str(), metric_line(metric))));
     for owner in &reply.owners {
         rows.push(("task", owner_line(owner, now)));
     }
@@ -133,6 +135,15 @@ fn as_text(key: Option<&str>, reply: &pb::ExplainKeyReply, now: Duration) -> Str
         moves => format!("\nIts moves, newest first:\n{}", moves_table(moves)),
     });
     text
+}
+
+fn metric_line(&pb::SliceMetric { value, total, .. }: &pb::SliceMetric) -> String {
+    match total {
+        0 => "unknown: no task reports it".to_owned(),
+        _ => {
+            format!("{:.1} ({:.1}% of the job)", units(value), 100.0 * value as f64 / total as f64)
+        }
+    }
 }
 
 fn owner_line(owner: &pb::KeyOwner, now: Duration) -> String {
@@ -202,6 +213,22 @@ mod tests {
         for part in ["none: no task", "no leader", "No move of this slice is recorded"] {
             assert!(text.contains(part), "{text}");
         }
+    }
+
+    #[test]
+    fn each_metric_has_a_line_even_if_no_task_reports_it() {
+        let metric =
+            |name: &str, value, total| pb::SliceMetric { name: name.to_owned(), value, total };
+        let metrics = vec![metric("memory", 2_000, 8_000), metric("sockets", 0, 0)];
+        let reply = pb::ExplainKeyReply { metrics, ..reply() };
+        let text = as_text(None, &reply, Duration::ZERO);
+        assert!(
+            text.contains(
+                "\nmemory    2.0 (25.0% of the job)\nsockets   unknown: no task reports it\n"
+            ),
+            "{text}"
+        );
+        assert_eq!(as_json(&"kv".parse().unwrap(), None, &reply)["metrics"]["memory"], 2.0);
     }
 
     #[test]

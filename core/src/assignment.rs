@@ -230,6 +230,17 @@ impl Assignment {
         move |session| index.find(session)
     }
 
+    /// Returns the share of all keys that each task serves, in the order of `tasks`. Each replica counts in full.
+    pub fn key_shares(&self) -> Vec<f64> {
+        let (position, mut shares) = (self.task_positions(), vec![0.0; self.tasks.len()]);
+        for (slice, assigned) in self.slices.iter() {
+            for task in assigned.replicas.as_slice().iter().filter_map(|it| position(it.session)) {
+                shares[task as usize] += slice.width() as f64 / Slice::FULL.width() as f64;
+            }
+        }
+        shares
+    }
+
     /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its hand-off does not match
     /// its replicas, or its kind differs from that of the other slices.
     pub fn broken_slice(&self) -> Option<Slice> {

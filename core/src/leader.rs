@@ -36,6 +36,7 @@ use std::time::Duration;
 use crate::brake::Hold;
 use crate::caller_reports::{CallerLimitError, CallerTotals, CheckedCallerReport};
 use crate::command::Command;
+use crate::hints::Hint;
 use crate::hot_keys::HotRange;
 use crate::leader::hold_off::HoldOff;
 use crate::leader::job_leader::JobLeader;
@@ -44,6 +45,7 @@ use crate::load::Load;
 use crate::name::{JobName, TaskName};
 use crate::pause_tracker::PauseTracker;
 use crate::restart::RestartDenied;
+use crate::sizes::MetricValues;
 use crate::state::{ClusterState, CommandError, Job};
 use crate::task::{SessionId, TaskInfo};
 use crate::time::Time;
@@ -260,6 +262,17 @@ impl Leader {
     /// Returns true if a task is connected to this node.
     pub fn is_connected(&self, job: &JobName, session: SessionId) -> bool {
         self.jobs.get(job).is_some_and(|lead| lead.failures.liveness.is_connected(session))
+    }
+
+    /// Returns the metrics of a task, as of the job's last round.
+    pub fn metrics_of(&self, job: &JobName, session: SessionId) -> MetricValues {
+        self.jobs.get(job).map(|lead| lead.loads.sizes.of_task(session)).unwrap_or_default()
+    }
+
+    /// Returns the hints of each job that has any.
+    pub fn hints(&self) -> impl Iterator<Item = (&JobName, &[Hint])> {
+        let all = self.jobs.iter().map(|(job, lead)| (job, lead.loads.hints.hints()));
+        all.filter(|(_, hints)| !hints.is_empty())
     }
 
     /// Returns the hold of a job's brake, if there is one.

@@ -57,6 +57,7 @@ pub mod command;
 pub mod reserved_slices;
 pub mod state;
 pub mod restart;
+pub mod hints;
 mod hand_off_tracker;
 pub mod pause_tracker;
 pub mod returning_tasks;

@@ -3,7 +3,7 @@
 //! The answer comes from the real planner, run on the leader's current data.
 
 use crate::assignment::SliceAssignment;
-use crate::balance::{self, RoundPreview};
+use crate::balance::{self, MetricPreview, Round, RoundPreview};
 use crate::key_hash::SliceKey;
 use crate::leader::{BalanceHold, NextRound};
 use crate::load::Load;
@@ -26,6 +26,8 @@ pub enum Outlook {
     Pinned(TaskName),
     /// Load is not evened out now.
     Held(BalanceHold),
+    /// Its task has too much of this metric, but the next round does not move the slice.
+    AboveMetric(String, TaskPressure),
     /// The load of all tasks may be chance.
     TooFewRequests,
     /// Its task has no more load than it may.
@@ -69,11 +71,29 @@ impl Outlook {
         if let Some(pin) = job.pins.iter().find(|pin| pin.slice.contains(key)) {
             return Self::Pinned(pin.task.clone());
         }
-        match next.hold {
-            Some(hold) => Self::Held(hold),
-            None if round.distrusts_load() => Self::TooFewRequests,
-            None => Self::by_load(assigned, &preview),
+        if let Some(hold) = next.hold {
+            return Self::Held(hold);
         }
+        Self::by_metric(assigned, round, &preview).unwrap_or_else(|| match round.distrusts_load() {
+            true => Self::TooFewRequests,
+            false => Self::by_load(assigned, &preview),
+        })
+    }
+
+    fn by_metric(
+        assigned: &SliceAssignment,
+        round: &Round,
+        preview: &RoundPreview,
+    ) -> Option<Self> {
+        round.metrics.iter().zip(&preview.metrics).find_map(
+            |(metric, MetricPreview { ceiling, tasks })| {
+                let replicas = assigned.replicas.as_slice().iter();
+                let values = replicas.filter_map(|replica| tasks.get_key_value(&replica.session));
+                let (&session, &of_mean) = values.max_by_key(|(_, of_mean)| **of_mean)?;
+                let pressure = TaskPressure { session, of_mean, ceiling: *ceiling };
+                (of_mean > *ceiling).then(|| Self::AboveMetric(metric.name.clone(), pressure))
+            },
+        )
     }
 
     fn by_load(assigned: &SliceAssignment, preview: &RoundPreview) -> Self {
@@ -108,6 +128,7 @@ impl Outlook {
             Self::Quarantined(_) => "quarantined",
             Self::Pinned(_) => "pinned",
             Self::Held(hold) => hold.name(),
+            Self::AboveMetric(..) => "above_metric",
             Self::TooFewRequests => "too_few_requests",
             Self::WithinBand(_) => "within_band",
             Self::NewExcess(_) => "new_excess",
@@ -118,15 +139,16 @@ impl Outlook {
 
     /// Describes the outlook to people. `task` names a session.
     pub fn describe(&self, task: impl Fn(SessionId) -> String) -> String {
-        let above = |pressure: &TaskPressure| {
+        let above_in = |metric: &str, pressure: &TaskPressure| {
             let TaskPressure { session, of_mean, ceiling } = *pressure;
             format!(
-                "{} has {} times the mean load, and may have {}",
+                "{} has {} times the mean {metric}, and may have {}",
                 task(session),
                 times(of_mean),
                 times(ceiling)
             )
         };
+        let above = |pressure| above_in("load", pressure);
         match self {
             Self::Moving => "it is being handed over".to_owned(),
             Self::Moves(step) => {
@@ -143,6 +165,9 @@ impl Outlook {
             Self::Quarantined(task) => format!("it stays with {task}: its keys crash tasks"),
             Self::Pinned(task) => format!("it stays with {task}: an operator has pinned it"),
             Self::Held(hold) => format!("load is not evened out now: {hold}"),
+            Self::AboveMetric(metric, pressure) => {
+                format!("it stays for this round, although {}", above_in(metric, pressure))
+            }
             Self::TooFewRequests => "it stays: too few requests to judge the load".to_owned(),
             Self::WithinBand(pressure) => format!("it stays: {}", above(pressure)),
             Self::NewExcess(pressure) => format!(

@@ -4,6 +4,8 @@
 //! values are divided by width; when slices merge, they are added up. This lasts until the task reports the new slices.
 //! Jobs without such reports cost nothing here.
 
+use std::collections::BTreeMap;
+
 use crate::assignment::{Assignment, SliceAssignment};
 use crate::balance::MetricLoads;
 use crate::load::Load;
@@ -12,6 +14,7 @@ use crate::plan::SLICES_MAX;
 use crate::slice::Slice;
 use crate::slice_map::SliceMap;
 use crate::spec::{METRICS_MAX, Metric};
+use crate::task::SessionId;
 
 /// The highest cost of moving a slice, so that the costs of all slices add up in a `u64`. In bytes it is 18 TB.
 pub const COST_MAX: u64 = u64::MAX / SLICES_MAX as u64;
@@ -20,13 +23,17 @@ pub const COST_MAX: u64 = u64::MAX / SLICES_MAX as u64;
 #[derive(Clone, Debug, Default)]
 pub struct Sizes {
     known: Option<SliceMap<SliceSize>>,
+    /// The metrics of each task at the last update.
+    tasks: BTreeMap<SessionId, MetricValues>,
 }
+
+/// The value for each metric of the spec, in order.
+pub type MetricValues = [Load; METRICS_MAX];
 
 /// The measurements of one slice, over all its replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct SliceSize {
-    /// The value for each metric of the spec, in order.
-    metrics: [Load; METRICS_MAX],
+    metrics: MetricValues,
     /// The cost of moving one replica, if reported.
     cost: Option<u64>,
 }
@@ -37,8 +44,28 @@ impl Sizes {
         if self.known.is_some() || table.has_sizes() {
             let known =
                 assignment.slices.map(|slice, assigned| self.newest(slice, assigned, table));
+            self.tasks.clear();
+            for (assigned, size) in assignment.slices.values().zip(known.values()) {
+                let replicas = assigned.replicas.as_slice();
+                for replica in replicas {
+                    let sums = self.tasks.entry(replica.session).or_default();
+                    for (sum, value) in sums.iter_mut().zip(size.metrics) {
+                        *sum += value.each_of(replicas.len());
+                    }
+                }
+            }
             self.known = Some(known);
         }
+    }
+
+    /// Returns the metrics of a task, as of the last update.
+    pub fn of_task(&self, session: SessionId) -> MetricValues {
+        self.tasks.get(&session).copied().unwrap_or_default()
+    }
+
+    /// Returns true if any task has a value for a metric, given by its place in the spec.
+    pub fn has_values(&self, metric: usize) -> bool {
+        self.tasks.values().any(|values| values[metric] > Load::ZERO)
     }
 
     /// Returns the loads by metric, each for all slices in order. Metrics without any value are left out.
@@ -51,7 +78,7 @@ impl Sizes {
         let one = |(index, metric): (usize, &Metric)| {
             let loads: Vec<Load> = known.iter().map(|known| known.metrics[index]).collect();
             let any = loads.iter().any(|load| *load > Load::ZERO);
-            any.then_some(MetricLoads { band: metric.band, loads })
+            any.then(|| MetricLoads { name: metric.name.clone(), band: metric.band, loads })
         };
         metrics.iter().take(METRICS_MAX).enumerate().filter_map(one).collect()
     }
@@ -130,7 +157,6 @@ mod tests {
     use crate::generation::Generation;
     use crate::report::{Report, Size};
     use crate::spec::Ratio;
-    use crate::task::SessionId;
 
     const WHOLE: &str = "0..ffffffffffffffff";
     const LOW: &str = "0..7fffffffffffffff";

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mandoline_core::caller_reports::{
     CallerId, CallerLimitError, CallerTotals, CheckedCallerReport,
 };
+use mandoline_core::hints::Hint;
 use mandoline_core::hot_keys::HotRange;
 use mandoline_core::leader::{Leader, LeaderEvent, NextRound};
 use mandoline_core::load::Load;
@@ -13,6 +14,7 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::pause_flags::{PauseId, PauseReport};
 use mandoline_core::pause_tracker::{PauseProgress, PauseReportError};
 use mandoline_core::restart::RestartDenied;
+use mandoline_core::sizes::MetricValues;
 use mandoline_core::state::CommandError;
 use mandoline_core::task::{SessionId, TaskInfo};
 use mandoline_core::time::Time;
@@ -64,6 +66,8 @@ pub struct TaskMeasurement {
     pub avoided_by: usize,
     /// Whether its load rests on too few requests to tell it from chance.
     pub too_few_requests: bool,
+    /// Its metrics as of the last round.
+    pub metrics: MetricValues,
 }
 
 /// A handle to the leader's loop.
@@ -228,6 +232,15 @@ impl LeaderHandle {
     /// Asks the leader for its data about a job's tasks. Returns an empty map if this node is not the leader.
     pub async fn measurements(&self, job: JobName) -> TaskMeasurements {
         self.ask(move |it| it.measurements(&job)).await.unwrap_or_default()
+    }
+
+    /// Asks the leader for the hints of each job that has any. Returns an empty map if this node is not the leader.
+    pub async fn hints(&self) -> BTreeMap<JobName, Vec<Hint>> {
+        let hints = self.ask(|it| {
+            let hints = it.leading.iter().flat_map(|term| term.leader.hints());
+            hints.map(|(job, hints)| (job.clone(), hints.to_vec())).collect()
+        });
+        hints.await.unwrap_or_default()
     }
 
     /// Returns the total load that callers sent to each job, as of its last round. Empty if this node is not the

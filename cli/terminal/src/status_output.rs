@@ -94,6 +94,8 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
         "offered": units(job.offered),
         "offered_failed": units(job.offered_failed),
         "imbalance": imbalance(job),
+        "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": parts(task).1.name, "of_mean": of_mean })),
+        "hints": job.hints.iter().map(hint_json).collect::<Vec<_>>(),
         "too_few_requests": has_too_few_requests(job),
         "frozen": job.frozen,
         "pins": job.pins.len(),
@@ -105,8 +107,24 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
             "keys": millionths(churn.keys),
             "load": millionths(churn.load),
         },
-        "tasks": job.tasks.iter().map(task_json).collect::<Vec<_>>(),
+        "tasks": job.tasks.iter().map(|task| task_json(job, task)).collect::<Vec<_>>(),
     })
+}
+
+/// Returns a hint.
+pub fn hint_json(hint: &pb::Hint) -> Value {
+    json!({ "hint": hint.name, "what": hint.what, "advice": hint.advice })
+}
+
+/// Returns the hints of all jobs, each with its advice. Empty if there are none.
+pub fn hints(jobs: &[pb::JobStatus]) -> String {
+    let mut text = String::new();
+    for job in jobs {
+        for pb::Hint { name, what, advice } in &job.hints {
+            text += &format!("\nhint {name}: job {}: {what}\n  {advice}\n", job_name(job));
+        }
+    }
+    text
 }
 
 fn brake_json(brake: &pb::Brake) -> Value {
@@ -223,7 +241,7 @@ fn loses_by_drain(task: &pb::TaskStatus) -> bool {
 }
 
 /// Returns the status of a task.
-pub fn task_json(task: &pb::TaskStatus) -> Value {
+pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
     let (session, info, phase) = parts(task);
     json!({
         "name": info.name,
@@ -235,12 +253,23 @@ pub fn task_json(task: &pb::TaskStatus) -> Value {
         "revision": info.revision,
         "phase": phase,
         "slices": task.slices,
+        "key_share": task.key_share,
         "load": units(task.load),
+        "metrics": metrics(job, task).collect::<Value>(),
         "connected": task.connected,
         "suspect": task.suspect,
         "avoided_by": task.avoided_by,
         "loses_by_drain": loses_by_drain(task),
     })
+}
+
+/// Returns the metrics of a task, each after its name.
+fn metrics<'a>(
+    job: &'a pb::JobStatus,
+    task: &'a pb::TaskStatus,
+) -> impl Iterator<Item = (&'a str, f64)> {
+    let names = job.spec.iter().flat_map(|spec| &spec.metrics).map(|metric| metric.name.as_str());
+    names.zip(task.metrics.iter().copied().map(units))
 }
 
 /// Returns the status of the cluster as tables.
@@ -251,7 +280,7 @@ pub fn status_table(status: &pb::StatusReply) -> String {
     };
     let cluster = if status.cluster.is_empty() { "not founded" } else { &status.cluster };
     format!(
-        "cluster {cluster}  {leader}  term {}  applied {} of {}\n\n{}{}\n{}\n{}",
+        "cluster {cluster}  {leader}  term {}  applied {} of {}\n\n{}{}\n{}\n{}{}",
         status.term,
         status.applied,
         status.last_log,
@@ -259,6 +288,7 @@ pub fn status_table(status: &pb::StatusReply) -> String {
         node_table(&status.nodes),
         job_table(&status.jobs),
         task_table(&status.jobs),
+        hints(&status.jobs),
     )
 }
 
@@ -303,13 +333,25 @@ pub fn node_table(nodes: &[pb::NodeStatus]) -> TextTable {
     table
 }
 
-const JOB_COLUMNS: [&str; 9] =
-    ["JOB", "VERSION", "GENERATION", "TASKS", "SLICES", "UNSERVED", "LOAD", "MAX/MEAN", "MOVES"];
+const JOB_COLUMNS: [&str; 11] = [
+    "JOB",
+    "VERSION",
+    "GENERATION",
+    "TASKS",
+    "SLICES",
+    "UNSERVED",
+    "LOAD",
+    "MAX/MEAN",
+    "MOVES",
+    "MIN/MEAN",
+    "IDLEST",
+];
 
 /// Returns the table of jobs.
 pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
     let mut table = TextTable::new(&JOB_COLUMNS);
     for job in jobs {
+        let idlest = idlest(job).filter(|_| !has_too_few_requests(job));
         table.row([
             job_name(job).to_owned(),
             job.version.to_string(),
@@ -324,30 +366,38 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
                 Some(ratio) => format!("{ratio:.2}"),
             },
             job.churn.unwrap_or_default().moves.to_string(),
+            idlest.map_or_else(String::new, |(_, ratio)| format!("{ratio:.2}")),
+            idlest.map_or_else(String::new, |(task, _)| parts(task).1.name),
         ]);
     }
     table
 }
 
-/// Returns the table of tasks.
+/// Returns the table of tasks. It has a column for metrics if any task has some.
 pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
-    let heading = ["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD"];
+    let tasks: Vec<_> =
+        jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
+    let has_metrics = tasks.iter().any(|(_, task)| !task.metrics.is_empty());
+    let mut heading =
+        vec!["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD", "KEYS%"];
+    heading.extend(has_metrics.then_some("METRICS"));
     let mut table = TextTable::new(&heading);
-    for job in jobs {
-        let name = job_name(job);
-        for task in &job.tasks {
-            let (session, info, phase) = parts(task);
-            table.row([
-                info.name,
-                name.to_owned(),
-                format!("s{session}"),
-                info.address,
-                phase_and_problems(phase, task),
-                yes(task.connected),
-                task.slices.to_string(),
-                format!("{:.1}", units(task.load)),
-            ]);
-        }
+    for (job, task) in tasks {
+        let (session, info, phase) = parts(task);
+        let metrics: Vec<String> =
+            metrics(job, task).map(|(name, value)| format!("{name}={value:.1}")).collect();
+        let cells = [
+            info.name,
+            job_name(job).to_owned(),
+            format!("s{session}"),
+            info.address,
+            phase_and_problems(phase, task),
+            yes(task.connected),
+            task.slices.to_string(),
+            format!("{:.1}", units(task.load)),
+            task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
+        ];
+        table.row(cells.into_iter().chain(has_metrics.then(|| metrics.join(","))));
     }
     table
 }
@@ -375,10 +425,11 @@ pub fn job_page(job: &pb::JobStatus) -> String {
         (true, pins) => format!("frozen by an operator; pins: {pins}\n\n"),
     };
     let status = format!(
-        "{}{by_hand}{}\n{}",
+        "{}{by_hand}{}\n{}{}",
         alarms(std::slice::from_ref(job)),
         job_table(std::slice::from_ref(job)),
         task_table([job]),
+        hints(std::slice::from_ref(job)),
     );
     // The status is in comments, so the output can be saved, edited and applied.
     let status = status.lines().map(|line| format!("# {line}").trim_end().to_owned() + "\n");
@@ -387,14 +438,24 @@ pub fn job_page(job: &pb::JobStatus) -> String {
 
 /// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while there is no load.
 pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
+    loads_of_mean(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
+}
+
+/// Returns the serving task with the lowest load, and that load divided by the mean. `None` while there is no load.
+fn idlest(job: &pb::JobStatus) -> Option<(&pb::TaskStatus, f64)> {
+    let serving = loads_of_mean(job).filter(|(task, _)| parts(task).2 == "serving");
+    serving.min_by(|(_, one), (_, other)| one.total_cmp(other))
+}
+
+/// Returns each task with its load divided by the mean, both relative to capacity. Empty while there is no load.
+fn loads_of_mean(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
     let weight = |task: &pb::TaskStatus| {
         let (_, info, _) = parts(task);
         f64::from(if info.capacity == 0 { 1_000 } else { info.capacity })
     };
-    let weights: f64 = job.tasks.iter().map(weight).sum();
-    let mean = total(job) as f64 / weights;
-    let most = job.tasks.iter().map(|task| task.load as f64 / weight(task)).fold(0.0, f64::max);
-    (mean > 0.0).then(|| most / mean)
+    let mean = total(job) as f64 / job.tasks.iter().map(weight).sum::<f64>();
+    let tasks = job.tasks.iter().filter(move |_| mean > 0.0);
+    tasks.map(move |task| (task, task.load as f64 / weight(task) / mean))
 }
 
 /// Returns true if the load of all tasks may be chance.
@@ -449,7 +510,7 @@ pub fn generation(generation: Option<pb::Generation>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::JobSpec;
+    use mandoline_core::spec::{JobSpec, Metric, Ratio};
 
     use super::*;
 
@@ -462,7 +523,14 @@ mod tests {
         };
         let phase = pb::Phase::Serving.into();
         let task = pb::Task { session, info: Some(info), phase, lease_ms: 0 };
-        pb::TaskStatus { task: Some(task), slices: 2, load, connected: true, ..Default::default() }
+        pb::TaskStatus {
+            task: Some(task),
+            slices: 2,
+            load,
+            connected: true,
+            key_share: Some(0.5),
+            ..Default::default()
+        }
     }
 
     fn status() -> pb::StatusReply {
@@ -546,14 +614,37 @@ cluster 00000000000000000000000000000000  leader n1  term 3  applied 12 of 12
 NODE  CLIENTS         PEERS           ROLE    REACHABLE  LOG
 n1    127.0.0.1:7400  127.0.0.1:7401  leader  yes         12
 
-JOB  VERSION  GENERATION  TASKS  SLICES  UNSERVED  LOAD  MAX/MEAN  MOVES
-kv         1        1.42      2       4         0   4.0      1.50      7
+JOB  VERSION  GENERATION  TASKS  SLICES  UNSERVED  LOAD  MAX/MEAN  MOVES  MIN/MEAN  IDLEST
+kv         1        1.42      2       4         0   4.0      1.50      7      0.50  b
 
-TASK  JOB  SESSION  ADDRESS         PHASE    CONNECTED  SLICES  LOAD
-a     kv   s1       127.0.0.1:9001  serving  yes             2   3.0
-b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0
+TASK  JOB  SESSION  ADDRESS         PHASE    CONNECTED  SLICES  LOAD  KEYS%
+a     kv   s1       127.0.0.1:9001  serving  yes             2   3.0   50.0
+b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0   50.0
 ";
         assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn metrics_and_hints_are_shown_if_there_are_any() {
+        let mut status = status();
+        let job = &mut status.jobs[0];
+        let memory = Metric { name: "memory".to_owned(), band: Ratio::percent(20) };
+        job.spec = Some(
+            (&JobSpec { metrics: vec![memory], ..JobSpec::new("kv".parse().unwrap()) }).into(),
+        );
+        job.tasks[0].metrics = vec![2_500];
+        let [name, what, advice] = ["key_too_hot", "it is hot", "add replicas"].map(str::to_owned);
+        job.hints = vec![pb::Hint { name, what, advice }];
+        let text = status_table(&status);
+        assert!(text.contains("KEYS%  METRICS\n") && text.contains("50.0  memory=2.5\n"), "{text}");
+        assert!(
+            text.ends_with("\nhint key_too_hot: job kv: it is hot\n  add replicas\n"),
+            "{text}"
+        );
+        let job = &status_json(&status)["jobs"][0];
+        assert_eq!(job["tasks"][0]["metrics"], json!({ "memory": 2.5 }));
+        assert_eq!(job["idlest"], json!({ "task": "b", "of_mean": 0.5 }));
+        assert_eq!(job["hints"][0]["hint"], "key_too_hot");
     }
 
     #[test]

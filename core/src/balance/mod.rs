@@ -24,7 +24,7 @@ mod preview;
 
 use crate::plan::Plan;
 
-pub use preview::{RoundPreview, TaskPreview};
+pub use preview::{MetricPreview, RoundPreview, TaskPreview};
 pub use round::{BalancePolicy, FormerSlice, MetricLoads, OngoingChanges, RecentMove, Round};
 pub use tuning::Tuning;
 

@@ -1,5 +1,7 @@
 //! A plan with the reasons behind it: the load of each task before and after, and the limits.
 
+use std::collections::BTreeMap;
+
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::proportion::scale;
 use crate::load::Load;
@@ -20,6 +22,17 @@ pub struct RoundPreview {
     pub budget_left: Load,
     /// Whether load is not evened out, because an excess is new.
     pub waits: bool,
+    /// The metrics of the round, in order.
+    pub metrics: Vec<MetricPreview>,
+}
+
+/// A metric in a preview. All values are ratios of the mean.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetricPreview {
+    /// The value above which a task gives slices away.
+    pub ceiling: Ratio,
+    /// Each task's value after the plan, relative to its capacity.
+    pub tasks: BTreeMap<SessionId, Ratio>,
 }
 
 /// A task in a preview.
@@ -38,21 +51,29 @@ pub struct TaskPreview {
 impl RoundPreview {
     /// Reads a draft after its last phase.
     pub(super) fn of(draft: Draft<'_>) -> Self {
-        let meter = &draft.meters[LOAD];
-        let limits = meter.limits;
-        let of_mean = |pressure: u64| {
-            let ratio = scale(pressure, 1_000_000, limits.mean.max(1));
+        let of_mean = |meter: usize, pressure: u64| {
+            let ratio = scale(pressure, 1_000_000, draft.meters[meter].limits.mean.max(1));
             Ratio::from_millionths(u32::try_from(ratio).unwrap_or(u32::MAX))
+        };
+        let ceiling = |meter| of_mean(meter, draft.meters[meter].limits.ceiling);
+        let pressure = |meter, holder| of_mean(meter, draft.meters[meter].pressure(holder));
+        let metric = |meter| {
+            let task = |holder| (draft.holders[holder].session, pressure(meter, holder));
+            MetricPreview {
+                ceiling: ceiling(meter),
+                tasks: draft.holders.all().map(task).collect(),
+            }
         };
         let task = |holder: u32| TaskPreview {
             session: draft.holders[holder].session,
             before: Load::from_milli(draft.holders[holder].start),
             after: Load::from_milli(draft.holders[holder].load),
-            of_mean: of_mean(meter.pressure(holder)),
+            of_mean: pressure(LOAD, holder),
         };
         Self {
             tasks: draft.holders.all().map(task).collect(),
-            ceiling: of_mean(limits.ceiling),
+            ceiling: ceiling(LOAD),
+            metrics: (LOAD + 1..draft.meters.len()).map(metric).collect(),
             budget_left: Load::from_milli(draft.budget.left()),
             waits: draft.patience.waits,
             plan: draft.into_plan(),

@@ -34,6 +34,8 @@ impl From<&JobSpec> for BalancePolicy {
 /// The load by a metric other than the main one, such as memory. Each task is kept within a band of it too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricLoads {
+    /// The metric's name in the spec.
+    pub name: String,
     /// How far above the mean a task may lie.
     pub band: Ratio,
     /// The load of each slice, in the assignment's order.

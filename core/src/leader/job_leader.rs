@@ -267,6 +267,7 @@ impl JobLeader {
         let overrides = overrides.chain(self.crashes.due_commands(now, job, &self.loads));
         out.extend(overrides.map(LeaderAction::Propose));
         self.loads.update_forecast(now, &job.assignment);
+        self.loads.update_hints(job);
         if self.rounds.is_idle() {
             self.rounds.count_round(self.are_all_connected(&job.assignment));
             let even_out = self.balance_hold(now, &job.assignment).is_none();

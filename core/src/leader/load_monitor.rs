@@ -8,11 +8,13 @@ use crate::balance::{BalancePolicy, Round};
 use crate::caller_reports::{CallerReports, CallerTotals};
 use crate::command::Command;
 use crate::forecast::Forecast;
+use crate::hints::HintTracker;
 use crate::hot_keys::{self, HotKeys, HotRange};
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::CheckedReport;
 use crate::sizes::Sizes;
+use crate::state::Job;
 use crate::task::SessionId;
 use crate::time::Time;
 
@@ -28,7 +30,8 @@ pub(super) struct LoadMonitor {
     hottest: HotKeys,
     pub(super) caller_reports: CallerReports,
     forecast: Forecast,
-    sizes: Sizes,
+    pub(super) sizes: Sizes,
+    pub(super) hints: HintTracker,
     pub(super) next_store: Time,
 }
 
@@ -41,6 +44,7 @@ impl LoadMonitor {
             caller_reports: CallerReports::new(now),
             forecast: Forecast::new(assignment),
             sizes: Sizes::default(),
+            hints: HintTracker::default(),
             next_store: now + STORE_EVERY,
         }
     }
@@ -72,6 +76,11 @@ impl LoadMonitor {
         if !self.forecast.is_fresh() && !has_stored {
             self.next_store = now;
         }
+    }
+
+    /// Counts a round for the hints.
+    pub(super) fn update_hints(&mut self, job: &Job) {
+        self.hints.end_round(job, &self.forecast, &self.sizes);
     }
 
     /// Returns the load of a task, as of the last round.

@@ -3438,6 +3438,21 @@ pub struct JobStatus {
     /// Whether the job is being deleted.
     #[prost(bool, tag = "22")]
     pub deleting: bool,
+    /// Empty unless the leader answers.
+    #[prost(message, repeated, tag = "23")]
+    pub hints: ::prost::alloc::vec::Vec<Hint>,
+}
+/// A sign that a job is balanced worse than it could be. It means no harm to requests.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hint {
+    /// Such as `key_too_hot`. `docs/operations.md` lists them.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub what: ::prost::alloc::string::String,
+    /// What to do.
+    #[prost(string, tag = "3")]
+    pub advice: ::prost::alloc::string::String,
 }
 /// The brake holds because too many tasks are missing at once. Nothing is reassigned until they return, their callers'
 /// requests fail, or an operator declares them lost.
@@ -3520,6 +3535,12 @@ pub struct TaskStatus {
     /// Whether its load rests on too few requests to tell it from chance.
     #[prost(bool, tag = "7")]
     pub too_few_requests: bool,
+    /// The share of all keys that it serves, from 0 to 1. Each replica counts in full.
+    #[prost(double, optional, tag = "8")]
+    pub key_share: ::core::option::Option<f64>,
+    /// One value for each metric of the job's spec, in thousandths of a unit. Empty unless the leader answers.
+    #[prost(uint64, repeated, tag = "9")]
+    pub metrics: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}
@@ -3732,6 +3753,19 @@ pub struct ExplainKeyReply {
     /// Absent without a leader.
     #[prost(message, optional, tag = "10")]
     pub outlook: ::core::option::Option<SliceOutlook>,
+    /// Each metric of the job's spec. Empty without a leader.
+    #[prost(message, repeated, tag = "11")]
+    pub metrics: ::prost::alloc::vec::Vec<SliceMetric>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SliceMetric {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The value of the slice and of the job, in thousandths of a unit. Both are zero if no task reports the metric.
+    #[prost(uint64, tag = "2")]
+    pub value: u64,
+    #[prost(uint64, tag = "3")]
+    pub total: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainTasks {

@@ -1,12 +1,14 @@
 //! Where a key is, how it came there, and what the balancer thinks of it.
 
 use mandoline_core::assignment::Replica;
+use mandoline_core::balance::Round;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::leader::NextRound;
 use mandoline_core::load::Load;
 use mandoline_core::origin::WallTime;
 use mandoline_core::outlook::Outlook;
 use mandoline_core::slice::Slice;
+use mandoline_core::spec::Metric;
 use mandoline_core::state::{CommandError, Job};
 use mandoline_core::task::SessionId;
 use mandoline_proto::assignment::job_name;
@@ -58,7 +60,8 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
     };
     let transit = assigned.transit.as_deref();
     // The leader's loads are newer than the stored ones.
-    let measured = next.and_then(|next| next.round.as_ref()).map(|round| {
+    let round = next.and_then(|next| next.round.as_ref());
+    let measured = round.map(|round| {
         let total: Load = round.loads.iter().copied().sum();
         (round.loads[round.assignment.slices.index_of(key)], total)
     });
@@ -85,7 +88,22 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
         total: total.milli(),
         moves: job.history.of(key).into_iter().map(|past| move_record(job, past)).collect(),
         outlook,
+        metrics: round.map(|round| slice_metrics(round, key)).unwrap_or_default(),
     }
+}
+
+/// Returns each metric of the spec for the slice of a key.
+fn slice_metrics(round: &Round, key: SliceKey) -> Vec<pb::SliceMetric> {
+    let slice = round.assignment.slices.index_of(key);
+    let one = |Metric { name, .. }: &Metric| {
+        let reported = round.metrics.iter().find(|reported| reported.name == *name);
+        pb::SliceMetric {
+            name: name.clone(),
+            value: reported.map_or(0, |it| it.loads[slice].milli()),
+            total: reported.map_or(0, |it| it.loads.iter().copied().sum::<Load>().milli()),
+        }
+    };
+    round.policy.spec.metrics.iter().map(one).collect()
 }
 
 /// Returns an explanation for the web page.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
+use mandoline_core::hints::Hint;
 use mandoline_core::load::Load;
 use mandoline_core::state::Job;
 use mandoline_core::task::{SessionId, Task};
@@ -20,6 +21,7 @@ pub(super) fn job_status(
     measured: &BTreeMap<SessionId, TaskMeasurement>,
     offered: &CallerTotals,
     brake: Option<&ActiveBrake>,
+    hints: Vec<Hint>,
 ) -> pb::JobStatus {
     let mut carried: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
     let mut unserved = 0;
@@ -32,9 +34,11 @@ pub(super) fn job_status(
             *load += assigned.load.share(1, replicas.len() as u128);
         }
     }
-    let task = |(session, task): (&SessionId, &Arc<Task>)| {
+    let task = |((session, task), key_share): ((&SessionId, &Arc<Task>), f64)| {
         let (slices, stored) = carried.get(session).copied().unwrap_or_default();
         let measure = measured.get(session);
+        let metrics =
+            measure.iter().flat_map(|measure| measure.metrics).take(job.spec.metrics.len());
         pb::TaskStatus {
             task: Some(task.as_ref().into()),
             slices,
@@ -43,16 +47,20 @@ pub(super) fn job_status(
             suspect: measure.is_some_and(|measure| measure.suspect),
             avoided_by: measure.map_or(0, |measure| measure.avoided_by as u64),
             too_few_requests: measure.is_some_and(|measure| measure.too_few_requests),
+            key_share: Some(key_share),
+            metrics: metrics.map(Load::milli).collect(),
         }
     };
+    let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
     pb::JobStatus {
+        hints: hints.into_iter().map(hint).collect(),
         deleting: job.deleting,
         spec: Some((&job.spec).into()),
         version: job.version,
         generation: Some(job.assignment.generation.into()),
         slices: job.assignment.slices.count() as u64,
         churn: Some((&job.churn).into()),
-        tasks: job.assignment.tasks.iter().map(task).collect(),
+        tasks: job.assignment.tasks.iter().zip(job.assignment.key_shares()).map(task).collect(),
         unserved,
         frozen: job.frozen,
         pins: job.pins.iter().map(pb::Pin::from).collect(),

@@ -76,7 +76,8 @@ pub(super) async fn get(
     let job = state.job(&name).map_err(|error| refused(&error))?;
     let offered = context.leader.caller_totals().remove(&name).unwrap_or_default();
     let brake = context.leader.brakes().remove(&name);
-    Ok(job_status(job, &context.leader.measurements(name).await, &offered, brake.as_ref()))
+    let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
+    Ok(job_status(job, &context.leader.measurements(name).await, &offered, brake.as_ref(), hints))
 }
 
 /// Lists all jobs.
@@ -94,10 +95,12 @@ pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb:
     let mut jobs = Vec::with_capacity(state.jobs.len());
     let (mut offered, brakes) = (context.leader.caller_totals(), context.leader.brakes());
     let mut measured = context.leader.all_measurements().await;
+    let mut hints = context.leader.hints().await;
     for (name, job) in state.jobs.iter().filter(|(name, _)| sees(caller, name.as_str())) {
         let offered = offered.remove(name).unwrap_or_default();
         let measured = measured.remove(name).unwrap_or_default();
-        jobs.push(job_status(job, &measured, &offered, brakes.get(name)));
+        let hints = hints.remove(name).unwrap_or_default();
+        jobs.push(job_status(job, &measured, &offered, brakes.get(name), hints));
     }
     jobs
 }

@@ -194,7 +194,11 @@ fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, asked: &BalancePoli
         round.costs = (0..count).map(|_| prng.random_range(0..1_000_000)).collect();
     }
     if one_in(prng, 3) {
-        round.metrics.push(MetricLoads { band: Ratio::percent(10), loads: loads(prng) });
+        round.metrics.push(MetricLoads {
+            name: "memory".to_owned(),
+            band: Ratio::percent(10),
+            loads: loads(prng),
+        });
     }
     let mut hot = Vec::new();
     for _ in 0..prng.random_range(0..4_u64) {

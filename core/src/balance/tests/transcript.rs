@@ -83,7 +83,11 @@ pub(in crate::balance) fn round(text: &str) -> Round {
             }
             ["further", band, ref loads @ ..] => {
                 let loads = loads.iter().map(|word| load(word)).collect();
-                round.metrics.push(MetricLoads { band: percent(band), loads });
+                round.metrics.push(MetricLoads {
+                    name: "memory".to_owned(),
+                    band: percent(band),
+                    loads,
+                });
             }
             ["flight", slice, from] => {
                 round

@@ -8,6 +8,7 @@ use crate::key_hash::SliceKey;
 use crate::leader::LeaderEvent;
 use crate::leader::tests::{Scene, kv};
 use crate::load::Load;
+use crate::outlook::Outlook;
 use crate::report::{Report, Size};
 use crate::slice::Slice;
 use crate::spec::{Band, BandOf, JobSpec, Metric, Ratio};
@@ -50,6 +51,10 @@ impl MemoryJob {
         self.lumps.iter().chain([&(Slice::FULL, EVEN)]).map(part).sum()
     }
 
+    fn memory_of(&self, task: SessionId) -> Load {
+        self.slices_of(task).into_iter().map(|slice| self.memory_in(slice)).sum()
+    }
+
     /// Lets rounds pass, and returns the most memory of a task over the mean.
     fn fullest_after(&mut self, rounds: u32) -> f64 {
         let total = Load::from_milli(self.rate * 1_000);
@@ -69,10 +74,7 @@ impl MemoryJob {
             }
             self.scene.pass(5, &[], |slice| load(slice).milli());
         }
-        let held = |task: &SessionId| -> Load {
-            self.slices_of(*task).into_iter().map(|slice| self.memory_in(slice)).sum()
-        };
-        let most = self.tasks.iter().map(held).max().unwrap();
+        let most = self.tasks.iter().map(|task| self.memory_of(*task)).max().unwrap();
         most.units() * 4.0 / self.memory_in(Slice::FULL).units()
     }
 
@@ -123,4 +125,21 @@ fn the_search_for_one_huge_key_ends_and_its_neighbours_leave() {
     let generation = job.scene.state.jobs[&kv()].assignment.generation;
     job.fullest_after(12);
     assert_eq!(job.scene.state.jobs[&kv()].assignment.generation, generation);
+}
+
+#[test]
+fn operators_see_the_memory_of_a_task_and_that_it_is_too_much() {
+    let mut job = MemoryJob::new(true, 0);
+    let key = SliceKey::of(b"tenant");
+    job.lumps = vec![(Slice::group_around(key), EVEN)];
+    job.fullest_after(2);
+    let owner = job.scene.state.jobs[&kv()].assignment.get(key).1.replicas.as_slice()[0].session;
+    let held = job.memory_of(owner);
+    let Scene { state, leader, now, .. } = &mut job.scene;
+    assert_eq!(leader.metrics_of(&kv(), owner)[0].units().round(), held.units().round());
+    let next = leader.next_round(*now, state, &kv()).unwrap();
+    assert_eq!(
+        Outlook::of(&state.jobs[&kv()], key, &next).describe(|_| "t".to_owned()),
+        "it stays for this round, although t has 2.51 times the mean memory, and may have 1.20"
+    );
 }

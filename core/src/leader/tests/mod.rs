@@ -11,6 +11,7 @@ mod plans;
 mod rollouts;
 mod former_slices;
 mod metrics;
+mod hints;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

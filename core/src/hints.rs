@@ -1,0 +1,200 @@
+//! Hints: signs that a job is balanced worse than it could be, each with advice. Unlike an alarm, a hint means no harm
+//! to requests.
+//!
+//! The leader looks at a job every few rounds. A condition becomes a hint once it has held at several looks in a row.
+
+use std::collections::BTreeMap;
+
+use crate::forecast::Forecast;
+use crate::sizes::Sizes;
+use crate::spec::Consistency;
+use crate::state::Job;
+use crate::task::{SessionId, Task, TaskPhase};
+
+/// A condition of a job that has lasted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hint {
+    /// The kind.
+    pub kind: HintKind,
+    /// The condition.
+    pub what: String,
+    /// What to do.
+    pub advice: String,
+}
+
+named_enum! {
+    /// The kind of a hint.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum HintKind {
+        /// A task has far fewer keys than its share, and no hot key explains that.
+        TaskUnderused = "task_underused",
+        /// Many keys move all the time, although the tasks stay the same.
+        KeysKeepMoving = "keys_keep_moving",
+        /// One key has more load than its tasks should carry.
+        KeyTooHot = "key_too_hot",
+        /// No task reports a metric of the spec.
+        MetricMissing = "metric_missing",
+    }
+}
+
+impl HintKind {
+    /// Returns at how many looks in a row the condition must hold. The balancer mends most of them within minutes.
+    const fn looks(self) -> u32 {
+        match self {
+            Self::TaskUnderused | Self::KeysKeepMoving => 4,
+            Self::KeyTooHot => 2,
+            Self::MetricMissing => 1,
+        }
+    }
+}
+
+/// The hints of a job, and the conditions that may become hints.
+#[derive(Clone, Debug, Default)]
+pub struct HintTracker {
+    hints: Vec<Hint>,
+    rounds_since_look: u32,
+    /// At how many looks in a row each condition has held.
+    streaks: BTreeMap<HintKind, u32>,
+    /// The serving tasks and the moved keys at the last look.
+    serving: Vec<SessionId>,
+    moved_keys: u64,
+}
+
+impl HintTracker {
+    /// Counts a round, and looks at the job if that is due.
+    pub fn end_round(&mut self, job: &Job, forecast: &Forecast, sizes: &Sizes) {
+        self.rounds_since_look = (self.rounds_since_look + 1) % LOOK_ROUNDS;
+        if self.rounds_since_look > 0 {
+            return;
+        }
+        let found = [
+            underused_task(job, forecast),
+            self.moving_keys(job),
+            too_hot_key(job, forecast),
+            missing_metric(job, sizes),
+        ];
+        let before = std::mem::take(&mut self.streaks);
+        self.hints.clear();
+        for hint in found.into_iter().flatten() {
+            let streak = before.get(&hint.kind).map_or(1, |streak| streak.saturating_add(1));
+            self.streaks.insert(hint.kind, streak);
+            if streak >= hint.kind.looks() {
+                self.hints.push(hint);
+            }
+        }
+    }
+
+    /// Returns the hints as of the last look.
+    pub fn hints(&self) -> &[Hint] {
+        &self.hints
+    }
+
+    fn moving_keys(&mut self, job: &Job) -> Option<Hint> {
+        let serving = job.assignment.serving_tasks().map(|task| task.session).collect();
+        let has_same_tasks = std::mem::replace(&mut self.serving, serving) == self.serving;
+        let before = std::mem::replace(&mut self.moved_keys, job.churn.keys);
+        let moved = job.churn.keys.saturating_sub(before) as f64 / 1e6;
+        (has_same_tasks && moved > MOVING_ABOVE).then(|| Hint {
+            kind: HintKind::KeysKeepMoving,
+            what: format!(
+                "{:.0} % of the keys moved in {LOOK_ROUNDS} rounds, although the tasks stay the same",
+                moved * 100.0
+            ),
+            advice: format!(
+                "`mandoline moves {}` shows the reasons. If load comes in waves, widen `band` or raise `balance_every` in the job's spec",
+                job.spec.name
+            ),
+        })
+    }
+}
+
+fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
+    let (capacity, mean_load) = capacity_and_mean_load(job, forecast);
+    let shares = job.assignment.key_shares();
+    let mean_keys = shares.iter().sum::<f64>() / capacity;
+    let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
+    let is_busy = |task: &Task| {
+        forecast.load_of_task(task.session).units() > BUSY_ABOVE * mean_load * size(task)
+    };
+    let tasks = job.assignment.tasks.values().zip(shares);
+    let (task, keys) = tasks
+        .filter(|(task, keys)| *keys < UNDERUSED_BELOW * mean_keys * size(task))
+        .filter(|(task, _)| task.phase == TaskPhase::Serving && !is_keeper(task) && !is_busy(task))
+        .min_by(|(_, one), (_, other)| one.total_cmp(other))?;
+    let (name, due) = (&task.info.name, mean_keys * size(task));
+    Some(Hint {
+        kind: HintKind::TaskUnderused,
+        what: format!(
+            "{name} has {:.0} % of the keys, and its share is {:.0} %",
+            keys * 100.0,
+            due * 100.0
+        ),
+        advice: format!(
+            "`mandoline explain {} ANY_KEY` says if balancing is held. Pins, `homes`, `metrics` and a small `churn_budget` can also keep keys from a task",
+            job.spec.name
+        ),
+    })
+}
+
+fn too_hot_key(job: &Job, forecast: &Forecast) -> Option<Hint> {
+    let assignment = &job.assignment;
+    let is_telling = assignment.tasks.keys().any(|task| !forecast.has_too_few_requests(*task));
+    if job.spec.spill.is_some() || forecast.is_idle() || !is_telling {
+        return None;
+    }
+    let (_, mean_load) = capacity_and_mean_load(job, forecast);
+    let keys = assignment.slices.iter().filter(|(slice, _)| slice.width() == 1);
+    let loads = keys.filter_map(|(slice, assigned)| {
+        let tasks = assigned.replicas.as_slice().iter().map(|it| &assignment.tasks[&it.session]);
+        let due = mean_load * tasks.map(|task| size(task)).sum::<f64>();
+        (due > 0.0).then(|| (slice.first(), forecast.load_of(slice).units() / due))
+    });
+    let (key, times) = loads.max_by(|(_, one), (_, other)| one.total_cmp(other))?;
+    let remedy = match job.spec.consistency {
+        Consistency::Exclusive => {
+            "A key has one owner, so split it in the application, or pin it to a larger task"
+        }
+        Consistency::Affinity => {
+            "If several tasks may serve a key, set `replicas: {min: 1, max: all}` in the job's spec"
+        }
+    };
+    (times > TOO_HOT_ABOVE).then(|| Hint {
+        kind: HintKind::KeyTooHot,
+        what: format!("the key @{key} alone gives its task {times:.1} times the mean load"),
+        advice: format!("`mandoline hot {}` shows the key. {remedy}", job.spec.name),
+    })
+}
+
+fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
+    let metrics = job.spec.metrics.iter().enumerate();
+    let missing = metrics.filter(|(place, _)| !sizes.has_values(*place));
+    let names: Vec<&str> = missing.map(|(_, metric)| metric.name.as_str()).collect();
+    (!names.is_empty() && !job.assignment.tasks.is_empty()).then(|| Hint {
+        kind: HintKind::MetricMissing,
+        what: format!("no task reports a value for {}, so that is not balanced", names.join(", ")),
+        advice: "report it with `Builder::meter` of the Rust library, or remove it from `metrics` in the job's spec. An agent cannot report metrics".to_owned(),
+    })
+}
+
+/// Returns the capacity of all serving tasks, and the load of an ordinary task if load were even.
+fn capacity_and_mean_load(job: &Job, forecast: &Forecast) -> (f64, f64) {
+    let capacity: f64 = job.assignment.serving_tasks().map(size).sum();
+    let loads = job.assignment.tasks.keys().map(|task| forecast.load_of_task(*task).units());
+    (capacity, loads.sum::<f64>() / capacity)
+}
+
+/// Returns a task's capacity as a multiple of an ordinary task.
+fn size(task: &Task) -> f64 {
+    f64::from(task.info.capacity.thousandths()) / 1_000.0
+}
+
+/// The rounds between two looks: a minute by default. A look reads all slices.
+const LOOK_ROUNDS: u32 = 6;
+/// The share of its keys below which a task is underused. The balancer keeps tasks within a quarter of a share.
+const UNDERUSED_BELOW: f64 = 0.5;
+/// A task with this much of the mean load has few keys because they are hot.
+const BUSY_ABOVE: f64 = 0.9;
+/// The share of all keys that may move between two looks. Load that comes in waves moves up to 8 %.
+const MOVING_ABOVE: f64 = 0.1;
+/// The load of one key, over the mean of its tasks, above which moving other keys away cannot make the load even.
+const TOO_HOT_ABOVE: f64 = 1.25;
