@@ -1,5 +1,6 @@
 //! Records the load of each job over keys and time while this node leads. A new leader begins anew.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -8,10 +9,12 @@ use mandoline_core::leader::NextRound;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::slice::Slice;
+use mandoline_core::spec::Ratio;
 use mandoline_core::state::Job;
+use mandoline_core::task::SessionId;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::leader_loop::LeaderHandle;
+use crate::leader_loop::{LeaderHandle, TaskMeasurement};
 use crate::raft::Consensus;
 use crate::wall_clock::wall_time;
 
@@ -47,8 +50,9 @@ impl HeatRecorder {
             for (name, job) in &state.jobs {
                 let next = leader.next_round(name.clone()).await;
                 let slices = slice_loads(job, next.as_deref());
+                let busiest = busiest(job, &leader.measurements(name.clone()).await);
                 let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-                maps.record(name, minute, &slices);
+                maps.record(name, minute, &slices, busiest);
             }
             let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             maps.retain(|job| state.jobs.contains_key(job));
@@ -59,6 +63,18 @@ impl HeatRecorder {
     pub fn columns_after(&self, job: &JobName, minute: u64) -> Vec<HeatColumn> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).columns_after(job, minute)
     }
+}
+
+/// Returns the load of the busiest task over the mean, both relative to capacity. Too few requests give none.
+pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
+    let (mut load, mut capacity, mut most) = (0.0, 0.0, 0.0_f64);
+    for (session, task) in &job.assignment.tasks {
+        let own = measured.get(session).map_or(0.0, |it| it.load.units());
+        let size = f64::from(task.info.capacity.thousandths());
+        (load, capacity, most) = (load + own, capacity + size, most.max(own / size));
+    }
+    let is_telling = load > 0.0 && measured.values().any(|task| !task.too_few_requests);
+    is_telling.then(|| Ratio::from_millionths((most * capacity / load * 1e6) as u32))
 }
 
 /// Returns the load of each slice, as the leader forecasts it. Without a forecast, returns the stored loads.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::load::Load;
 use crate::name::JobName;
 use crate::slice::Slice;
+use crate::spec::Ratio;
 
 /// The most ranges of a map.
 pub const HEAT_RANGES: usize = 256;
@@ -25,6 +26,8 @@ const CELL_SCALE: f64 = 1_400.0;
 pub struct HeatColumn {
     /// The minute since 1970.
     pub minute: u64,
+    /// The load of the busiest task over the mean, unless the load says too little.
+    pub busiest: Option<Ratio>,
     cells: Box<[u16]>,
 }
 
@@ -60,14 +63,20 @@ impl Default for HeatMaps {
 
 impl HeatMaps {
     /// Adds the load of each slice in this minute, and forgets what is older than the map is long.
-    pub fn record(&mut self, job: &JobName, minute: u64, slices: &[(Slice, Load)]) {
+    pub fn record(
+        &mut self,
+        job: &JobName,
+        minute: u64,
+        slices: &[(Slice, Load)],
+        busiest: Option<Ratio>,
+    ) {
         let map = self.maps.entry(job.clone()).or_default();
         let loads = by_range(slices, self.ranges);
         let cells = loads.into_iter().map(|load| encode(load.milli())).collect();
         if map.back().is_some_and(|last| last.minute >= minute) {
             return;
         }
-        map.push_back(HeatColumn { minute, cells });
+        map.push_back(HeatColumn { minute, busiest, cells });
         let oldest = minute.saturating_sub(HEAT_MINUTES as u64 - 1);
         map.retain(|column| column.minute >= oldest);
         let ranges = ranges_for(self.maps.len());
@@ -167,14 +176,14 @@ mod tests {
         let (mut maps, job) = (HeatMaps::default(), "kv".parse().unwrap());
         let all = [(slice(0, u64::MAX), units(256))];
         for minute in [1_000, 1_000, 1_001, 1_005] {
-            maps.record(&job, minute, &all);
+            maps.record(&job, minute, &all, None);
         }
         let minutes = |maps: &HeatMaps, after| {
             maps.columns_after(&job, after).iter().map(|it| it.minute).collect::<Vec<_>>()
         };
         assert_eq!(minutes(&maps, 0), [1_000, 1_001, 1_005]);
         assert_eq!(minutes(&maps, 1_001), [1_005]);
-        maps.record(&job, 1_360, &all);
+        maps.record(&job, 1_360, &all, None);
         assert_eq!(minutes(&maps, 0), [1_001, 1_005, 1_360]);
         maps.retain(|_| false);
         assert_eq!(minutes(&maps, 0), Vec::<u64>::new());
@@ -186,7 +195,7 @@ mod tests {
         let mut maps = HeatMaps::default();
         let all = [(slice(0, u64::MAX), units(256))];
         for number in 0..365 {
-            maps.record(&format!("j{number}").parse().unwrap(), 7, &all);
+            maps.record(&format!("j{number}").parse().unwrap(), 7, &all, None);
         }
         let columns = maps.columns_after(&"j0".parse().unwrap(), 0);
         let loads: Vec<_> = columns[0].loads().map(|load| load.units().round() as u64).collect();

@@ -202,3 +202,24 @@ fn a_certificate_that_expires_is_an_alarm() {
     let alarm = raised_with(&client, "certificate_expires", &access);
     assert!(alarm["what"].as_str().unwrap().contains("expires in "), "{alarm}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hint_is_shown_everywhere_and_fails_no_check() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    let metrics = vec![pb::Metric { name: "memory".to_owned(), band: 200_000 }];
+    let spec = pb::JobSpec { metrics, balance_every_ms: 500, ..kv() };
+    cluster.apply(&spec, PATIENCE).await.unwrap();
+    let _task = cluster.start_task("kv-0").unwrap();
+    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    let assigner = cluster.addresses()[0].to_string();
+    let command = |name| run(&[name, "--assigners", &assigner]);
+    let hint = "hint metric_missing: job kv: no task reports a value above zero for memory";
+    until("a check that passes with the hint", || {
+        let check = command("check");
+        (check.status.success() && text(&check.stdout).contains(hint)).then_some(())
+    });
+    let status = text(&command("status").stdout);
+    assert!(status.contains(hint) && status.contains(" 100.0  memory=0.0\n"), "{status}");
+    let page = page_data(cluster.nodes[0].client, "kv").unwrap();
+    assert_eq!(page["data"]["job"]["hints"][0]["name"], "metric_missing");
+}

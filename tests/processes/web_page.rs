@@ -43,7 +43,8 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     let browser = Browser::start(BrowserKind::Chromium);
     let dark = Browser::start(BrowserKind::DarkChromium);
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    // The leader knows the busiest task only after a round.
+    cluster.apply(&pb::JobSpec { balance_every_ms: 2_000, ..kv() }, PATIENCE).await.unwrap();
     let _tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
     cluster.served("kv", 2, PATIENCE).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -70,6 +71,10 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
         browser.run("document.querySelector('td a').click()");
         until_shown(browser, "Load of the tasks");
         until_true(browser, "the heat map", IS_DRAWN);
+        until_shown(browser, "has the least");
+        until_shown(browser, "The keys with the most load");
+        let has_history = "return document.querySelector('.busiest').checkVisibility()";
+        until_true(browser, "the busiest task over time", has_history);
         assert_eq!(browser.barriers(), Vec::<String>::new(), "the job");
         assert_eq!(browser.title(), "kv - Mandoline");
     }

@@ -9,12 +9,15 @@ use futures_util::future::join_all;
 use mandoline_core::balance::{RoundPreview, preview};
 use mandoline_core::generation::Generation;
 use mandoline_core::heat_map::{HEAT_RANGES, by_range};
+use mandoline_core::hints::Hint;
+use mandoline_core::hot_keys::HotRange;
 use mandoline_core::leader::NextRound;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::{Pause, PausePhase};
 use mandoline_core::plan::{Move, Reason};
 use mandoline_core::slice::Slice;
+use mandoline_core::spec::Ratio;
 use mandoline_core::state::{ClusterState, CommandError, Job, PastMove};
 use mandoline_core::task::{SessionId, TaskPhase};
 use mandoline_distributor::caller::Caller;
@@ -32,7 +35,7 @@ use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
 use crate::api::admin::page_cache::PageAnswer;
 use crate::api::admin::rights::sees;
 use crate::api::admin::statuses::refused;
-use crate::heat_recorder::slice_loads;
+use crate::heat_recorder::{busiest, slice_loads};
 use crate::leader_loop::TaskMeasurement;
 use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
@@ -45,6 +48,8 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const TASKS_SHOWN: usize = 50;
 const ROUNDS_SHOWN: usize = 20;
 const MOVES_SHOWN: usize = 50;
+/// The rows of the table of hot keys.
+const HOT_SHOWN: usize = 10;
 /// The points of the curve with the load of all tasks.
 const CURVE_POINTS: usize = 200;
 
@@ -105,13 +110,17 @@ async fn own_data(
         let name = job_name(job)?;
         let next = context.leader.next_round(name.clone()).await;
         let measured = context.leader.measurements(name.clone()).await;
+        let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
+        let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
         let columns = context.heat.columns_after(&name, heat_after);
         let cells = |loads: &mut dyn Iterator<Item = Load>| -> Value {
             loads.map(|load| round(load.units())).collect()
         };
         let heat: Value = columns
             .iter()
-            .map(|column| json!([column.minute, cells(&mut column.loads())]))
+            .map(|column| {
+                json!([column.minute, cells(&mut column.loads()), column.busiest.map(times)])
+            })
             .collect();
         // Planning and sorting may take milliseconds, and heartbeats run beside this.
         let described = spawn_blocking(move || {
@@ -120,6 +129,9 @@ async fn own_data(
             let loads = by_range(&slices, HEAT_RANGES);
             let mut page = describe(job, next.as_deref(), &measured, &slices);
             page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
+            page["busiest_now"] = busiest(job, &measured).map(times).into();
+            page["hot"] = hot_keys(job, &hottest);
+            page["hints"] = hints.iter().map(hint).collect();
             Ok::<_, CommandError>(page)
         });
         let described = described.await.map_err(|_| Status::internal("the planner panicked"))?;
@@ -218,6 +230,32 @@ fn pause(pause: &Pause) -> Value {
     })
 }
 
+fn hint(hint: &Hint) -> Value {
+    json!({ "name": hint.kind.to_string(), "what": hint.what, "advice": hint.advice })
+}
+
+/// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.
+fn hot_keys(job: &Job, (hottest, total): &(Vec<HotRange>, Load)) -> Value {
+    let row = |hot: &HotRange| {
+        let key = match &hot.text {
+            Some(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
+            None if hot.slice.width() == 1 => format!("@{}", hot.slice.first()),
+            None if hot.slice == Slice::group_around(hot.slice.first()) => {
+                format!("group {}", hot.slice)
+            }
+            None => return None,
+        };
+        let tasks = hot.tasks.iter().filter_map(|session| job.assignment.tasks.get(session));
+        Some(json!({
+            "key": key,
+            "load": round(hot.load.units()),
+            "share": round(hot.load.milli() as f64 / total.milli().max(1) as f64),
+            "tasks": tasks.map(|task| task.info.name.as_str()).collect::<Value>(),
+        }))
+    };
+    hottest.iter().filter_map(row).collect()
+}
+
 fn unserved(job: &Job) -> usize {
     let slices = job.assignment.slices.iter();
     slices.filter(|(_, assigned)| assigned.replicas.as_slice().is_empty()).count()
@@ -237,6 +275,8 @@ fn describe(
             *counts.entry(replica.session).or_default() += 1;
         }
     }
+    let key_shares: BTreeMap<&SessionId, f64> =
+        tasks.keys().zip(job.assignment.key_shares()).collect();
     let round_ahead = next.and_then(|next| next.round.as_ref());
     let planned = round_ahead.map(preview);
     // The loads before the round are the reason for its moves. Without moves, they stay as they are.
@@ -246,7 +286,7 @@ fn describe(
     let before = before.as_ref().or(planned.as_ref());
     let of_mean = |session: SessionId| {
         let task = before.and_then(|before| before.task(session));
-        task.map_or(0.0, |task| f64::from(task.of_mean.millionths()) / 1e6)
+        task.map_or(0.0, |task| times(task.of_mean))
     };
     let mut order: Vec<(f64, SessionId)> = tasks.keys().map(|it| (of_mean(*it), *it)).collect();
     order.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -259,6 +299,7 @@ fn describe(
             "name": task.info.name.as_str(),
             "address": task.info.address.as_str(),
             "slices": counts.get(session).copied().unwrap_or_default(),
+            "keys": round(key_shares[session]),
             "load": known.map(|known| round(known.load.units())),
             "of_mean": planned.as_ref().map(|_| round(*ratio)),
             "draining": task.phase == TaskPhase::Draining,
@@ -279,9 +320,10 @@ fn describe(
         "hold": next.and_then(|next| next.hold).map(|hold| hold.to_string()),
         "next_moves": planned.as_ref().map(|_| moves),
         "next_reasons": planned.as_ref().zip(before).map(|(planned, before)| next_reasons(job, planned, before)),
-        "ceiling": planned.as_ref().map(|planned| f64::from(planned.ceiling.millionths()) / 1e6),
+        "ceiling": planned.as_ref().map(|planned| times(planned.ceiling)),
         "curve": (0..points).map(point).collect::<Value>(),
         "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
+        "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
         "moves": job.history.iter().rev().take(MOVES_SHOWN).map(|it| past_move(job, it)).collect::<Value>(),
         "rounds": past_rounds(job),
         "move_marks": move_marks(job),
@@ -369,6 +411,10 @@ fn move_marks(job: &Job) -> Value {
     marks.into_iter().map(|((minute, reason), count)| json!([minute, reason, count])).collect()
 }
 
+fn times(ratio: Ratio) -> f64 {
+    f64::from(ratio.millionths()) / 1e6
+}
+
 /// Rounds a number to three digits after the point, to keep the page's data short.
 pub(super) fn round(value: f64) -> f64 {
     (value * 1e3).round() / 1e3
@@ -415,6 +461,8 @@ mod tests {
         let busiest = &page["busiest"][0];
         assert_eq!(busiest["name"], "kv-1");
         assert!(busiest["of_mean"].as_f64() > page["ceiling"].as_f64(), "{busiest}");
+        assert!((0.3..0.36).contains(&busiest["keys"].as_f64().unwrap()), "{busiest}");
+        assert!(page["idlest"]["of_mean"].as_f64() < Some(0.7), "{page}");
         assert!(page["next_moves"].as_u64() > Some(0));
         assert_eq!(page["next_reasons"], json!([["load", page["next_moves"]]]));
         // The first plan is one round, however many slices it placed.

@@ -1,4 +1,4 @@
-// The drawings: load over keys and time, moves over time, and the load of the tasks against their limit.
+// The drawings: load over keys and time, moves and the busiest task over time, and the load of the tasks.
 
 import { minuteText, number, printable } from "./elements.js";
 
@@ -307,6 +307,32 @@ export function drawMarks(canvas, marks, reasons, { start, length }) {
     tops.set(minute, top);
     context.fillStyle = reasonColour(reasons, reason);
     context.fillRect(LEFT + ((minute - start) / length) * wide, top, Math.max(wide / length - 1, 2), high);
+  }
+}
+
+/** Draws the load of the busiest task over the mean, for each minute that has one.
+ * @param {HTMLCanvasElement} canvas
+ * @param {Map<number, number>} ratios
+ * @param {{start: number, length: number}} axis
+ */
+export function drawBusiest(canvas, ratios, axis) {
+  const drawing = begin(canvas);
+  if (!drawing) return;
+  const { context, width, height, style } = drawing;
+  const [wide, high] = [width - LEFT, height - BOTTOM];
+  // Small differences should look small.
+  const most = Math.max(...ratios.values(), 1.5);
+  context.fillText(`${Math.round(most * 100)} %`, LEFT - 40, 11);
+  context.fillText("100 %", LEFT - 40, high);
+  nameAxis(context, "busiest task", high);
+  drawTimes(context, axis, wide, height - 5);
+  context.fillStyle = style.getPropertyValue("--gap");
+  context.fillRect(LEFT, high - 1, wide, 1);
+  context.fillStyle = style.getPropertyValue("--accent");
+  for (const [minute, ratio] of ratios) {
+    const tall = Math.max(((ratio - 1) / (most - 1)) * high, 2);
+    const x = LEFT + ((minute - axis.start) / axis.length) * wide;
+    context.fillRect(x, high - tall, Math.max(wide / axis.length - 1, 1), tall);
   }
 }
 

@@ -1,6 +1,6 @@
 // A job: its load over keys and time, its tasks and moves, and the search for a key.
 
-import { drawCurve, drawMarks, HeatMap, reasonColour } from "./charts.js";
+import { drawBusiest, drawCurve, drawMarks, HeatMap, reasonColour } from "./charts.js";
 import { ask, reason } from "./connection.js";
 import { element, length, minuteText, number, orUnknown, section, setText, Table } from "./elements.js";
 import { inWords, listReasons, moveTable, RoundList, slices } from "./moves.js";
@@ -84,12 +84,21 @@ export class JobView {
     this.legend = element("ul", { class: "legend" });
     this.curve = element("canvas", { class: "curve", role: "img" });
     this.band = element("p");
-    this.tasks = new Table("Busiest tasks", ["Task", "State", "Of the mean#", "Load per second#", "Slices#"]);
+    this.tasks = new Table("Busiest tasks", ["Task", "State", "Of the mean#", "Load per second#", "Keys#", "Slices#"]);
+    this.busiest = element("canvas", { class: "busiest", role: "img" });
+    /** The load of the busiest task over the mean, by minute.
+     * @type {Map<number, number>} */
+    this.busiestByMinute = new Map();
+    this.hot = new Table("The keys with the most load", ["Key", "Of the load#", "Load per second#", "Tasks"]);
+    this.hotSection = section("Hot keys", { class: "wide", hidden: "" }, this.hot.element);
+    this.hints = element("ul");
+    this.hintSection = section("Hints", { class: "wide", hidden: "" }, this.hints);
     this.rounds = new RoundList(name);
     this.elements = [
       element("h1", {}, `Job ${name}`),
       this.facts,
       this.alarms.element,
+      this.hintSection,
       this.search.element,
       section(
         "Load over keys and time",
@@ -100,7 +109,8 @@ export class JobView {
         this.marks,
         this.legend,
       ),
-      section("Load of the tasks", { class: "wide" }, this.curve, this.band, this.tasks.element),
+      section("Load of the tasks", { class: "wide" }, this.curve, this.band, this.busiest, this.tasks.element),
+      this.hotSection,
       this.rounds.element,
     ];
     new ResizeObserver(() => this.#draw()).observe(canvas);
@@ -123,13 +133,43 @@ export class JobView {
       job.busiest.map((task) => [
         task.name,
         taskState(task),
-        task.of_mean === null ? "unknown" : `${number(task.of_mean * 100)} %`,
+        task.of_mean === null ? "unknown" : percent(task.of_mean),
         orUnknown(task.load),
+        task.keys === undefined ? "unknown" : percent(task.keys),
         number(task.slices),
       ]),
     );
+    const hot = job.hot ?? [];
+    this.hotSection.hidden = hot.length === 0;
+    this.hot.update(hot.map(({ key, share, load, tasks }) => [key, percent(share), number(load), tasks.join(", ")]));
+    this.#updateHints(job.hints ?? []);
+    this.#updateBusiest(job, this.minute);
     this.rounds.update(job.rounds ?? [], job.moves);
     this.#draw();
+  }
+
+  /** @param {import("./connection.js").Hint[]} hints */
+  #updateHints(hints) {
+    this.hintSection.hidden = hints.length === 0;
+    while (this.hints.children.length > hints.length) this.hints.lastElementChild?.remove();
+    for (const [index, { name, what, advice }] of hints.entries()) {
+      const item = this.hints.children[index] ?? this.hints.appendChild(element("li"));
+      setText(item, `${name}: ${what}. What to do: ${advice}`);
+    }
+  }
+
+  /**
+   * @param {import("./connection.js").Job} job
+   * @param {number} now
+   */
+  #updateBusiest(job, now) {
+    const ratios = this.busiestByMinute;
+    for (const [minute, , ratio] of job.heat) if (ratio) ratios.set(minute, ratio);
+    if (job.busiest_now) ratios.set(now, job.busiest_now);
+    for (const minute of ratios.keys()) if (minute < this.heat.axis.start) ratios.delete(minute);
+    this.busiest.hidden = ratios.size === 0;
+    const most = percent(Math.max(...ratios.values(), 1));
+    this.busiest.setAttribute("aria-label", `The busiest task over time, with at most ${most} of the mean load`);
   }
 
   /** Says what the colours mean, and why a part has none. */
@@ -166,7 +206,8 @@ export class JobView {
     const mean = job.load === 0 ? "mean" : "mean load";
     const limit = job.ceiling === null ? "" : ` A task above ${number(job.ceiling * 100)} % gives slices away.`;
     const hold = job.hold ? ` Load is not evened out: ${job.hold}.` : "";
-    setText(this.band, `${busiest} has ${number(most * 100)} % of the ${mean}.${limit}${hold}${nextRound(job)}`);
+    const idlest = job.idlest ? ` ${job.idlest.name} has the least, ${percent(job.idlest.of_mean ?? 0)}.` : "";
+    setText(this.band, `${busiest} has ${percent(most)} of the ${mean}.${idlest}${limit}${hold}${nextRound(job)}`);
     this.curve.setAttribute("aria-label", `Load of ${job.tasks} tasks, from ${number(most * 100)} % of the mean`);
   }
 
@@ -176,6 +217,7 @@ export class JobView {
     const marks = this.job.move_marks;
     const reasons = [...new Set(marks.map(([, reason]) => reason))].sort();
     drawMarks(this.marks, marks, reasons, this.heat.axis);
+    drawBusiest(this.busiest, this.busiestByMinute, this.heat.axis);
     drawCurve(this.curve, this.job.curve, this.job.ceiling);
     if (this.legend.dataset.reasons === reasons.join()) return;
     this.legend.dataset.reasons = reasons.join();
@@ -184,6 +226,9 @@ export class JobView {
     );
   }
 }
+
+/** @param {number} share */
+const percent = (share) => `${number(share * 100)} %`;
 
 /** @param {import("./connection.js").Job} job */
 function nextRound({ hold, next_moves: moves, next_reasons: reasons }) {
