@@ -105,6 +105,17 @@ fn proxy_fails_no_request() {
 }
 
 #[test]
+#[ignore = "needs nginx and HAProxy"]
+fn caches_have_hits_behind_each_balancer() {
+    let found = bench("caches --phase 2s --step 100ms --capacity 20 --load zipf:0.99,keys=20");
+    let trials = found["trials"].as_array().unwrap();
+    assert_eq!(trials.len(), 12, "{found}");
+    for trial in trials {
+        assert!(trial["hit_percent"].as_f64() > Some(0.0), "{trial}");
+    }
+}
+
+#[test]
 fn flood_leaves_memory_bounded_and_other_clients_served() {
     let positive = ["/asked", "/floods/h1_bad_heads/ended"];
     let found = check("flood --rounds 1 --window-ms 150", &["/failed"], &positive);

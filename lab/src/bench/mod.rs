@@ -17,6 +17,7 @@ mod same_owner;
 mod backhaul;
 mod stub;
 mod proxy;
+mod caches;
 mod flood;
 mod limits;
 mod overload;
@@ -52,6 +53,7 @@ enum BenchCommand {
     Proxy(proxy::ProxyBenchArgs),
     #[command(hide = true)]
     Origin(proxy::origin::OriginArgs),
+    Caches(caches::CachesArgs),
     Flood(flood::FloodArgs),
     Limits(limits::LimitsArgs),
     Overload(overload::OverloadArgs),
@@ -81,6 +83,7 @@ async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
         BenchCommand::Stub(args) => stub::run(args).await,
         BenchCommand::Proxy(args) => proxy::run(args).await,
         BenchCommand::Origin(args) => proxy::origin::run(args).await,
+        BenchCommand::Caches(args) => caches::run(args).await,
         BenchCommand::Flood(args) => flood::run(args).await,
         BenchCommand::Limits(args) => limits::run(args).await,
         BenchCommand::Overload(args) => overload::run(args).await,

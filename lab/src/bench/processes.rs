@@ -25,6 +25,10 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
+/// The paths of Debian's packages, since /usr/sbin is not on every user's PATH.
+pub(crate) const NGINX: &str = "/usr/sbin/nginx";
+pub(crate) const HAPROXY: &str = "/usr/sbin/haproxy";
+
 /// A process of the binary under test. Dropping it kills it.
 #[derive(Debug)]
 pub(crate) struct Process {

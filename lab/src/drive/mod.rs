@@ -9,7 +9,7 @@
 //! that of the recording.
 
 pub(crate) mod histogram;
-mod client;
+pub(crate) mod client;
 pub(crate) mod run_stats;
 mod feed;
 

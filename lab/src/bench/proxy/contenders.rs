@@ -12,7 +12,7 @@ use mandoline_core::user_error::UserError;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-use crate::bench::processes::{Process, free_port, is_ready};
+use crate::bench::processes::{HAPROXY, NGINX, Process, free_port, is_ready};
 use crate::bench::proxy::cpu::{LOAD_CORE, PROXY_CORE, on_core};
 use crate::bench::proxy::load::{self, LoadKind};
 
@@ -167,7 +167,6 @@ enum ProxyProgram {
 pub(crate) fn check(contenders: &[ProxyContender]) -> Result<(), UserError> {
     let has = |kind| contenders.iter().any(|one| one.program() == kind);
     let lua = contenders.contains(&ProxyContender::NginxLua);
-    // Checks the paths of Debian's packages, since /usr/sbin is not on every user's PATH.
     let needs = [
         (has(ProxyProgram::Nginx), NGINX, "nginx-light"),
         (lua, LUA_MODULE, "libnginx-mod-http-lua"),
@@ -282,8 +281,6 @@ impl ContenderSetup {
 
 /// The length of the list of networks.
 const NETWORKS: u32 = 1_000_000;
-const NGINX: &str = "/usr/sbin/nginx";
-const HAPROXY: &str = "/usr/sbin/haproxy";
 const LUA_MODULE: &str = "/usr/lib/nginx/modules/ngx_http_lua_module.so";
 /// A start takes a moment. After this time something is wrong.
 const START_WITHIN: Duration = Duration::from_secs(30);
