@@ -145,6 +145,11 @@ impl Round {
         (self.too_few_requests || self.idle) && !self.fresh
     }
 
+    /// Returns true if load does not even keep a slice from moving for a metric. One idle round is not enough for that.
+    pub const fn lacks_load(&self) -> bool {
+        self.too_few_requests && !self.fresh
+    }
+
     /// Restricts the round to emergencies: nothing moves to even out load.
     #[must_use]
     pub fn emergencies_only(mut self) -> Self {

@@ -13,8 +13,9 @@ use crate::plan::Reason;
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
 /// other.
 pub(super) fn shed(draft: &mut Draft<'_>) {
-    for meter in draft.first_trusted_meter()..draft.meters.len() {
-        if draft.round.distrusts_load() {
+    let first = if draft.round.distrusts_load() { LOAD + 1 } else { LOAD };
+    for meter in first..draft.meters.len() {
+        if draft.round.lacks_load() {
             draft.budget_by(meter);
         }
         relieve(draft, meter);
@@ -45,7 +46,9 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
             return;
         };
         give(draft, meter, hot);
-        if draft.meters[meter].pressure(hot) > limit && !displace(draft, meter, hot, &mut solid) {
+        // The taker of a displaced part must make room. For a metric the load often forbids that.
+        let is_over = draft.meters[meter].pressure(hot) > limit;
+        if is_over && (meter != LOAD || !displace(draft, hot, &mut solid)) {
             stuck.insert(hot);
         }
     }
@@ -141,32 +144,32 @@ fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: u32) {
 ///
 /// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot be split. Returns
 /// false if no move helps. `known` is that load of each holder, computed on first use and kept up to date.
-fn displace(draft: &mut Draft<'_>, meter: usize, hot: u32, known: &mut Option<Vec<u64>>) -> bool {
-    let limits = draft.meters[meter].limits;
-    let excess = draft.meters[meter].above(hot, limits.give_to);
+fn displace(draft: &mut Draft<'_>, hot: u32, known: &mut Option<Vec<u64>>) -> bool {
+    let limits = draft.meters[LOAD].limits;
+    let excess = draft.meters[LOAD].above(hot, limits.give_to);
     let mut candidates: Vec<(u64, u32)> = draft
         .replicas
         .parts_of(hot)
         .into_iter()
         .filter(|part| is_solid(draft, *part) && !draft.fixed.has(*part))
-        .map(|part| (draft.share(meter, part), part))
-        .filter(|(share, part)| *share > 0 && draft.budget.left() >= draft.price(*part))
+        .map(|part| (draft.share(LOAD, part), part))
+        .filter(|(share, _)| (1..=draft.budget.left()).contains(share))
         .collect();
     if candidates.is_empty() {
         return false;
     }
-    let solid = known.get_or_insert_with(|| solid(draft, meter));
+    let solid = known.get_or_insert_with(|| solid(draft));
     candidates.sort_unstable();
     // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest down.
     let enough = candidates.partition_point(|(share, _)| *share < excess - excess / 10);
     candidates[..enough].reverse();
     candidates.rotate_left(enough);
     for (share, part) in candidates {
-        let held = draft.meters[meter].held(hot);
+        let held = draft.meters[LOAD].held(hot);
         // The part must be better off there than here, and the taker must be able to make room for it.
         let fits = |holder: u32| {
             let after = solid[holder as usize] + share;
-            let room = draft.meters[meter].weight_at(holder, limits.give_to);
+            let room = draft.meters[LOAD].weight_at(holder, limits.give_to);
             holder != hot
                 && draft.holders[holder].serving
                 && (after <= room || after < held)
@@ -176,7 +179,7 @@ fn displace(draft: &mut Draft<'_>, meter: usize, hot: u32, known: &mut Option<Ve
             .holders
             .all()
             .filter(|holder| fits(*holder))
-            .min_by_key(|to| (solid[*to as usize], draft.meters[meter].pressure(*to), *to));
+            .min_by_key(|to| (solid[*to as usize], draft.meters[LOAD].pressure(*to), *to));
         if let Some(to) = to {
             solid[hot as usize] = solid[hot as usize].saturating_sub(share);
             solid[to as usize] += share;
@@ -192,11 +195,11 @@ fn is_solid(draft: &Draft<'_>, part: u32) -> bool {
 }
 
 /// Sums the load of each holder that cannot be split: single keys, and replicas of slices with several holders.
-fn solid(draft: &Draft<'_>, meter: usize) -> Vec<u64> {
+fn solid(draft: &Draft<'_>) -> Vec<u64> {
     let mut solid = vec![0; draft.holders.count()];
     for part in draft.slices.all() {
-        if draft.meters[meter].weight(part) > 0 && is_solid(draft, part) {
-            let share = draft.share(meter, part);
+        if draft.meters[LOAD].weight(part) > 0 && is_solid(draft, part) {
+            let share = draft.share(LOAD, part);
             for holder in draft.replicas.of(part) {
                 solid[*holder as usize] += share;
             }

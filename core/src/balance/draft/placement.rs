@@ -27,11 +27,6 @@ impl Draft<'_> {
         })
     }
 
-    /// Returns the first meter that may cause or prevent a move. The job's load may not, while it is distrusted.
-    pub(crate) const fn first_trusted_meter(&self) -> usize {
-        if self.round.distrusts_load() { LOAD + 1 } else { LOAD }
-    }
-
     /// Returns the home region of a part.
     fn home_of(&self, part: u32) -> Option<&str> {
         let homes = &self.round.policy.spec.homes;
@@ -58,7 +53,7 @@ impl Draft<'_> {
         let main = &self.meters[meter];
         let (weight, edge) = need(main);
         let moved = self.meters[self.budget.meter].weight(part) / replicas;
-        let others = &self.meters[self.first_trusted_meter()..];
+        let others = &self.meters[if self.round.lacks_load() { LOAD + 1 } else { LOAD }..];
         let has_room = |holder: u32| {
             let fits = |meter: &LoadMeter| {
                 let (weight, edge) = need(meter);

@@ -128,6 +128,20 @@ fn the_search_for_one_huge_key_ends_and_its_neighbours_leave() {
 }
 
 #[test]
+fn a_huge_key_stays_if_the_load_keeps_its_neighbours_from_leaving() {
+    let mut job = MemoryJob::new(true, 1_000);
+    let spec = job.scene.state.jobs[&kv()].spec.clone();
+    let spec = JobSpec { metrics: spec.metrics, ..JobSpec::new(kv()) };
+    job.scene.propose(Command::ApplyJob { spec, if_version: None });
+    let key = SliceKey::of(b"huge");
+    job.lumps = vec![(Slice::new(key, key).unwrap(), EVEN / 3)];
+    job.fullest_after(30);
+    let moves = job.moves();
+    job.fullest_after(12);
+    assert_eq!(job.moves(), moves);
+}
+
+#[test]
 fn operators_see_the_memory_of_a_task_and_that_it_is_too_much() {
     let mut job = MemoryJob::new(true, 0);
     let key = SliceKey::of(b"tenant");
