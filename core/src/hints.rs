@@ -130,7 +130,7 @@ fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
             due * 100.0
         ),
         advice: format!(
-            "`mandoline explain {} ANY_KEY` says if balancing is held. Pins, `homes`, `metrics` and a small `churn_budget` can also keep keys from a task",
+            "`mandoline explain {} ANY_KEY` says whether balancing is paused. Pins, `homes`, `metrics` and a small `churn_budget` can also keep keys from a task",
             job.spec.name
         ),
     })
@@ -171,7 +171,7 @@ fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
     let names: Vec<&str> = missing.map(|(_, metric)| metric.name.as_str()).collect();
     (!names.is_empty() && !job.assignment.tasks.is_empty()).then(|| Hint {
         kind: HintKind::MetricMissing,
-        what: format!("no task reports a value for {}, so that is not balanced", names.join(", ")),
+        what: format!("no task reports a value above zero for {}, so the balancer ignores it", names.join(", ")),
         advice: "report it with `Builder::meter` of the Rust library, or remove it from `metrics` in the job's spec. An agent cannot report metrics".to_owned(),
     })
 }

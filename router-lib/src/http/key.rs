@@ -297,6 +297,17 @@ mod tests {
     }
 
     #[test]
+    fn only_the_host_and_the_path_are_public() {
+        let is_public = |text: &str| text.parse::<KeyFrom>().unwrap().is_public();
+        assert!(["host", "path:1", "path(/shops/{key}/*)"].into_iter().all(is_public));
+        for secret in
+            ["header:a", "cookie:a", "query:a", "jwt(sub)", "client", "prefix(path:1, 4KiB)"]
+        {
+            assert!(!is_public(secret), "{secret}");
+        }
+    }
+
+    #[test]
     fn a_key_is_found_where_it_is_said_to_be() {
         let request =
             Request::get("http://a.example:80/kv/apple?user=bob").header("tenant", "acme");

@@ -97,6 +97,8 @@ fn a_metric_that_no_task_reports_is_named() {
     scene.pass(70, &[], even);
     assert_eq!(
         scene.hints(),
-        ["metric_missing: no task reports a value for memory, so that is not balanced"]
+        [
+            "metric_missing: no task reports a value above zero for memory, so the balancer ignores it"
+        ]
     );
 }
