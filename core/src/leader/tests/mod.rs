@@ -7,6 +7,7 @@ mod pauses;
 mod deletion;
 mod replaced;
 mod reports;
+mod odd_callers;
 mod plans;
 mod rollouts;
 mod former_slices;
