@@ -11,7 +11,9 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::plan_change_request::Change;
 use mandoline_terminal::assigner_client::AdminStub;
 use mandoline_terminal::job_text;
-use mandoline_terminal::status_output::{generation, millionths, units};
+use mandoline_terminal::status_output::{
+    generation, has_too_few_requests, imbalance, millionths, units,
+};
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
@@ -84,7 +86,10 @@ pub(crate) async fn show_plan(
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
-    let changes = match (job_status(&client, job).await?, &change) {
+    let status = job_status(&client, job).await?;
+    let is_chance =
+        status.as_ref().is_some_and(|it| imbalance(it).is_some() && has_too_few_requests(it));
+    let changes = match (status, &change) {
         (Some(status), Change::Spec(after)) => {
             job_text::changed_fields(&status.spec.unwrap_or_default(), after)
         }
@@ -92,7 +97,9 @@ pub(crate) async fn show_plan(
         (None, _) => return Ok(no_such_job(&client, job).await),
     };
     let request = pb::PlanChangeRequest { job: job.to_string(), change: Some(change) };
-    let plan = client.ask(request, AdminStub::plan_change).await?;
+    let mut plan = client.ask(request, AdminStub::plan_change).await?;
+    plan.notes
+        .extend(is_chance.then(|| "too few requests to judge: the loads may be chance".to_owned()));
     ask.output.print(&as_json(job, &plan, &changes), as_text(job, &plan, &changes));
     Ok(ExitCode::SUCCESS)
 }
