@@ -31,7 +31,7 @@ use openraft::network::{
     RPCTypes, RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, SnapshotResponse, AppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use prost::Message;
@@ -182,7 +182,7 @@ impl PeerLink {
         &self,
         mut input: S,
         option: RPCOption,
-    ) -> Result<BoxStream<'_, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>
+    ) -> Result<BoxStream<'_, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -306,7 +306,7 @@ impl NetStreamAppend<Types> for PeerLink {
     ) -> BoxFuture<
         's,
         Result<
-            openraft::base::BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>,
+            openraft::base::BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>,
             RPCError<Types>,
         >,
     >

@@ -414,7 +414,8 @@ impl Peer for PeerService {
         let raft = self.admit_when_verified(&request).await?;
         let request = request.into_inner();
         let pre = request.pre;
-        let request = wire::vote_request(request)?;
+        let own = raft.metrics().borrow_watched().vote;
+        let request = wire::vote_request(request, own)?;
         let reply = if pre { raft.pre_vote(request).await } else { raft.vote(request).await };
         Ok(Response::new(wire::pb_vote_reply(&reply.map_err(stopped)?)))
     }

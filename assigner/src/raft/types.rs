@@ -29,9 +29,9 @@ openraft::declare_raft_types!(
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type Payload = openraft::EntryPayload<Arc<LogEntry>, u64, ClusterMember>;
+pub(crate) type Payload = openraft::EntryPayload<Arc<LogEntry>, Membership>;
 pub(crate) type RaftEntry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<u64, ClusterMember>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, ClusterMember>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, ClusterMember>;
-pub(crate) type RaftSnapshot = openraft::Snapshot<LeaderId, u64, ClusterMember, bytes::Bytes>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub(crate) type RaftSnapshot = openraft::Snapshot<LeaderId, Membership, bytes::Bytes>;

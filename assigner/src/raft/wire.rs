@@ -12,7 +12,7 @@ use mandoline_proto::command::{cluster_bytes, cluster_id};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::pb;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
@@ -214,24 +214,25 @@ fn pb_flushed(log_id: Option<&LogId>) -> pb::RaftFlushed {
     pb::RaftFlushed { log_id: log_id.map(pb_log_id) }
 }
 
-pub(crate) fn pb_append_reply(result: &StreamAppendResult<Types>) -> pb::RaftAppendReply {
+pub(crate) fn pb_append_reply(result: &AppendResult<Types>) -> pb::RaftAppendReply {
     use pb::raft_append_reply::Reply;
     let reply = match result {
         Ok(flushed) => Reply::Flushed(pb_flushed(flushed.as_ref())),
-        Err(StreamAppendError::Conflict(at)) => Reply::Conflict(pb_log_id(at)),
-        Err(StreamAppendError::HigherVote(higher)) => Reply::Higher(pb_vote(higher)),
+        // The hint would only shorten the search for the last common entry.
+        Err(AppendError::Conflict { log_id, hint: _ }) => Reply::Conflict(pb_log_id(log_id)),
+        Err(AppendError::HigherVote(higher)) => Reply::Higher(pb_vote(higher)),
     };
     pb::RaftAppendReply { reply: Some(reply) }
 }
 
 pub(crate) fn append_reply(
     wire: pb::RaftAppendReply,
-) -> Result<StreamAppendResult<Types>, WireError> {
+) -> Result<AppendResult<Types>, WireError> {
     use pb::raft_append_reply::Reply;
     Ok(match need(wire.reply, "reply")? {
         Reply::Flushed(flushed) => Ok(flushed.log_id.map(log_id)),
-        Reply::Conflict(at) => Err(StreamAppendError::Conflict(log_id(at))),
-        Reply::Higher(higher) => Err(StreamAppendError::HigherVote(vote(higher))),
+        Reply::Conflict(at) => Err(AppendError::Conflict { log_id: log_id(at), hint: None }),
+        Reply::Higher(higher) => Err(AppendError::HigherVote(vote(higher))),
     })
 }
 
@@ -239,16 +240,19 @@ pub(crate) fn pb_vote_request(request: &VoteRequest<Types>, pre: bool) -> pb::Ra
     pb::RaftVoteRequest {
         vote: Some(pb_vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(pb_log_id),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
+        transferred_by: request.leadership_transfer_from.as_ref().map(pb_vote),
         pre,
     }
 }
 
-pub(crate) fn vote_request(wire: pb::RaftVoteRequest) -> Result<VoteRequest<Types>, WireError> {
+/// Decodes a request for a vote. An older node does not say which leader asked for its election. Then `own`, the vote of
+/// this node, stands for that leader.
+pub(crate) fn vote_request(wire: pb::RaftVoteRequest, own: Vote) -> Result<VoteRequest<Types>, WireError> {
     Ok(VoteRequest {
         vote: vote(need(wire.vote, "vote")?),
         last_log_id: wire.last_log_id.map(log_id),
-        leadership_transfer: wire.transfer,
+        leadership_transfer_from: wire.transfer.then(|| wire.transferred_by.map_or(own, vote)),
     })
 }
 

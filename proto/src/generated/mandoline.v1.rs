@@ -7811,6 +7811,9 @@ pub struct RaftVoteRequest {
     /// A pre-vote: the answer promises nothing.
     #[prost(bool, tag = "4")]
     pub pre: bool,
+    /// With `transfer`: the vote of that leader. Older nodes send none.
+    #[prost(message, optional, tag = "5")]
+    pub transferred_by: ::core::option::Option<RaftVote>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftVoteReply {

@@ -312,30 +312,32 @@ async fn two_of_three_found_nothing_until_the_third_is_there() {
 
 #[tokio::test]
 async fn a_change_that_was_broken_off_half_way_is_finished() {
-    let mut cluster = Cluster::start_without_elections(4).await;
+    let mut cluster = Cluster::start_without_elections(7).await;
     let leader = cluster.leader().await;
-    let gone = (leader + 1) % 4;
+    let gone = (leader + 1) % 7;
     let raft = cluster.node(leader).consensus.node.raft.current().unwrap();
-    let change = ChangeMembers::RemoveVoters([gone as u64 + 1].into());
+    // The change of a single voter has only one step.
+    let remove = |after: [usize; 2]| {
+        ChangeMembers::RemoveVoters(after.map(|after| ((leader + after) % 7) as u64 + 1).into())
+    };
     // Raft has the request when this future is dropped, and takes only the first step.
-    let broken_off = raft.change_membership(change, false).now_or_never();
+    let broken_off = raft.change_membership(remove([1, 2]), false).now_or_never();
     assert!(broken_off.is_none(), "{broken_off:?}");
     let members = |at: usize| cluster.node(at).consensus.status().members;
-    until("the node to be gone", || members(leader).len() == 3).await;
+    until("the nodes to be gone", || members(leader).len() == 5).await;
     assert!(members(leader).iter().all(|member| member.change.is_none() && member.voter));
 
     // The next leader finishes it, too.
-    let other = (leader + 2) % 4;
-    let change = ChangeMembers::RemoveVoters([other as u64 + 1].into());
+    let change = remove([3, 4]);
     let led = cluster.node(leader).consensus.clone();
     let turn = led.node.membership_lock.lock().await;
     assert!(raft.change_membership(change, false).now_or_never().is_none());
     let leaving =
         || members(leader).iter().any(|member| member.change == Some(MemberTransition::Leaving));
     until("the change to be under way", leaving).await;
-    let last = (leader + 3) % 4;
+    let last = (leader + 5) % 7;
     cluster.node(leader).consensus.transfer_leader(NodeId(last as u64 + 1)).await.unwrap();
-    until("two members to be left", || members(last).len() == 2).await;
+    until("three members to be left", || members(last).len() == 3).await;
     drop(turn);
     cluster.kill(gone);
     cluster.propose(apply("a")).await;
