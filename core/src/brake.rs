@@ -7,13 +7,16 @@
 //! So the leader reassigns nothing until it knows more. The tasks may come back, their callers may report success or
 //! failure, or an operator may declare them lost.
 //!
+//! An affinity job of any size also keeps its last tasks. If all are silent, their agent or their link to the assigners
+//! may be down while they serve. Nobody else could take their keys anyway.
+//!
 //! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But keys of tasks that
 //! really are gone stay unserved, so the shell must report a hold loudly.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::spec::{JobSpec, Ratio};
+use crate::spec::{Consistency, JobSpec, Ratio};
 use crate::task::SessionId;
 use crate::time::Time;
 
@@ -27,11 +30,14 @@ pub struct BrakeLimits {
     pub share: Ratio,
     /// The time within which losses are counted together.
     pub lease: Duration,
+    /// Whether to hold while all tasks are silent, however few they are. Silent owners of an exclusive job serve nothing.
+    pub keeps_last_tasks: bool,
 }
 
 impl From<&JobSpec> for BrakeLimits {
     fn from(spec: &JobSpec) -> Self {
-        Self { share: spec.brake, lease: spec.lease }
+        let keeps_last_tasks = spec.consistency == Consistency::Affinity;
+        Self { share: spec.brake, lease: spec.lease, keeps_last_tasks }
     }
 }
 
@@ -66,7 +72,9 @@ pub struct Hold {
     pub missing: BTreeMap<SessionId, Option<(CallerVerdict, Time)>>,
     /// The number of tasks when the hold began, including those lost just before.
     pub tasks: usize,
-    /// When a missing session last came back.
+    /// Whether all tasks are silent.
+    pub is_total: bool,
+    /// When a missing session last came back, or a task ended the silence of all.
     returned: Option<Time>,
 }
 
@@ -91,20 +99,23 @@ impl Brake {
     pub fn judge(&mut self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         debug_assert!(count.missing.len() <= count.quiet, "missing sessions are quiet");
         debug_assert!(count.quiet <= count.tasks, "quiet sessions are among all");
-        let BrakeLimits { lease, .. } = self.limits;
+        let BrakeLimits { lease, keeps_last_tasks, .. } = self.limits;
         self.lost.retain(|at| now.since(*at) < lease);
         let known = self.known_lost(now, count);
         if let Some(hold) = &mut self.hold {
-            hold.note(now, count.missing);
+            hold.note(now, count);
         }
         let left = count.missing.len() - known.len();
         // Sessions that are known to be lost say nothing about the others.
         let too_many = self.too_many(count.quiet - known.len(), count.tasks - known.len());
+        let tasks = self.hold.as_ref().map_or(count.tasks + self.lost.len(), |hold| hold.tasks);
+        let are_last = keeps_last_tasks && count.quiet == count.tasks;
+        let doubts = too_many && (tasks >= FROM_TASKS || are_last);
         let over = match &self.hold {
-            None => too_many && count.tasks + self.lost.len() >= FROM_TASKS,
+            None => doubts,
             // While tasks come back, each return gives the others another lease of time.
             Some(hold) => {
-                left > 0 && (too_many || hold.returned.is_some_and(|at| now.since(at) < lease))
+                left > 0 && (doubts || hold.returned.is_some_and(|at| now.since(at) < lease))
             }
         };
         if !over {
@@ -116,10 +127,11 @@ impl Brake {
             let hold = self.hold.get_or_insert_with(|| Hold {
                 since: now,
                 missing: BTreeMap::new(),
-                tasks: count.tasks + self.lost.len(),
+                tasks,
+                is_total: false,
                 returned: None,
             });
-            hold.note(now, count.missing);
+            hold.note(now, count);
         }
         known
     }
@@ -160,10 +172,11 @@ impl Brake {
 
 impl Hold {
     /// Updates the missing sessions.
-    fn note(&mut self, now: Time, missing: &BTreeSet<SessionId>) {
+    fn note(&mut self, now: Time, HeadCount { missing, quiet, tasks, .. }: HeadCount<'_>) {
         let before = self.missing.len();
         self.missing.retain(|session, _| missing.contains(session));
-        if self.missing.len() < before {
+        let was_total = std::mem::replace(&mut self.is_total, quiet == tasks);
+        if self.missing.len() < before || (was_total && !self.is_total) {
             self.returned = Some(now);
         }
         for session in missing {
@@ -195,7 +208,8 @@ mod tests {
 
     impl Scene {
         fn new(tasks: usize) -> Self {
-            let limits = BrakeLimits { share: Ratio::percent(50), lease: LEASE };
+            let limits =
+                BrakeLimits { share: Ratio::percent(50), lease: LEASE, keeps_last_tasks: false };
             Self { brake: Brake::new(limits), tasks, believed: BTreeSet::new() }
         }
 
@@ -333,7 +347,7 @@ mod tests {
     #[test]
     fn a_share_of_all_never_holds() {
         let mut scene = Scene::new(5);
-        scene.brake.limits = BrakeLimits { share: Ratio::percent(100), lease: LEASE };
+        scene.brake.limits.share = Ratio::percent(100);
         assert_eq!(scene.judge(0, &[1, 2, 3, 4, 5]), set(&[1, 2, 3, 4, 5]));
     }
 }

@@ -47,7 +47,7 @@ use crate::pause_tracker::PauseTracker;
 use crate::restart::RestartDenied;
 use crate::sizes::MetricValues;
 use crate::state::{ClusterState, CommandError, Job};
-use crate::task::{SessionId, TaskInfo};
+use crate::task::{Address, SessionId, TaskInfo};
 use crate::time::Time;
 
 pub use event::{LeaderAction, LeaderEvent};
@@ -106,6 +106,9 @@ impl Leader {
             }
             LeaderEvent::NameContested { job, session } => {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
+            }
+            LeaderEvent::AddressClaimed { job, address } => {
+                self.claim_address(state, &job, &address)
             }
             LeaderEvent::RenewalRequested { job, session, request } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));
@@ -293,6 +296,20 @@ impl Leader {
     /// Returns the totals of the callers' load reports for a job, as of its last round.
     pub fn caller_totals(&self, job: &JobName) -> Option<&CallerTotals> {
         Some(&self.jobs.get(job)?.loads.caller_reports.totals)
+    }
+
+    /// Gives an address to a new task of a job, if the brake of another job holds a task there.
+    fn claim_address(&mut self, state: &ClusterState, job: &JobName, address: &Address) {
+        let Ok(claiming) = state.job(job) else { return };
+        // One server may serve several jobs. When it comes back to one of them, it is not new.
+        if claiming.assignment.tasks.values().any(|task| task.info.address.is_same(address)) {
+            return;
+        }
+        for (name, lead) in &mut self.jobs {
+            if let Ok(other) = state.job(name) {
+                lead.failures.yield_address(&other.assignment, address);
+            }
+        }
     }
 
     /// Grants the renewals that waited for a confirmation, and requests the next one for later renewals.

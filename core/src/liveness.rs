@@ -248,8 +248,11 @@ mod tests {
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
-    const LIMITS: BrakeLimits =
-        BrakeLimits { share: Ratio::percent(50), lease: Duration::from_secs(5) };
+    const LIMITS: BrakeLimits = BrakeLimits {
+        share: Ratio::percent(50),
+        lease: Duration::from_secs(5),
+        keeps_last_tasks: false,
+    };
 
     fn at(millis: u64) -> Time {
         Time::from_millis(millis)

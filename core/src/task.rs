@@ -26,6 +26,13 @@ pub struct Address(Arc<str>);
 
 text_type!(Address);
 
+impl Address {
+    /// Returns true if both name the same port of the same host. Host names have no case.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.0.eq_ignore_ascii_case(&other.0)
+    }
+}
+
 /// The error for an invalid address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no address: give host:port, such as 10.0.0.7:9000 or [::1]:9000")]

@@ -44,11 +44,16 @@ pub(super) fn job_findings(
     }
     if let Some(brake) = brake {
         let (missing, all) = (brake.hold.missing.len(), brake.hold.tasks);
+        let first = match brake.hold.is_total {
+            true => {
+                "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
+            }
+            false => "start them",
+        };
         let what =
             format!("{missing} of {all} tasks are missing at once, so nothing is reassigned");
-        let advice = format!(
-            "start them. If you know that they are gone: mandoline task believe-lost {name}"
-        );
+        let advice =
+            format!("{first}. If you know that they are gone: mandoline task believe-lost {name}");
         add(AlarmKind::TasksMissing, String::new(), what, advice);
     }
     for (session, callers) in callers.iter().flat_map(|callers| &callers.outliers) {

@@ -12,8 +12,8 @@ use mandoline_proto::command::{cluster_bytes, cluster_id};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::pb;
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 use crate::raft::types::{
@@ -225,9 +225,7 @@ pub(crate) fn pb_append_reply(result: &AppendResult<Types>) -> pb::RaftAppendRep
     pb::RaftAppendReply { reply: Some(reply) }
 }
 
-pub(crate) fn append_reply(
-    wire: pb::RaftAppendReply,
-) -> Result<AppendResult<Types>, WireError> {
+pub(crate) fn append_reply(wire: pb::RaftAppendReply) -> Result<AppendResult<Types>, WireError> {
     use pb::raft_append_reply::Reply;
     Ok(match need(wire.reply, "reply")? {
         Reply::Flushed(flushed) => Ok(flushed.log_id.map(log_id)),
@@ -248,7 +246,10 @@ pub(crate) fn pb_vote_request(request: &VoteRequest<Types>, pre: bool) -> pb::Ra
 
 /// Decodes a request for a vote. An older node does not say which leader asked for its election. Then `own`, the vote of
 /// this node, stands for that leader.
-pub(crate) fn vote_request(wire: pb::RaftVoteRequest, own: Vote) -> Result<VoteRequest<Types>, WireError> {
+pub(crate) fn vote_request(
+    wire: pb::RaftVoteRequest,
+    own: Vote,
+) -> Result<VoteRequest<Types>, WireError> {
     Ok(VoteRequest {
         vote: vote(need(wire.vote, "vote")?),
         last_log_id: wire.last_log_id.map(log_id),

@@ -7,7 +7,7 @@ use crate::hand_off::HandOffId;
 use crate::name::JobName;
 use crate::plan::Plan;
 use crate::report::CheckedReport;
-use crate::task::SessionId;
+use crate::task::{Address, SessionId};
 
 /// An event for the leader.
 #[derive(Clone, Debug)]
@@ -82,6 +82,13 @@ pub enum LeaderEvent {
         job: JobName,
         /// The session with that name.
         session: SessionId,
+    },
+    /// A task wants to register at an address.
+    AddressClaimed {
+        /// The job of the task.
+        job: JobName,
+        /// The address.
+        address: Address,
     },
     /// A command for this job was applied, so its assignment or its spec may have changed.
     Applied {

@@ -1,7 +1,8 @@
 //! Finds the lost sessions of a job, and remembers which of them still have to be ended.
 //!
 //! Heartbeats decide first (`liveness`). If too many tasks are missing at once, the brake holds, and other evidence is
-//! needed: requests of callers that fail, an operator's declaration, or a new process that wants the task's name.
+//! needed: requests of callers that fail, an operator's declaration, or a new process that wants the task's name or
+//! address. In an affinity job a drain counts, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::leader::RETRY_AFTER;
 use crate::lease::Margin;
 use crate::liveness::Liveness;
 use crate::state::Job;
-use crate::task::{SessionId, Task};
+use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
 /// The evidence for and against the loss of each session.
@@ -22,7 +23,7 @@ use crate::time::Time;
 pub(super) struct FailureDetector {
     /// Which sessions are connected, away or missing.
     pub(super) liveness: Liveness,
-    /// Sessions under whose name another process wants to register.
+    /// Sessions under whose name or address another process wants to register.
     contested: BTreeSet<SessionId>,
     /// When to ask the callers' reports about missing tasks again.
     next_caller_check: Time,
@@ -55,6 +56,15 @@ impl FailureDetector {
         self.contested.insert(session);
     }
 
+    /// Records that a new task of another job has this address. A held task there is gone, and requests for its keys would
+    /// reach the wrong job.
+    pub(super) fn yield_address(&mut self, assignment: &Assignment, address: &Address) {
+        let Some(hold) = self.liveness.hold() else { return };
+        let held = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
+        let there = held.filter(|task| task.info.address.is_same(address));
+        self.contested.extend(there.map(|task| task.session));
+    }
+
     /// Returns newly lost sessions, once each.
     pub(super) fn lost_sessions(
         &mut self,
@@ -70,7 +80,13 @@ impl FailureDetector {
             let missing: BTreeSet<SessionId> = hold.missing.keys().copied().collect();
             self.liveness.hear_callers(now, &callers.verdicts(now, &job.assignment, &missing));
         }
-        let believed = job.declared_lost.union(&self.contested).copied().collect();
+        // A process that still wants the name asks again.
+        self.contested.retain(|session| !self.liveness.is_connected(*session));
+        let tasks = job.assignment.tasks.values();
+        let leaving =
+            tasks.filter(|task| task.phase == TaskPhase::Draining && task.lease.is_none());
+        let believed = job.declared_lost.union(&self.contested).copied();
+        let believed = believed.chain(leaving.map(|task| task.session)).collect();
         self.liveness.tick(now, &believed)
     }
 

@@ -83,6 +83,8 @@ impl SessionContext {
         caller: &Caller,
     ) -> Result<SessionIdentity, Reply> {
         check_secret(&info, shown)?;
+        let address = info.address.clone();
+        self.leader.tell(LeaderEvent::AddressClaimed { job: job.clone(), address }).await;
         self.check_address(&job, &info.address, caller)?;
         let incarnation = info.incarnation;
         self.create_internal_job(&job).await;
@@ -127,8 +129,7 @@ impl SessionContext {
         caller: &Caller,
     ) -> Result<(), Reply> {
         let state = self.consensus.state();
-        let is_same =
-            |task: &Arc<Task>| task.info.address.as_str().eq_ignore_ascii_case(address.as_str());
+        let is_same = |task: &Arc<Task>| task.info.address.is_same(address);
         let owner = state.jobs.iter().find(|(name, other)| {
             *name != job
                 && !caller.may(Need::Serve(name.as_str()))

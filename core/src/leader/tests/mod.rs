@@ -13,6 +13,7 @@ mod rollouts;
 mod former_slices;
 mod metrics;
 mod hints;
+mod last_tasks;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -279,10 +280,10 @@ fn a_new_leader_begins_with_the_stored_loads_and_gives_everyone_time() {
     scene.leader = Leader::new(scene.now, &scene.state);
     scene.pass(2, &[one, two], |_| 0);
     assert_eq!(scene.state.jobs[&kv()].assignment.tasks.len(), 2);
-    scene.pass(2, &[one, two], |_| 0);
+    scene.pass(2, &[one], |_| 0);
     assert_eq!(
         scene.state.jobs[&kv()].assignment.tasks.len(),
-        0,
+        1,
         "three heartbeats, and not for ever"
     );
 }
