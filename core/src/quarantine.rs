@@ -106,6 +106,8 @@ type Suspect = (Vec<(usize, Duration)>, Vec<Slice>);
 struct CrashRecord {
     session: SessionId,
     task: TaskName,
+    /// The random id of the task's process.
+    incarnation: u64,
     at: Time,
     lived: Duration,
     /// The number of serving tasks at the time.
@@ -159,6 +161,7 @@ impl CrashHistory {
         let noted = CrashRecord {
             session,
             task: task.info.name.clone(),
+            incarnation: task.info.incarnation,
             at,
             lived: at.since(joined) + grain,
             tasks: of.serving_tasks().count(),
@@ -171,6 +174,21 @@ impl CrashHistory {
     /// Forgets a crash, because the session is alive.
     pub fn forget_crash(&mut self, session: SessionId) {
         self.crashes.retain(|crash| crash.session != session);
+    }
+
+    /// Forgets the crashes of processes that have registered again: they were only paused or cut off. Returns their former
+    /// sessions.
+    pub fn forget_survivors(&mut self, assignment: &Assignment) -> Vec<SessionId> {
+        let has_survived = |crash: &CrashRecord| {
+            // Sessions are numbered in the order of their registrations.
+            let mut later =
+                assignment.tasks.values().rev().take_while(|it| it.session > crash.session);
+            later.any(|it| it.info.incarnation == crash.incarnation && it.info.name == crash.task)
+        };
+        let survivors = self.crashes.iter().filter(|crash| has_survived(crash));
+        let survivors: Vec<SessionId> = survivors.map(|crash| crash.session).collect();
+        self.crashes.retain(|crash| !survivors.contains(&crash.session));
+        survivors
     }
 
     /// Clears the evidence of past crashes, because it was acted on or an operator took care of it. The crashes still

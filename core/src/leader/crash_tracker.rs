@@ -1,13 +1,15 @@
 //! Reacts to the crashes of a job's tasks. Keys that seem to cause them are quarantined.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::assignment::Assignment;
 use crate::command::Command;
 use crate::leader::load_monitor::LoadMonitor;
 use crate::name::TaskName;
-use crate::quarantine::{CrashHistory, KEEPER_ABSENCE_MAX, QuarantineProposal, REMEMBERED};
+use crate::quarantine::{
+    CrashHistory, KEEPER_ABSENCE_MAX, Quarantine, QuarantineProposal, REMEMBERED,
+};
 use crate::slice::Slice;
 use crate::state::Job;
 use crate::task::{SessionId, Task};
@@ -21,6 +23,8 @@ pub(super) struct CrashTracker {
     keepers: BTreeMap<TaskName, KeeperStatus>,
     /// The quarantined ranges, each with its keeper.
     ranges: Vec<(Slice, TaskName)>,
+    /// Sessions in the evidence of a quarantine whose process did not crash.
+    survivors: BTreeSet<SessionId>,
     /// Whether a range was quarantined since the last plan.
     pub(super) has_new_quarantine: bool,
 }
@@ -38,6 +42,7 @@ impl CrashTracker {
             history: CrashHistory::new(now, assignment),
             keepers: BTreeMap::new(),
             ranges: Vec::new(),
+            survivors: BTreeSet::new(),
             has_new_quarantine: false,
         }
     }
@@ -45,6 +50,9 @@ impl CrashTracker {
     /// Updates tasks and quarantines after a change of the job.
     pub(super) fn sync(&mut self, now: Time, job: &Job) {
         self.history.sync(now, &job.assignment);
+        self.survivors.extend(self.history.forget_survivors(&job.assignment));
+        let evidence = || job.quarantines.iter().flat_map(|quarantine| &quarantine.crashes);
+        self.survivors.retain(|session| evidence().any(|crash| crash.session == *session));
         let mut old = std::mem::take(&mut self.keepers);
         for quarantine in &job.quarantines {
             let name = &quarantine.task;
@@ -94,20 +102,25 @@ impl CrashTracker {
         self.history.forget_crash(session);
     }
 
-    /// Returns commands for quarantines that need a change. A quarantine ends after an hour without a crash. Its keys
-    /// move to another keeper if theirs does not come back.
+    /// Returns commands for quarantines that need a change. A quarantine ends after an hour without a crash, or if a
+    /// task in its evidence did not crash. Its keys move to another keeper if theirs does not come back.
     pub(super) fn due_commands(&self, now: Time, job: &Job, loads: &LoadMonitor) -> Vec<Command> {
         let mut commands = Vec::new();
         for (keeper, KeeperStatus { last_crash, away_since }) in &self.keepers {
             let kept = job.quarantines.iter().filter(|quarantine| quarantine.task == *keeper);
-            let slices = kept.map(|quarantine| quarantine.slice);
+            let is_void = |quarantine: &&Quarantine| {
+                now.since(*last_crash) >= REMEMBERED
+                    || quarantine.crashes.iter().any(|it| self.survivors.contains(&it.session))
+            };
+            let (void, kept): (Vec<_>, Vec<_>) = kept.partition(is_void);
             let name = || job.spec.name.clone();
-            if now.since(*last_crash) >= REMEMBERED {
-                commands.extend(slices.map(|slice| Command::EndQuarantine { job: name(), slice }));
-            } else if away_since.is_some_and(|away| now.since(away) >= KEEPER_ABSENCE_MAX)
+            let end = |it: &&Quarantine| Command::EndQuarantine { job: name(), slice: it.slice };
+            commands.extend(void.iter().map(end));
+            if !kept.is_empty()
+                && away_since.is_some_and(|away| now.since(away) >= KEEPER_ABSENCE_MAX)
                 && let Some(task) = next_keeper(job, loads)
             {
-                let (slices, crashes) = (slices.collect(), Vec::new());
+                let (slices, crashes) = (kept.iter().map(|it| it.slice).collect(), Vec::new());
                 commands.push(Command::Quarantine { job: name(), slices, task, crashes });
             }
         }

@@ -508,6 +508,35 @@ fn a_key_that_kills_stays_with_one_task_after_the_third() {
     assert!(crashed.iter().all(|name| *name == keeper), "{crashed:?}");
 }
 
+/// Ends the session of the task with the key, and has the same process register again.
+fn pause_holder(scene: &mut Scene, key: SliceKey) {
+    let session = holder(scene, key).unwrap();
+    let info = scene.state.jobs[&kv()].assignment.tasks[&session].info.clone();
+    scene.pass(4, &[session], even);
+    assert!(!scene.state.jobs[&kv()].assignment.tasks.contains_key(&session));
+    scene.join(info);
+}
+
+#[test]
+fn a_process_that_registers_again_has_not_crashed() {
+    let key = SliceKey(0x7777_7777_7777_7777);
+    for crashes in [0, 2] {
+        let mut scene = Scene::new();
+        for id in 1..=4 {
+            scene.register(id);
+        }
+        scene.pass(60, &[], even);
+        poison(&mut scene, key, crashes);
+        let quarantines = |scene: &Scene| scene.state.jobs[&kv()].quarantines.len();
+        for _ in crashes..3 {
+            pause_holder(&mut scene, key);
+        }
+        assert_eq!(quarantines(&scene) > 0, crashes > 0, "the pause looked like a third crash");
+        scene.pass(10, &[], even);
+        assert_eq!(quarantines(&scene), 0);
+    }
+}
+
 #[test]
 fn a_small_job_has_one_keeper_for_all_quarantined_keys() {
     let mut scene = Scene::new();
