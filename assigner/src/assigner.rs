@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use mandoline_core::feature::Feature;
 use mandoline_core::task::Address;
 use mandoline_distributor::hub::Hub;
+use mandoline_distributor::hub::leader_contact::HubFeed;
 use mandoline_distributor::node_address::NodeAddress;
 use mandoline_distributor::serve::{DocumentsService, FlagsService, WatchService};
 use mandoline_distributor::server::access::connector;
@@ -24,7 +25,7 @@ use mandoline_distributor::server::load_relay::LoadRelay;
 use mandoline_distributor::server::port::{PortSecurity, ServeError, job_routes, serve};
 use mandoline_distributor::server::process_metrics::with_process_metrics;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -167,6 +168,8 @@ impl Assigner {
             guard: entrance.guard(),
         };
         streams.spawn(closing.clone().run_until_cancelled_owned(collector.run(alarms.clone())));
+        let contact = report_leader_contact(consensus.clone(), hub.leader_contact().feed());
+        streams.spawn(closing.clone().run_until_cancelled_owned(contact));
         let heat = HeatRecorder::default();
         let recording = heat.clone().run(consensus.clone(), node.clone());
         streams.spawn(closing.clone().run_until_cancelled_owned(recording));
@@ -294,6 +297,16 @@ async fn start_consensus(
     Consensus::start(config, apply_listener(hub, changes), CancellationToken::new()).await
 }
 
+/// Tells the hub whether this node hears a leader. Never returns.
+async fn report_leader_contact(consensus: Consensus, feed: HubFeed) {
+    let started = Instant::now();
+    loop {
+        let since = || consensus.leader_heard_at().unwrap_or(started);
+        feed.set_leaderless((!consensus.hears_leader()).then(since));
+        sleep(CONTACT_CHECK_EVERY).await;
+    }
+}
+
 fn peer_routes(consensus: &Consensus) -> PortRoutes {
     PortRoutes {
         calls: Routes::new(consensus.service()),
@@ -412,6 +425,7 @@ impl StatusPages for NodePages {
         let (status, state) = (self.consensus.status(), self.consensus.state());
         let node = NodeReading {
             leading: matches!(status.role, RaftRole::Leader { .. }),
+            leaderless_for: self.hub.leader_contact().lost_for(),
             term: status.term,
             features: state.features.len(),
             last_log: status.last_log.unwrap_or_default(),
@@ -444,3 +458,5 @@ impl StatusPages for NodePages {
 
 /// The timeout for streams and calls to end, once leadership is transferred.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A small part of the time after which watchers are sent away.
+const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(200);

@@ -26,6 +26,8 @@ pub struct AssignerMetrics {
 pub struct NodeReading {
     /// Whether this node is the leader.
     pub leading: bool,
+    /// How long this node has heard no leader. Zero while it hears one.
+    pub leaderless_for: Duration,
     /// The current Raft term.
     pub term: u64,
     /// The number of log features in use.
@@ -139,10 +141,15 @@ const ADMIN_CALLS: &str = "mandoline_assigner_admin_calls";
 const ADMIN_FORWARDED: &str = "mandoline_assigner_admin_forwarded";
 
 /// The node.
-const NODE: [MetricRow<NodeReading>; 13] = [
+const NODE: [MetricRow<NodeReading>; 14] = [
     MetricRow::gauge("mandoline_assigner_leading", "1 while this node is the leader.", |node| {
         node.leading as i64
     }),
+    MetricRow::gauge(
+        "mandoline_assigner_leaderless_seconds",
+        "Time since this node last heard a leader, 0 while it does.",
+        |node| node.leaderless_for.as_secs() as i64,
+    ),
     MetricRow::gauge("mandoline_assigner_log_term", "Current Raft term.", |node| node.term as i64),
     MetricRow::gauge(
         "mandoline_assigner_log_features",
@@ -376,6 +383,7 @@ mod tests {
             lagging_watchers: 2,
             sessions: 11,
             pauses: 4,
+            leaderless_for: Duration::from_secs(8),
             refused_calls: 13,
             certificate_days: Some(-5),
         };

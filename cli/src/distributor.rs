@@ -239,7 +239,12 @@ fn metrics_page(hub: &Hub, jobs: &[(LabelSet, JobReading)]) -> String {
     recorder.text()
 }
 
-const STREAMS: [MetricRow<Hub>; 2] = [
+const STREAMS: [MetricRow<Hub>; 3] = [
+    MetricRow::gauge(
+        "mandoline_distributor_leaderless_seconds",
+        "Time since a source last heard a leader, 0 while one does.",
+        |hub| hub.leader_contact().lost_for().as_secs() as i64,
+    ),
     MetricRow::gauge("mandoline_distributor_watchers", "Open streams of watchers.", |hub| {
         hub.watchers() as i64
     }),

@@ -4,6 +4,9 @@
 //! one, so that watchers spread out. *Peers* are slicelets and proxies. They are asked only if every source has failed,
 //! and only for a while, because a peer may be cut off without knowing.
 //!
+//! A source that hears no leader says so, and ends its streams. The watcher then looks for a better one. It stays live
+//! meanwhile, until that source fails too: all nodes may be without a leader, and then nothing changes.
+//!
 //! Three guarantees hold for any input in any order: the known assignment never goes back, invalid updates are never
 //! installed, and the known assignment is kept while no source can be reached.
 //!
@@ -14,6 +17,7 @@ mod source_rotation;
 mod local_copy;
 mod lag_detector;
 mod stream_phase;
+mod leader_contact;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -27,6 +31,7 @@ use crate::generation::Generation;
 use crate::name::JobName;
 use crate::time::{Time, jitter};
 use crate::watch::lag_detector::LagDetector;
+use crate::watch::leader_contact::LeaderContact;
 use crate::watch::local_copy::{LocalCopy, UpdateResult};
 use crate::watch::source_rotation::SourceRotation;
 use crate::watch::stream_phase::{StreamDeadlines, StreamPhase};
@@ -51,6 +56,11 @@ pub const BEHIND_EVERY: Duration = Duration::from_secs(1);
 pub const BEHIND_REST: Duration = Duration::from_secs(30);
 /// How long to stay with a peer before trying the sources again.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a source is without a leader before it ends its streams. An election, even a repeated one, is shorter.
+pub const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
+/// How long such a source keeps a new stream. It is a little over `BACKOFF_MAX`, so that watchers of all versions take the
+/// stream for a good one, and ask the next source without a long pause.
+pub const LEADERLESS_STAY: Duration = Duration::from_millis(5_500);
 
 /// The identity of a stream. It grows with each `Ask`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,6 +77,8 @@ pub enum WatchEvent {
     Delta(StreamId, Delta),
     /// The source does not know the job. The stream continues when it does.
     Unknown(StreamId),
+    /// The source hears no leader. It says so before `Opened`, or before it ends the stream.
+    Leaderless(StreamId),
     /// The stream could not be opened, broke, or delivered invalid data.
     Failed(StreamId, String),
     /// A generation was seen elsewhere, for instance on a request that a task refused.
@@ -129,7 +141,7 @@ pub enum WatchState {
         /// The last error.
         why: WatchProblem,
     },
-    /// The assignment is current, and its source is connected.
+    /// A source is connected. The assignment is current, unless the source hears no leader.
     Live {
         /// When the state began.
         since: Time,
@@ -151,6 +163,7 @@ pub struct Watcher {
     copy: LocalCopy,
     sources: SourceRotation,
     lag: LagDetector,
+    contact: LeaderContact,
     prng: SplitMix64,
     /// The stream of the last `Ask`.
     stream: StreamId,
@@ -180,6 +193,7 @@ impl Watcher {
             copy: LocalCopy::new(job, known),
             sources: SourceRotation::new(sources, peers, &mut prng),
             lag: LagDetector::new(now),
+            contact: LeaderContact::new(now),
             prng,
             stream: StreamId::default(),
             phase: StreamPhase::Waiting { until: now },
@@ -197,6 +211,11 @@ impl Watcher {
         &self.state
     }
 
+    /// Returns since when no source with a leader is connected.
+    pub const fn leaderless_since(&self) -> Option<Time> {
+        self.contact.lost_at
+    }
+
     /// Handles an event.
     pub fn handle(&mut self, now: Time, event: WatchEvent, out: &mut Vec<WatchAction>) {
         match event {
@@ -211,6 +230,9 @@ impl Watcher {
                 self.updated(now, result, Some(delta), out);
             }
             WatchEvent::Unknown(stream) if self.is_current(stream) => self.unknown(now),
+            WatchEvent::Leaderless(stream) if self.is_current(stream) => {
+                self.contact.note_leaderless(now, stream, self.sources.current);
+            }
             WatchEvent::Failed(stream, why) if self.is_current(stream) => self.fail(now, why, out),
             // The stream is not the current one.
             _ => {}
@@ -253,6 +275,7 @@ impl Watcher {
         if !matches!(self.phase, StreamPhase::Opening { .. }) {
             return;
         }
+        self.contact.note_answer(self.stream);
         let needs_full = self.copy.needs_full();
         let is_fallback = self.sources.is_fallback();
         let deadlines = StreamDeadlines {
@@ -352,18 +375,22 @@ impl Watcher {
                 self.lag.note_missed(now);
             }
         }
+        let may_go_back = self.contact.note_end(now, self.stream, self.sources.current);
         let pause = self.sources.advance(&mut self.prng);
         self.phase = StreamPhase::Waiting { until: now + jitter(&mut self.prng, pause) };
-        self.not_live(now, why);
+        if !(may_go_back && matches!(self.state, WatchState::Live { .. })) {
+            self.not_live(now, why);
+        }
         out.push(WatchAction::Close);
     }
 
     fn live(&mut self, now: Time) {
         let source = self.sources.current;
-        match self.state {
-            WatchState::Live { source: same, .. } if same == source => {}
-            _ => self.state = WatchState::Live { since: now, source },
-        }
+        let since = match self.state {
+            WatchState::Live { since, .. } => since,
+            WatchState::Empty { .. } | WatchState::Stale { .. } => now,
+        };
+        self.state = WatchState::Live { since, source };
     }
 
     fn not_live(&mut self, now: Time, why: impl Into<WatchProblem>) {

@@ -14,14 +14,17 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 use mandoline_core::watch::{StreamId, WatchAction, WatchEvent, WatchState, Watcher};
+use mandoline_proto::metadata::LEADERLESS;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_proto::update::{Assembler, Update};
 use rand::SeedableRng;
 use rand_xoshiro::SplitMix64;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
+use tonic::metadata::MetadataMap;
 use tracing::{debug, info};
 
 use crate::clock::TokioClock;
@@ -57,6 +60,8 @@ pub enum FollowerEvent<'a> {
     },
     /// The state of the watch has changed. Its times are those of the follower's clock.
     StateChanged(&'a WatchState),
+    /// No source with a leader is connected since this moment, or one is again.
+    Leaderless(Option<Instant>),
 }
 
 /// Follows one job.
@@ -94,6 +99,8 @@ impl AssignmentFollower {
         let mut out = Vec::new();
         let mut events: WatchEventStream = Box::pin(stream::empty());
         let mut state = self.watcher.state().clone();
+        let mut is_leaderless = true;
+        tell(FollowerEvent::Leaderless(Some(Instant::now())));
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -129,6 +136,13 @@ impl AssignmentFollower {
                 self.log(&was, &state);
                 tell(FollowerEvent::StateChanged(&state));
             }
+            if self.watcher.leaderless_since().is_some() != is_leaderless {
+                is_leaderless = !is_leaderless;
+                if is_leaderless && matches!(state, WatchState::Live { .. }) {
+                    info!(job = %self.job, "The source hears no leader; asking others");
+                }
+                tell(FollowerEvent::Leaderless(is_leaderless.then(Instant::now)));
+            }
         }
     }
 
@@ -136,6 +150,9 @@ impl AssignmentFollower {
     fn log(&self, was: &WatchState, is: &WatchState) {
         let job = &self.job;
         match (was, is) {
+            // The sources take turns until one hears a leader.
+            (WatchState::Live { .. }, WatchState::Live { .. })
+                if self.watcher.leaderless_since().is_some() => {}
             (_, WatchState::Live { source, .. }) => {
                 let source = source_address(&self.upstream, *source);
                 info!(%job, %source, "Watch is live");
@@ -183,7 +200,7 @@ fn open(
             .await
             .map_err(|error| format!("{address} cannot be reached: {}", chain(&error)))?;
         match AssignmentsClient::new(source.channel.clone()).watch(request).await {
-            Ok(messages) => Ok((messages.into_inner(), source)),
+            Ok(response) => Ok((response, source)),
             Err(status) => {
                 source.note_failure(&status);
                 Err(format!("{address} refused: {}", status.message()))
@@ -191,12 +208,19 @@ fn open(
         }
     };
     let events = stream::once(opening).flat_map(move |opened| match opened {
-        Ok((messages, source)) => stream::once(async move { WatchEvent::Opened(id) })
-            .chain(listen(id, messages, source))
-            .boxed(),
+        Ok((response, source)) => {
+            let leaderless = leaderless(id, response.metadata());
+            let start = stream::iter(leaderless.into_iter().chain([WatchEvent::Opened(id)]));
+            start.chain(listen(id, response.into_inner(), source)).boxed()
+        }
         Err(why) => stream::once(async move { WatchEvent::Failed(id, why) }).boxed(),
     });
     Box::pin(events)
+}
+
+/// Returns the event for the headers or trailers of a source that hears no leader.
+fn leaderless(id: StreamId, metadata: &MetadataMap) -> Option<WatchEvent> {
+    metadata.contains_key(LEADERLESS).then_some(WatchEvent::Leaderless(id))
 }
 
 fn listen(
@@ -205,9 +229,10 @@ fn listen(
     source: SharedConnection,
 ) -> impl Stream<Item = WatchEvent> + Send {
     let start = Some((messages, Assembler::default(), source));
-    stream::unfold(start, move |state| async move {
+    let events = stream::unfold(start, move |state| async move {
         let (mut messages, mut assembler, source) = state?;
         let address = &source.address;
+        let mut last_word = None;
         let why = loop {
             let update = match messages.message().await {
                 Ok(Some(update)) => assembler.take(update),
@@ -217,6 +242,7 @@ fn listen(
                 }
                 Err(status) => {
                     source.note_failure(&status);
+                    last_word = leaderless(id, status.metadata());
                     break format!("{address} broke the stream: {}", status.message());
                 }
             };
@@ -227,10 +253,11 @@ fn listen(
                 Ok(Some(Update::Unknown(_))) => WatchEvent::Unknown(id),
                 Err(error) => break format!("{address} sent an invalid update: {error}"),
             };
-            return Some((event, Some((messages, assembler, source))));
+            return Some(([Some(event), None], Some((messages, assembler, source))));
         };
-        Some((WatchEvent::Failed(id, why), None))
-    })
+        Some(([last_word, Some(WatchEvent::Failed(id, why))], None))
+    });
+    events.flat_map(|events| stream::iter(events.into_iter().flatten()))
 }
 
 #[cfg(test)]
@@ -288,6 +315,7 @@ mod tests {
                     published.publish(Arc::clone(assignment), delta);
                 }
                 FollowerEvent::StateChanged(now) => drop(state.send_replace(now.clone())),
+                FollowerEvent::Leaderless(_) => {}
             };
             let stop = CancellationToken::new();
             let task = tokio::spawn(follower.run(tell, stop.clone()));

@@ -5,6 +5,7 @@
 //! they are gone. `publish` never waits for a watcher. It is called from the task that applies commands.
 
 pub mod documents;
+pub mod leader_contact;
 pub mod shared_text;
 pub mod watcher_list;
 
@@ -26,6 +27,7 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::hub::documents::{DocumentsSubscription, PublishedDocuments};
+use crate::hub::leader_contact::LeaderContact;
 use crate::hub::shared_text::SharedText;
 use crate::hub::watcher_list::{LaggingWatcher, WatcherList};
 
@@ -95,6 +97,7 @@ struct HubInner {
     topics: Mutex<Topics>,
     flags: watch::Sender<Option<EncodedFlags>>,
     documents: watch::Sender<Option<Arc<PublishedDocuments>>>,
+    contact: LeaderContact,
     watchers: AtomicUsize,
     watchers_opened: AtomicU64,
     watchers_max: usize,
@@ -161,8 +164,9 @@ impl Hub {
     pub fn with_watchers_max(watchers_max: usize) -> Self {
         let (topics, watchers) = (Mutex::default(), AtomicUsize::new(0));
         let ((flags, _), (documents, _)) = (watch::channel(None), watch::channel(None));
-        let watchers_opened = AtomicU64::new(0);
-        let inner = HubInner { topics, flags, documents, watchers, watchers_opened, watchers_max };
+        let (contact, watchers_opened) = (LeaderContact::default(), AtomicU64::new(0));
+        let inner =
+            HubInner { topics, flags, documents, contact, watchers, watchers_opened, watchers_max };
         Self { inner: Arc::new(inner) }
     }
 
@@ -323,6 +327,11 @@ impl Hub {
             newest.map_or_else(Vec::new, |newest| topic.watchers.behind(&topic.job, newest))
         };
         topics.into_iter().flat_map(behind).collect()
+    }
+
+    /// Returns the hub's contact with a leader.
+    pub fn leader_contact(&self) -> &LeaderContact {
+        &self.inner.contact
     }
 
     /// Returns the number of watchers.

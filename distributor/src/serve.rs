@@ -20,10 +20,12 @@ use mandoline_core::generation::Generation;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::documents::revisions;
 use mandoline_proto::error::{WireError, decode};
+use mandoline_proto::metadata::LEADERLESS;
 use mandoline_proto::pb;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tonic::server::NamedService;
 use tower::Service;
 use tracing::debug;
@@ -31,7 +33,7 @@ use tracing::debug;
 use crate::caller::Caller;
 use crate::callers::Need;
 use crate::hub::documents::DocumentsSubscription;
-use crate::hub::{FlagsSubscription, Frame, Hub, Subscription};
+use crate::hub::{FlagsSubscription, Frame, Hub, Subscription, leader_contact};
 
 /// The most bytes of a request: a job name, a generation and the name of the watcher.
 const REQUEST_MAX_BYTES: usize = 4 * 1024;
@@ -106,7 +108,7 @@ impl WatchService {
         caller.require(Need::Call(job.as_str()))?;
         debug!(%job, ?known, watcher, "Watch began");
         let subscription = self.hub.subscribe_as(&watcher, &job, known)?;
-        Ok(streaming(AnySubscription::Assignment(subscription), self.stop))
+        Ok(streaming(AnySubscription::Assignment(subscription), &self.hub, self.stop))
     }
 }
 
@@ -115,7 +117,7 @@ impl FlagsService {
         let request: pb::WatchFlagsRequest = read(body, REQUEST_MAX_BYTES).await?;
         caller.require(Need::Proxy)?;
         debug!(watcher = request.watcher, "Watch of the flags began");
-        Ok(streaming(AnySubscription::Flags(self.hub.subscribe_flags()?), self.stop))
+        Ok(streaming(AnySubscription::Flags(self.hub.subscribe_flags()?), &self.hub, self.stop))
     }
 }
 
@@ -126,7 +128,7 @@ impl DocumentsService {
         debug!(watcher = request.watcher, "Watch of the documents began");
         let version = request.version.map(Generation::from).unwrap_or_default();
         let subscription = self.hub.subscribe_documents(revisions(request.known)?, version)?;
-        Ok(streaming(AnySubscription::Documents(subscription), self.stop))
+        Ok(streaming(AnySubscription::Documents(subscription), &self.hub, self.stop))
     }
 }
 
@@ -183,19 +185,34 @@ impl AnySubscription {
     }
 }
 
-fn streaming(told: AnySubscription, stop: CancellationToken) -> http::Response<Body> {
-    let mut response = http::Response::new(body(told, stop));
+/// Answers with a stream of shared frames. It ends after `stop`, or if the hub has no leader.
+fn streaming(told: AnySubscription, hub: &Hub, stop: CancellationToken) -> http::Response<Body> {
+    let is_leaderless = hub.leader_contact().is_lost();
+    let ends = Box::pin(hub.leader_contact().clone().until_stream_ends(is_leaderless));
+    let frames = stream::unfold((told, ends), |(mut told, mut ends)| async move {
+        // The watcher gets all that there is before it is sent away.
+        let frame = tokio::select! {
+            biased;
+            frame = told.next() => frame,
+            () = &mut ends => return None,
+        };
+        Some((Ok(frame.framed()), (told, ends)))
+    });
+    let frames = frames.take_until(stop.clone().cancelled_owned());
+    let why = async move {
+        if stop.is_cancelled() {
+            return Err(Status::unavailable("this node is stopping: use another node"));
+        }
+        let mut status = Status::unavailable(leader_contact::LEADERLESS);
+        status.metadata_mut().insert(LEADERLESS, MetadataValue::from_static("1"));
+        Err(status)
+    };
+    let mut response = http::Response::new(grpc_body(frames.chain(stream::once(why))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    if is_leaderless {
+        response.headers_mut().insert(LEADERLESS, HeaderValue::from_static("1"));
+    }
     response
-}
-
-/// Returns the body of a stream: shared frames, and a status after `stop`.
-fn body(told: AnySubscription, stop: CancellationToken) -> Body {
-    let next =
-        |mut told: AnySubscription| async move { Some((Ok(told.next().await.framed()), told)) };
-    let frames = stream::unfold(told, next).take_until(stop.cancelled_owned());
-    let stopping = async { Err(Status::unavailable("this node is stopping: use another node")) };
-    grpc_body(frames.chain(stream::once(stopping)))
 }
 
 /// Returns the body of a gRPC response from messages that have their frames already. An error must be the last item,

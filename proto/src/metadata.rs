@@ -14,3 +14,5 @@ pub const CALLER: &str = "mandoline-caller";
 pub const OPERATOR: &str = "mandoline-operator-bin";
 /// In a rejection: the node is not the leader, and the call had no effect.
 pub const NOT_LEADER: &str = "mandoline-not-leader";
+/// At the start or the end of a watch: the server hears no leader.
+pub const LEADERLESS: &str = "mandoline-leaderless";

@@ -83,6 +83,8 @@ struct ClerkInner {
     clock: TokioClock,
     /// The last time at which a source was sending updates.
     last_contact: Arc<LastContact>,
+    /// Since when no source with a leader is connected.
+    leaderless: watch::Receiver<Option<tokio::time::Instant>>,
     /// The spill state of callers without a router, from the first request of a job with spill on.
     shared_spill: OnceLock<SharedSpill>,
     /// The load that callers of this clerk offer, if it is counted.
@@ -184,6 +186,12 @@ impl Clerk {
         let generation = self.inner.snapshot.load().assignment().generation;
         let (lasting, state) = (now.since(Time::ZERO), self.state());
         Err(StaleAssignment { most, heard, lasting, generation, state })
+    }
+
+    /// Returns how long no source of this clerk has heard a leader. Zero while one does. The state is live as long as any
+    /// source answers, but without a leader the assignment may be outdated.
+    pub fn leaderless_for(&self) -> Duration {
+        self.inner.leaderless.borrow().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the tasks that this clerk avoids because requests to them fail: see [`Target::begin`].
@@ -374,6 +382,7 @@ impl ClerkInner {
         let (assignments, current) = watch::channel(known);
         let (states, state) = watch::channel(state);
         let (seen, sightings) = watch::channel(None);
+        let (contacts, leaderless) = watch::channel(None);
         let clock = TokioClock::start();
         let publisher = ClerkPublisher {
             snapshot: Arc::clone(&snapshot),
@@ -382,6 +391,7 @@ impl ClerkInner {
             last_contact: Arc::clone(&last_contact),
             current: assignments,
             state: states,
+            leaderless: contacts,
             clock,
         };
         let inner = Self {
@@ -392,6 +402,7 @@ impl ClerkInner {
             seen,
             clock,
             last_contact,
+            leaderless,
             shared_spill: OnceLock::new(),
             offered: None,
             _gauges: gauges,

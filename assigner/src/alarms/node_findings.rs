@@ -187,6 +187,7 @@ pub(super) mod tests {
                 write_time: None,
                 longest_write: Duration::ZERO,
                 access_file: 0,
+                lacks_quorum: false,
             }),
             change: None,
         };

@@ -48,7 +48,7 @@ pub(crate) struct RaftNode {
     pub(crate) log: RaftLog,
     /// Set once this node's log has all entries that it acknowledged, according to the other members.
     pub(crate) log_verified: SetOnce<()>,
-    /// When this node last took something from a leader.
+    /// When this node last led, or took something from a leader that has a quorum.
     pub(crate) leader_heard: watch::Sender<Option<Instant>>,
     /// Its lock is also the lock for a change of the identity.
     pub(crate) raft: RaftRunner,

@@ -23,6 +23,8 @@ pub struct PeerReport {
     pub longest_write: Duration,
     /// Identifies its access file. Zero: it has none.
     pub access_file: u64,
+    /// Whether it acts as the leader, although no quorum answers it.
+    pub lacks_quorum: bool,
 }
 
 impl PeerReport {
@@ -36,6 +38,7 @@ impl PeerReport {
             write_time: (reply.write_ms != 0).then(|| Duration::from_millis(reply.write_ms)),
             longest_write: Duration::from_millis(reply.longest_write_ms),
             access_file: reply.access_file,
+            lacks_quorum: reply.lacks_quorum,
         }
     }
 }
@@ -56,6 +59,11 @@ impl PeerReports {
 
     pub(crate) fn get(&self, node: NodeId) -> Option<PeerReport> {
         self.reports().get(&node).cloned()
+    }
+
+    /// Returns true if a member has said that no quorum answers it.
+    pub(crate) fn lacks_quorum(&self, node: NodeId) -> bool {
+        self.reports().get(&node).is_some_and(|report| report.lacks_quorum)
     }
 
     /// Returns the longest of a member's latest writes, or zero if that is unknown.

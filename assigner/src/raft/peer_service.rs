@@ -259,6 +259,10 @@ impl Peer for PeerService {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             reply.membership = Some(wire::pb_membership(metrics.membership_config.membership()));
+            reply.lacks_quorum = metrics.state.is_leader()
+                && metrics.last_quorum_acked.is_some_and(|at| {
+                    openraft::Instant::elapsed(&*at) > self.0.raft.quorum_timeout()
+                });
             let leader = metrics.current_leader;
             let member =
                 leader.and_then(|leader| metrics.membership_config.get_node(&leader).cloned());
@@ -386,12 +390,14 @@ impl Peer for PeerService {
         request: Request<Streaming<pb::RaftPart>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let raft = self.admit_when_verified(&request).await?;
+        let ours = self.0.identity.get();
+        let leader = ours.and_then(|ours| peer::calling_node(request.metadata(), &ours));
         let failure = Arc::new(Mutex::new(None));
         let results = raft.stream_append(append_requests(request.into_inner(), failure.clone()));
         let node = self.0.clone();
         let replies = results.map(move |result| match result {
             Ok(result) => {
-                if result.is_ok() {
+                if result.is_ok() && !leader.is_some_and(|it| node.peer_reports.lacks_quorum(it)) {
                     node.leader_heard.send_replace(Some(Instant::now()));
                 }
                 Ok(wire::pb_append_reply(&result))

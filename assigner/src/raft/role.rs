@@ -150,6 +150,9 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
             led_since = None;
         }
         let is = role_of(&now, quorum_timeout);
+        if is.leader_term().is_some() {
+            node.leader_heard.send_replace(Some(Instant::now()));
+        }
         role.send_if_modified(|was| {
             let changed = *was != is;
             *was = is;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_core::command::{ClusterId, NodeId};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Instant;
 
 use crate::raft::Consensus;
 use crate::raft::membership_change::{MemberTransition, transition_of};
@@ -63,9 +64,13 @@ impl Consensus {
     /// Returns true if this node leads, or has heard from a leader lately. A node that the leader cannot reach still
     /// learns from the others who leads.
     pub fn hears_leader(&self) -> bool {
-        let heard = *self.node.leader_heard.borrow();
-        self.role.borrow().leader_term().is_some()
-            || heard.is_some_and(|at| at.elapsed() < 4 * self.node.raft.quorum_timeout())
+        let is_recent = |at: Instant| at.elapsed() < 4 * self.node.raft.quorum_timeout();
+        self.role.borrow().leader_term().is_some() || self.leader_heard_at().is_some_and(is_recent)
+    }
+
+    /// Returns when this node last led, or heard from a leader that has a quorum.
+    pub fn leader_heard_at(&self) -> Option<Instant> {
+        *self.node.leader_heard.borrow()
     }
 
     /// Returns the status of the node and its cluster.

@@ -81,6 +81,7 @@ fn event(stream: StreamId, words: &[&str]) -> WatchEvent {
             WatchEvent::Delta(stream, delta(from, to, vec![(Slice::FULL, assigned)]))
         }
         ["unknown"] => WatchEvent::Unknown(stream),
+        ["leaderless"] => WatchEvent::Leaderless(stream),
         ["fail"] => WatchEvent::Failed(stream, "it broke".into()),
         ["late", ref event_words @ ..] => event(StreamId(stream.0 - 1), event_words),
         ["seen", g] => WatchEvent::Seen(g.parse().unwrap()),
@@ -315,6 +316,31 @@ fn news_from_elsewhere_end_a_long_pause() {
     assert!(pause(&play) >= BACKOFF_MAX / 2, "the same news twice are none");
 }
 
+/// Plays steps that are separated by commas. Returns the state, and whether a leader stands behind the source.
+fn contact_after(play: &mut Play, steps: &str) -> (String, bool) {
+    let last = steps.split(", ").map(|step| play.step(step)).last().unwrap();
+    (last.split_once("| ").unwrap().1.to_owned(), play.watcher.leaderless_since().is_none())
+}
+
+#[test]
+fn a_watcher_stays_live_while_it_looks_for_a_source_with_a_leader() {
+    let mut play = Play::new(3, 0, Some(1), 1);
+    for (steps, state, has_leader) in [
+        ("wait, open", "live", true),
+        ("leaderless, fail", "live", false),
+        // The two other nodes are down.
+        ("wait, fail, wait, fail", "live", false),
+        ("wait, leaderless, open, full 1.2", "live", false),
+        ("fail, wait, open", "live", true),
+        ("fail", "stale", false),
+        ("wait, leaderless, open, fail, wait, fail, wait, fail", "live", false),
+        // The last node is down, too.
+        ("wait, fail", "stale", false),
+    ] {
+        assert_eq!(contact_after(&mut play, steps), (state.to_owned(), has_leader), "{steps}");
+    }
+}
+
 #[test]
 fn pauses_begin_short_grow_and_differ() {
     let mut firsts = std::collections::BTreeSet::new();
@@ -368,6 +394,7 @@ fn whatever_comes_nothing_goes_back_and_someone_is_asked() {
                 7 => "fail".into(),
                 8 => format!("seen 1.{a}"),
                 9 if play.stream > StreamId(0) => format!("late full 1.{a}"),
+                10 if a < 3 => "leaderless".into(),
                 _ if play.watcher.deadline().is_some() => "wait".into(),
                 _ => "fail".into(),
             };

@@ -17,6 +17,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
 use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
 use mandoline_core::delta::{Delta, TaskChange};
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use crate::hub::leader_contact::LEADERLESS;
 use crate::hub::shared_text::SharedText;
 use crate::hub::{Frame, Subscription, SubscriptionUpdate};
 use crate::server::job_access::{JobAccess, JobRequestError};
@@ -64,7 +66,9 @@ async fn watch(
     let subscription = subscription.map_err(JobRequestError::unavailable)?;
     source.jobs.assignment(&job)?;
     debug!(%job, ?known, "Watch by HTTP began");
+    let contact = source.jobs.hub.leader_contact();
     let feed = SseStream {
+        leaderless: Box::pin(contact.clone().until_stream_ends(contact.is_lost())),
         subscription,
         rest: None,
         keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
@@ -123,6 +127,8 @@ struct SseStream {
     /// The rest of an event in progress.
     rest: Option<AssignmentPieces>,
     keep_alive_at: Instant,
+    /// Ready when the stream has to end, because the hub has no leader.
+    leaderless: BoxFuture<'static, ()>,
     has_ended: bool,
     stop: CancellationToken,
 }
@@ -138,9 +144,14 @@ impl SseStream {
             None => {
                 self.rest = None;
                 tokio::select! {
-                    (update, text) = self.subscription.tell() => self.event(update, text),
-                    () = sleep_until(self.keep_alive_at) => Bytes::from_static(b":\n\n"),
+                    biased;
                     () = self.stop.cancelled() => return None,
+                    (update, text) = self.subscription.tell() => self.event(update, text),
+                    () = &mut self.leaderless => {
+                        self.has_ended = true;
+                        format!("event: leaderless\ndata: {}\n\n", json!({ "error": LEADERLESS })).into()
+                    }
+                    () = sleep_until(self.keep_alive_at) => Bytes::from_static(b":\n\n"),
                 }
             }
         };
@@ -334,6 +345,7 @@ mod tests {
             subscription: hub.subscribe(&kv(), None).unwrap(),
             rest: None,
             keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
+            leaderless: Box::pin(hub.leader_contact().clone().until_stream_ends(false)),
             has_ended: false,
             stop: CancellationToken::new(),
         }

@@ -7728,6 +7728,9 @@ pub struct RaftHelloReply {
     /// The same number as another node's if both have the same access file; 0: there is none.
     #[prost(fixed64, tag = "12")]
     pub access_file: u64,
+    /// The node acts as the leader, but no quorum answers it. Its heartbeats do not show that the cluster has a leader.
+    #[prost(bool, tag = "13")]
+    pub lacks_quorum: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftPledge {

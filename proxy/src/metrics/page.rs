@@ -249,7 +249,12 @@ mod tests {
             reloads: ReloadStats { taken: 8, refused: 9, last_refused: true },
         };
         ProxyStats {
-            jobs: vec![JobStats { job: "kv".parse().unwrap(), generation, avoided: 1 }],
+            jobs: vec![JobStats {
+                job: "kv".parse().unwrap(),
+                generation,
+                avoided: 1,
+                leaderless_seconds: 7,
+            }],
             pools: vec![("web".parse().unwrap(), Arc::new(servers))],
             gateways: gateways.stats(),
             reloads: ReloadStats { taken: 3, refused: 2, last_refused: true },

@@ -203,13 +203,19 @@ pub(crate) struct JobStats {
     pub(crate) generation: Generation,
     /// The number of avoided tasks.
     pub(crate) avoided: usize,
+    pub(crate) leaderless_seconds: u64,
 }
 
 impl JobStats {
     /// Reads the state of a clerk.
     pub(crate) fn of(clerk: &Clerk) -> Self {
         let generation = clerk.assignment().map_or(Generation::ZERO, |known| known.generation);
-        Self { job: clerk.job().clone(), generation, avoided: clerk.avoided().len() }
+        Self {
+            job: clerk.job().clone(),
+            generation,
+            avoided: clerk.avoided().len(),
+            leaderless_seconds: clerk.leaderless_for().as_secs(),
+        }
     }
 }
 

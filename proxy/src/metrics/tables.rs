@@ -90,6 +90,8 @@ tables! {
         gauge "mandoline_proxy_assignment_generation" = |job| job.generation.number as i64;
         /// Tasks that are avoided because requests to them fail, although they send heartbeats
         gauge "mandoline_proxy_tasks_avoided" = |job| job.avoided as i64;
+        /// Time since a source of the assignment last heard a leader, 0 while one does
+        gauge "mandoline_proxy_leaderless_seconds" = |job| job.leaderless_seconds as i64;
     }
     /// The metrics of each fixed pool.
     POOLS: PoolServers {

@@ -127,11 +127,17 @@ impl Builder {
         let problem = startup_problem(job.clone(), first, inner.state.clone());
         let follower = AssignmentFollower::new(job, upstream, known, seen, inner.clock)?;
         let tell = {
-            let hub = self.hub;
+            let hub = self.hub.map(|hub| (hub.leader_contact().feed(), hub));
             move |news: FollowerEvent<'_>| {
                 publisher.publish(news);
-                if let (FollowerEvent::Installed { assignment, delta }, Some(hub)) = (news, &hub) {
-                    hub.publish(Arc::clone(assignment), delta);
+                match (news, &hub) {
+                    (FollowerEvent::Installed { assignment, delta }, Some((_, hub))) => {
+                        hub.publish(Arc::clone(assignment), delta);
+                    }
+                    (FollowerEvent::Leaderless(since), Some((feed, _))) => {
+                        feed.set_leaderless(since)
+                    }
+                    (FollowerEvent::StateChanged(_), _) | (_, None) => {}
                 }
             }
         };

@@ -8,6 +8,7 @@ use mandoline_core::watch::WatchState;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::follow::FollowerEvent;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::clerk::offer_report::OfferCounters;
 use crate::clerk::state::LastContact;
@@ -22,6 +23,7 @@ pub(super) struct ClerkPublisher {
     pub(super) last_contact: Arc<LastContact>,
     pub(super) current: watch::Sender<Option<Arc<Assignment>>>,
     pub(super) state: watch::Sender<WatchState>,
+    pub(super) leaderless: watch::Sender<Option<Instant>>,
     pub(super) clock: TokioClock,
 }
 
@@ -43,6 +45,9 @@ impl ClerkPublisher {
             FollowerEvent::StateChanged(state) => {
                 self.last_contact.update(state, self.clock.now());
                 self.state.send_replace(state.clone());
+            }
+            FollowerEvent::Leaderless(since) => {
+                self.leaderless.send_replace(since);
             }
         }
     }
