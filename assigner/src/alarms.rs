@@ -70,6 +70,8 @@ alarm_kinds! {
     TasksMissing = "tasks_missing",
     /// Callers avoid a task that sends heartbeats.
     TasksFailing = "tasks_failing",
+    /// Tasks reach the leader only through another node.
+    TasksRelayed = "tasks_relayed",
     /// Keys crash tasks.
     KeysQuarantined = "keys_quarantined",
     /// A drain would lose the state of tasks.
@@ -99,6 +101,7 @@ impl AlarmKind {
             Self::NoLeader | Self::MemberUnreachable | Self::ClocksDiffer => 5,
             Self::SlicesUnserved
             | Self::CallersLag
+            | Self::TasksRelayed
             | Self::DiskSlow
             | Self::MemberBehind
             | Self::OperatorTokensDiffer => 10,

@@ -161,6 +161,7 @@ impl Assigner {
             consensus: consensus.clone(),
             leader: node.clone(),
             hub: hub.clone(),
+            sessions: sessions.clone(),
             tls: entrance.tls.clone(),
             data: config.data.clone(),
             rejected_documents: rejected_documents.clone(),
@@ -184,7 +185,9 @@ impl Assigner {
         let watch = WatchService::new(hub.clone(), closing.clone());
         let flags = FlagsService::new(hub.clone(), closing.clone());
         let documents = DocumentsService::new(hub.clone(), closing.clone());
-        let proxies = ProxyService::new(consensus.clone(), node.clone(), rejected_documents);
+        let [proxies, relayed_proxies] = [PortKind::Clients, PortKind::Peers].map(|port| {
+            ProxyService::new(consensus.clone(), node.clone(), rejected_documents.clone(), port)
+        });
         let follower = consensus.clone();
         let follows_leader = move || follower.status().role != RaftRole::Follower { leader: None };
         let source = HubSource::Node(Arc::new(follows_leader));
@@ -203,7 +206,7 @@ impl Assigner {
             alarms,
             database: config.data.join(raft::disk::FILE),
         });
-        let calls = Routes::new(tasks)
+        let calls = Routes::new(tasks.server(PortKind::Clients))
             .add_service(admin.clone().server())
             .add_service(proxies)
             .add_service(watch)
@@ -219,7 +222,10 @@ impl Assigner {
         });
         let api = restart_gate::routes(admin, entrance.guard()).merge(feed).merge(page);
         let for_clients = PortRoutes { calls, api, pages: status_pages::routes(pages) };
-        let for_peers = peer_routes(&consensus);
+        let calls = Routes::new(consensus.service())
+            .add_service(tasks.server(PortKind::Peers))
+            .add_service(relayed_proxies);
+        let for_peers = PortRoutes { calls, api: axum::Router::new(), pages: axum::Router::new() };
         let servers = serve_ports(listeners, for_clients, for_peers, &entrance, &closing);
         info!(address = %client, peers = %peer, data = %config.data.display(), "Assigner listens");
         let leader = tokio::spawn(leader.run(closing.clone()));
@@ -304,14 +310,6 @@ async fn report_leader_contact(consensus: Consensus, feed: HubFeed) {
         let since = || consensus.leader_heard_at().unwrap_or(started);
         feed.set_leaderless((!consensus.hears_leader()).then(since));
         sleep(CONTACT_CHECK_EVERY).await;
-    }
-}
-
-fn peer_routes(consensus: &Consensus) -> PortRoutes {
-    PortRoutes {
-        calls: Routes::new(consensus.service()),
-        api: axum::Router::new(),
-        pages: axum::Router::new(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mandoline_core::command::NodeId;
 use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::task::SessionId;
@@ -19,6 +20,8 @@ type SessionTable = BTreeMap<(JobName, SessionId), Arc<ConnectionSignals>>;
 /// Tells the connection of a session what has happened.
 #[derive(Debug, Default)]
 pub struct ConnectionSignals {
+    /// The node that relays the connection.
+    pub relay: Option<NodeId>,
     /// Cancelled when another connection takes the session.
     pub replaced: CancellationToken,
     /// Notified when the task needs a message: its last slice is gone, the spec of its job has changed, or it has a new
@@ -48,8 +51,14 @@ pub struct SessionAttachment {
 
 impl Sessions {
     /// Registers a new connection of a session, and ends the session's previous connection.
-    pub fn attach(&self, job: &JobName, session: SessionId) -> SessionAttachment {
-        let (key, signals) = ((job.clone(), session), Arc::<ConnectionSignals>::default());
+    pub fn attach(
+        &self,
+        job: &JobName,
+        session: SessionId,
+        relay: Option<NodeId>,
+    ) -> SessionAttachment {
+        let key = (job.clone(), session);
+        let signals = Arc::new(ConnectionSignals { relay, ..ConnectionSignals::default() });
         if let Some(before) = self.lock().insert(key.clone(), Arc::clone(&signals)) {
             before.replaced.cancel();
         }
@@ -75,6 +84,15 @@ impl Sessions {
     pub fn refresh_job(&self, job: &JobName) {
         let all = (job.clone(), SessionId(0))..=(job.clone(), SessionId(u64::MAX));
         self.lock().range(all).for_each(|(_, signals)| signals.refresh.notify_one());
+    }
+
+    /// Returns the sessions that other nodes relay, each with its relay.
+    pub fn relayed(&self) -> Vec<(JobName, SessionId, NodeId)> {
+        let open = self.lock();
+        let relayed = open.iter().filter_map(|((job, session), signals)| {
+            signals.relay.map(|relay| (job.clone(), *session, relay))
+        });
+        relayed.collect()
     }
 
     /// Counts the connections.
@@ -123,8 +141,8 @@ mod tests {
     #[test]
     fn a_second_connection_replaces_the_first() {
         let (sessions, job) = (Sessions::default(), "kv".parse().unwrap());
-        let first = sessions.attach(&job, SessionId(1));
-        let second = sessions.attach(&job, SessionId(1));
+        let first = sessions.attach(&job, SessionId(1), None);
+        let second = sessions.attach(&job, SessionId(1), None);
         assert!(first.signals.replaced.is_cancelled() && !second.signals.replaced.is_cancelled());
         first.detach(|| panic!("the session is the second's"));
         assert_eq!(sessions.count(), 1);

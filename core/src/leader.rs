@@ -104,6 +104,9 @@ impl Leader {
             LeaderEvent::Disconnected { job, session } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_disconnected(now, session));
             }
+            LeaderEvent::RelayLost { job, session } => {
+                self.with_job(&job, |lead| lead.failures.liveness.note_relay_lost(now, session));
+            }
             LeaderEvent::NameContested { job, session } => {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
             }

@@ -54,6 +54,7 @@ pub mod sizes;
 pub mod heat_map;
 pub mod feature;
 pub mod command;
+pub mod dialer;
 pub mod reserved_slices;
 pub mod state;
 pub mod restart;

@@ -40,11 +40,13 @@ struct SessionHealth {
     /// When the session was last known to be alive: its last message, or the end of its connection.
     last_alive: Time,
     connection: ConnectionState,
+    /// Whether the loss of its relay is the last news of the session.
+    has_lost_relay: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
-    /// Not heard from since this leader began.
+    /// Not heard from since this leader began, or since its relay was lost.
     Unseen,
     /// Connected.
     Open,
@@ -60,6 +62,7 @@ impl SessionHealth {
     /// Counts the session as just heard from.
     const fn restart(&mut self, now: Time, connection: ConnectionState) {
         (self.last_heard, self.last_alive, self.connection) = (now, now, connection);
+        self.has_lost_relay = false;
     }
 }
 
@@ -86,7 +89,13 @@ impl Liveness {
         self.sessions = sessions
             .map(|(session, lease)| {
                 let connection = ConnectionState::Unseen;
-                let new = SessionHealth { lease, last_heard: now, last_alive: now, connection };
+                let new = SessionHealth {
+                    lease,
+                    last_heard: now,
+                    last_alive: now,
+                    connection,
+                    has_lost_relay: false,
+                };
                 (session, old.remove(&session).unwrap_or(new))
             })
             .collect();
@@ -114,6 +123,21 @@ impl Liveness {
         {
             (life.last_alive, life.connection) = (now, ConnectionState::Broken(now));
         }
+    }
+
+    /// Records that the node that relayed a session is gone. The task gets as long to come back as after an election.
+    pub fn note_relay_lost(&mut self, now: Time, session: SessionId) {
+        if let Some(life) = self.sessions.get_mut(&session)
+            && life.connection == ConnectionState::Open
+        {
+            life.restart(now, ConnectionState::Unseen);
+            life.has_lost_relay = true;
+        }
+    }
+
+    /// Returns true if nothing was heard of a session since its relay was lost.
+    pub fn has_lost_relay(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|life| life.has_lost_relay)
     }
 
     /// Takes back the loss of a session, because the session did not end.

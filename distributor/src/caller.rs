@@ -49,6 +49,12 @@ impl Caller {
         Self { is_node: true, ..self }
     }
 
+    /// Marks the caller as one whose call a node relays. It cannot act as a node, whatever its rights.
+    #[must_use]
+    pub fn relayed(self) -> Self {
+        Self { is_node: false, ..self }
+    }
+
     /// Returns the caller of a request. Ports that check their callers add them; on others, everybody may do all.
     pub fn of(extensions: &Extensions) -> Self {
         let known: Option<&Self> = extensions.get();

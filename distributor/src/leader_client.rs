@@ -1,9 +1,10 @@
-//! Reports to the leader: finds it among the assigners, and stays with it.
+//! Reports to the leader: finds it among the assigners, or a node that relays to it, and stays there.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::caller_reports::CallerReport;
+use mandoline_core::command::NodeId;
+use mandoline_core::dialer::{Attempt, Dialer};
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
@@ -11,26 +12,35 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::offer_reply::Reply;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::task::caller_report_message;
-use tokio::time::timeout;
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Request, Status};
 use tracing::{debug, warn};
 
 use crate::connect::{Connector, SharedConnection, SourceChannel, is_access_refusal};
-use crate::dialer::Dialer;
+use crate::dial::{first_connection, leader_request};
 
 /// The timeout of one report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long reports stay with a relay before one tries the leader again. That report may be late by its timeout.
+const RELAY_FOR: Duration = Duration::from_secs(30);
 
 /// Sends reports of one kind to the leader.
 pub struct LeaderClient {
     /// The kind of the reports, for the log.
     what: &'static str,
     connector: Connector,
-    dialer: Dialer,
-    /// The assigner that accepted the last report. Its connection stays open in between.
-    leader: Option<SharedConnection>,
+    dialer: Dialer<Address>,
+    route: Option<ReportRoute>,
     /// True from a refusal until a report is accepted. Only time can help then.
     pub is_refused: bool,
+}
+
+/// The way that the last report took. Its connection stays open in between.
+struct ReportRoute {
+    assigner: SharedConnection,
+    /// The leader behind the assigner, if that was asked for a relay.
+    unreached_leader: Option<NodeId>,
+    since: Instant,
 }
 
 /// The leader's answer to a report, or a redirect if another assigner leads.
@@ -40,7 +50,7 @@ impl LeaderClient {
     /// Asks `sources` for the leader. Sources that are not assigners are skipped.
     pub fn new(what: &'static str, connector: Connector, sources: Vec<Address>, seed: u64) -> Self {
         let dialer = Dialer::new(sources, seed);
-        Self { what, connector, dialer, leader: None, is_refused: false }
+        Self { what, connector, dialer, route: None, is_refused: false }
     }
 
     /// Records how often the leader wants reports.
@@ -51,48 +61,50 @@ impl LeaderClient {
     /// Sends a caller's load report. Returns the job's interval between reports, or `None` if no leader took it.
     pub async fn report_load(&mut self, job: &JobName, report: &CallerReport) -> Option<Duration> {
         let message = caller_report_message(job, report);
-        let ask = |channel| {
-            let message = message.clone();
-            async move {
-                Ok(match TasksClient::new(channel).offer(message).await?.into_inner().reply {
-                    Some(Reply::Taken(taken)) => Ok(Duration::from_millis(taken.report_every_ms)),
-                    Some(Reply::Redirect(leader)) => Err(Some(leader)),
-                    None => Err(None),
-                })
-            }
+        let ask = |channel, request| async move {
+            Ok(match TasksClient::new(channel).offer(request).await?.into_inner().reply {
+                Some(Reply::Taken(taken)) => Ok(Duration::from_millis(taken.report_every_ms)),
+                Some(Reply::Redirect(leader)) => Err(Some(leader)),
+                None => Err(None),
+            })
         };
-        self.report(ask).await.ok()
+        self.report(message, ask).await.ok()
     }
 
     /// Asks the assigners in turn until the leader accepts a report. After a refusal, or once all were asked, returns how
     /// long to wait.
-    pub async fn report<A, F>(&mut self, ask: impl Fn(SourceChannel) -> F) -> Result<A, Duration>
+    pub async fn report<M: Clone, A, F>(
+        &mut self,
+        message: M,
+        ask: impl Fn(SourceChannel, Request<M>) -> F,
+    ) -> Result<A, Duration>
     where
         F: Future<Output = Result<ReportReply<A>, Status>>,
     {
         loop {
-            let leader = self.leader.take();
-            let address = match &leader {
-                Some(leader) => leader.address.clone(),
-                None => self.dialer.next_assigner()?,
-            };
-            let asking = async {
-                let unreachable = |error: Arc<_>| Status::unavailable(chain(&error));
-                let leader = self.connector.share(&address).await.map_err(unreachable)?;
-                let reply = ask(leader.channel.clone()).await;
-                reply.inspect_err(|status| leader.note_failure(status)).map(|reply| (reply, leader))
-            };
-            match timeout(REPORT_TIMEOUT, asking).await {
-                Ok(Ok((Ok(answer), leader))) => {
-                    (self.leader, self.is_refused) = (Some(leader), false);
+            let route = self.route.take();
+            let (Attempt { assigners, unreached_leader }, since) =
+                self.next_attempt(route.as_ref())?;
+            let deadline = Instant::now() + REPORT_TIMEOUT;
+            let Some(assigner) = self.connect(&assigners, deadline).await else { continue };
+            let (address, request) =
+                (assigner.address.clone(), leader_request(message.clone(), unreached_leader));
+            let answer = timeout_at(deadline, ask(assigner.channel.clone(), request)).await;
+            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+            match answer.inspect_err(|status| assigner.note_failure(status)) {
+                Ok(Ok(answer)) => {
+                    self.route = Some(ReportRoute { assigner, unreached_leader, since });
+                    self.is_refused = false;
                     return Ok(answer);
                 }
-                Ok(Ok((Err(redirect), _))) => {
-                    if let Some(Ok(leader)) = redirect.map(|redirect| redirect.address.parse()) {
-                        self.dialer.redirected(leader);
+                Ok(Err(redirect)) => {
+                    if let Some(pb::Redirect { node, address }) = redirect
+                        && let Ok(address) = address.parse()
+                    {
+                        self.dialer.redirected(NodeId(node), address);
                     }
                 }
-                Ok(Err(status)) if is_refusal(&status) => {
+                Err(status) if is_refusal(&status) => {
                     // The connection has logged a refusal of this process.
                     if !std::mem::replace(&mut self.is_refused, true) && !is_access_refusal(&status)
                     {
@@ -101,10 +113,49 @@ impl LeaderClient {
                     }
                     return Err(REPORT_TIMEOUT);
                 }
-                Ok(Err(status)) => debug!(%address, %status, "Could not send {}", self.what),
-                Err(_) => debug!(%address, "No answer to {} within {REPORT_TIMEOUT:?}", self.what),
+                Err(status) => {
+                    debug!(%address, %status, "Could not send {}", self.what);
+                    self.dialer.unreached(address);
+                }
             }
         }
+    }
+
+    /// Returns the next attempt, and since when its way is in use.
+    fn next_attempt(
+        &mut self,
+        route: Option<&ReportRoute>,
+    ) -> Result<(Attempt<Address>, Instant), Duration> {
+        let Some(&ReportRoute { ref assigner, unreached_leader, since }) = route else {
+            return Ok((self.dialer.next_attempt()?, Instant::now()));
+        };
+        let assigners = vec![assigner.address.clone()];
+        if unreached_leader.is_some() && since.elapsed() >= RELAY_FOR {
+            // Without the request for a relay, the assigner names the leader again.
+            self.dialer.reached(None, assigner.address.clone());
+            return Ok((Attempt { assigners, unreached_leader: None }, Instant::now()));
+        }
+        Ok((Attempt { assigners, unreached_leader }, since))
+    }
+
+    /// Connects to one of the assigners.
+    async fn connect(
+        &mut self,
+        assigners: &[Address],
+        deadline: Instant,
+    ) -> Option<SharedConnection> {
+        let connector = &self.connector;
+        let share = |address| async move { connector.share(&address).await };
+        let (address, problem) = match timeout_at(deadline, first_connection(assigners, share))
+            .await
+        {
+            Ok(Ok((_, connection))) => return Some(connection),
+            Ok(Err((address, error))) => (address, chain(&error)),
+            Err(_) => (assigners[0].clone(), format!("no connection within {REPORT_TIMEOUT:?}")),
+        };
+        debug!(%address, problem, "Could not send {}", self.what);
+        self.dialer.unreached(address);
+        None
     }
 }
 

@@ -17,7 +17,7 @@ pub mod serve;
 pub mod clock;
 pub mod join_token;
 pub mod connect;
-pub mod dialer;
+pub mod dial;
 pub mod leader_client;
 pub mod follow;
 pub mod follow_subject;

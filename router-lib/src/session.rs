@@ -15,10 +15,10 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
+use mandoline_core::dialer::{Dialer, hang_up_after};
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder};
-use mandoline_core::task::SessionId;
+use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
-use mandoline_distributor::dialer::Dialer;
 use mandoline_distributor::job_callers::job_callers;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
@@ -53,13 +53,11 @@ pub use crate::session::state::{SessionProblem, State};
 
 /// The timeout for the last message.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The unanswered heartbeats after which the session asks another assigner.
-const MAX_MISSED_HEARTBEATS: u32 = 2;
 
 /// A task's session with the leader.
 pub(crate) struct Session {
     setup: SessionConfig,
-    dialer: Dialer,
+    dialer: Dialer<Address>,
     link: LeaderLink,
     registration: Registration,
     lease: Lease,
@@ -166,18 +164,17 @@ impl Session {
             self.detach(SessionProblem::Hung);
             return;
         }
-        let patience = self.heartbeat_timer.interval * MAX_MISSED_HEARTBEATS;
-        if self.heartbeats.are_unanswered(now, patience) {
-            let leader = connection.leader.clone();
+        let leader = connection.leader.clone();
+        if self.heartbeats.are_unanswered(now, hang_up_after(self.heartbeat_timer.interval)) {
             tracing::warn!(%leader, "The leader does not answer heartbeats; asking another assigner");
             self.dialer.silent(&leader);
             self.detach(SessionProblem::Silent(leader));
-            return self.dial();
+            return self.redial();
         }
+        self.look_for_other_way(now);
         self.heartbeats.next(now);
         if let Some(session) = self.registration.session() {
             // The runtime works again.
-            let leader = connection.leader.clone();
             self.setup.state.send_if_modified(|state| {
                 let back = matches!(state, State::Alone { why: SessionProblem::Hung, .. });
                 if back {
@@ -213,9 +210,8 @@ impl Session {
             Some(Reply::Update(bytes)) => self.update(&bytes),
             Some(Reply::Redirect(redirect)) => {
                 let asked = connection.leader.clone();
-                let leader = redirect.address.parse().ok();
                 self.detach(SessionProblem::NoLeader(asked.clone()));
-                self.not_leader(asked, leader);
+                self.not_leader(asked, &redirect);
             }
             Some(Reply::Refused(refused)) => self.refused(connection.leader.clone(), refused),
             Some(Reply::Drained(pb::Drained { alone })) if self.drain == DrainState::Asked => {

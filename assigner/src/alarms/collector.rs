@@ -13,12 +13,13 @@ use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::alarms::access_findings::access_findings;
-use crate::alarms::job_findings::{caller_findings, job_findings};
+use crate::alarms::job_findings::{caller_findings, job_findings, relay_findings};
 use crate::alarms::node_findings::{NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmWatch, Finding};
 use crate::leader_loop::LeaderHandle;
 use crate::raft::{Consensus, RaftRole};
+use crate::sessions::Sessions;
 
 /// A hundred thousand slices take a millisecond or two.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -31,6 +32,8 @@ pub struct AlarmCollector {
     pub leader: LeaderHandle,
     /// The hub with the callers.
     pub hub: Hub,
+    /// The sessions of tasks, while this node leads.
+    pub sessions: Sessions,
     /// The certificate, if the node has one.
     pub tls: Option<Arc<ServerTls>>,
     /// The data directory.
@@ -65,6 +68,7 @@ impl AlarmCollector {
         let (disk, descriptors) = measured.await.unwrap_or_default();
         let revocation_problem = self.tls.as_ref().and_then(|tls| tls.revocation_problem());
         let mut findings = access_findings(&self.guard, revocation_problem, &status);
+        findings.extend(relay_findings(self.sessions.relayed(), &self.consensus.state(), &status));
         findings.extend(node_findings(&NodeFacts {
             status,
             features: Feature::ALL.iter().map(|feature| feature.number()).collect(),

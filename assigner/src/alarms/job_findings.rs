@@ -1,12 +1,15 @@
 //! What the leader finds about a job.
 
 use mandoline_core::caller_reports::CallerTotals;
-use mandoline_core::state::Job;
+use mandoline_core::command::NodeId;
+use mandoline_core::name::JobName;
+use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::SessionId;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::leader_loop::ActiveBrake;
+use crate::raft::{MemberStatus, RaftStatus};
 
 /// The most moves that are watched. An alarm names one and the number of the others.
 const MOVES_MAX: usize = 1_000;
@@ -115,6 +118,31 @@ fn tasks_without_secret(job: &Job) -> Option<Finding> {
         ),
         advice: "update Mandoline in these tasks and restart them".to_owned(),
     })
+}
+
+/// Returns a finding for each task whose session another node relays to this one.
+pub(super) fn relay_findings(
+    relayed: Vec<(JobName, SessionId, NodeId)>,
+    state: &ClusterState,
+    status: &RaftStatus,
+) -> Vec<Finding> {
+    let me = status.members.iter().find(|member| Some(member.node) == status.node);
+    let Some(MemberStatus { node: leader, member, .. }) = me else { return Vec::new() };
+    let one = |(job, session, relay)| {
+        let task = &state.job(&job).ok()?.assignment.tasks.get(&session)?.info;
+        let (name, address) = (&task.name, &task.address);
+        Some(Finding {
+            kind: AlarmKind::TasksRelayed,
+            about: AlarmSubject::Job(job),
+            detail: name.to_string(),
+            what: format!("{name} cannot reach the leader {leader}, so {relay} relays its session"),
+            advice: format!(
+                "check the network from {address} to {}. The task serves as usual meanwhile",
+                member.client
+            ),
+        })
+    };
+    relayed.into_iter().filter_map(one).collect()
 }
 
 /// Returns a finding for each caller without the newest assignment.

@@ -1,5 +1,6 @@
 //! The services of a node: for tasks, proxies and operators. The distributor serves watchers.
 
+mod relay;
 pub mod task;
 pub mod proxies;
 pub mod admin;

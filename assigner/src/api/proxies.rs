@@ -6,13 +6,16 @@
 use mandoline_core::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
 use mandoline_distributor::caller::Caller;
 use mandoline_distributor::callers::Need;
+use mandoline_distributor::server::connections::PortKind;
 use mandoline_proto::flags::{millis, pause_report};
 use mandoline_proto::pb;
+use mandoline_proto::pb::proxies_client::ProxiesClient;
 use mandoline_proto::pb::proxies_server::{Proxies, ProxiesServer};
 use mandoline_proto::pb::standing_reply::Reply;
 use tonic::{Request, Response, Status};
 
 use crate::alarms::rejected_documents::RejectedDocuments;
+use crate::api::relay::CallRoute;
 use crate::api::task::leader_of;
 use crate::leader_loop::LeaderHandle;
 use crate::raft::Consensus;
@@ -22,16 +25,18 @@ pub struct ProxyService {
     consensus: Consensus,
     node: LeaderHandle,
     documents: RejectedDocuments,
+    port: PortKind,
 }
 
 impl ProxyService {
-    /// Returns the gRPC service.
+    /// Returns the gRPC service for a port. The peers' port gets the calls that other nodes relay.
     pub(crate) fn new(
         consensus: Consensus,
         node: LeaderHandle,
         documents: RejectedDocuments,
+        port: PortKind,
     ) -> ProxiesServer<Self> {
-        ProxiesServer::new(Self { consensus, node, documents })
+        ProxiesServer::new(Self { consensus, node, documents, port })
     }
 
     fn elsewhere(&self) -> Reply {
@@ -46,7 +51,15 @@ impl Proxies for ProxyService {
         request: Request<pb::Standing>,
     ) -> Result<Response<pb::StandingReply>, Status> {
         Caller::of(request.extensions()).require(Need::Proxy)?;
+        let route = CallRoute::of(&self.consensus, self.port, &request)?;
         let message = request.into_inner();
+        if let CallRoute::Relay(relay) = route {
+            let stand =
+                |leader, report| async move { ProxiesClient::new(leader).stand(report).await };
+            let reply = relay.call(message, stand).await?;
+            let elsewhere = || pb::StandingReply { reply: Some(self.elsewhere()) };
+            return Ok(Response::new(reply.unwrap_or_else(elsewhere)));
+        }
         let (proxy, standing) = pause_report(message.clone())?;
         let leads = self.consensus.role().borrow().leader_term().is_some();
         let reply = match leads {

@@ -3,7 +3,7 @@
 //! The first message of a stream identifies the task (`Register` or `Attach`). The task then sends heartbeats and
 //! reports, and receives grants and assignments. The stream ends when the task leaves or does not read, when another
 //! connection takes its session, when the session has ended, or when this node stops leading. A node that does not lead
-//! names the leader and ends the stream.
+//! names the leader and ends the stream, or relays it if the task cannot reach the leader.
 //!
 //! Messages of a task are parsed here, once. An error in the first message ends the stream with `INVALID_ARGUMENT`. An
 //! error in a later message leads to a warning, and the session goes on.
@@ -21,15 +21,20 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Empty};
 use mandoline_core::caller_reports::CheckedCallerReport;
+use mandoline_core::command::NodeId;
 use mandoline_core::name::JobName;
 use mandoline_distributor::caller::Caller;
 use mandoline_distributor::callers::Need;
 use mandoline_distributor::hub::Hub;
+use mandoline_distributor::server::connections::PortKind;
 use mandoline_distributor::server::guard::AccessGuard;
+use mandoline_proto::assignment::job_name;
+use mandoline_proto::error::need;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::offer_reply::Reply as CallerReportReply;
 use mandoline_proto::pb::session_reply::Reply;
+use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
 use mandoline_proto::task::caller_report;
 use tokio::sync::mpsc;
@@ -38,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::api::relay::CallRoute;
 use crate::api::task::connection::SessionConnection;
 use crate::api::task::opening::OpeningMessage;
 pub(crate) use crate::api::task::replies::leader_of;
@@ -62,6 +68,7 @@ const REPLIES_IN_FLIGHT_MAX: usize = 2;
 pub struct TaskService {
     context: Arc<SessionContext>,
     streams: TaskTracker,
+    port: PortKind,
 }
 
 impl TaskService {
@@ -75,11 +82,16 @@ impl TaskService {
         guard: AccessGuard,
         streams: TaskTracker,
         stop: CancellationToken,
-    ) -> SharedUpdates<TasksServer<Self>> {
+    ) -> Self {
         let read_timeout = READ_TIMEOUT;
         let context =
             SessionContext { consensus, hub, leader, sessions, guard, stop, read_timeout };
-        SharedUpdates(TasksServer::new(Self { context: Arc::new(context), streams }))
+        Self { context: Arc::new(context), streams, port: PortKind::Clients }
+    }
+
+    /// Returns the gRPC service for a port. The peers' port gets the calls that other nodes relay.
+    pub fn server(&self, port: PortKind) -> SharedUpdates<TasksServer<Self>> {
+        SharedUpdates(TasksServer::new(Self { port, ..self.clone() }))
     }
 
     /// Finds or creates the session. Otherwise returns the final reply, with the reason.
@@ -87,6 +99,7 @@ impl TaskService {
         &self,
         first: OpeningMessage,
         caller: &Caller,
+        relay: Option<NodeId>,
     ) -> Result<SessionConnection, Reply> {
         let context = &self.context;
         let role = context.consensus.role();
@@ -102,7 +115,7 @@ impl TaskService {
             }
         };
         let connection =
-            SessionConnection::open(Arc::clone(context), term, role, session, known).await?;
+            SessionConnection::open(Arc::clone(context), term, role, session, known, relay).await?;
         Ok(if takes_callers { connection.telling_callers() } else { connection })
     }
 
@@ -140,23 +153,40 @@ impl Tasks for TaskService {
         request: Request<Streaming<pb::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let caller = Caller::of(request.extensions());
+        let SessionContext { consensus, read_timeout, stop, .. } = &*self.context;
+        let route = CallRoute::of(consensus, self.port, &request)?;
         let mut asked = request.into_inner();
         let first = timeout(OPENING_TIMEOUT, asked.message()).await.map_err(|_| {
             Status::deadline_exceeded(format!(
                 "no `register` or `attach` message within {OPENING_TIMEOUT:?}"
             ))
         })??;
-        let first = OpeningMessage::read(first)?;
-        caller.require(Need::Serve(first.job().as_str()))?;
+        let first = need(first, "first message")?;
+        let opening = OpeningMessage::read(first.clone())?;
+        caller.require(Need::Serve(opening.job().as_str()))?;
         let (replies, receiver) = mpsc::channel(REPLIES_IN_FLIGHT_MAX);
-        match self.open(first, &caller).await {
-            Ok(session) => {
-                self.streams.spawn(session.run(asked, replies));
+        let running = match route {
+            CallRoute::Here { relay } => {
+                let session = self.open(opening, &caller, relay).await;
+                session.map(|session| self.streams.spawn(session.run(asked, replies.clone())))
             }
-            Err(turned_away) => {
-                let reply = pb::SessionReply { reply: Some(turned_away) };
-                replies.try_send(Ok(reply)).expect("a new queue has room");
+            CallRoute::Relay(relay) => {
+                let session = relay.open_session(first).await?;
+                let session = session.ok_or_else(|| redirect(&consensus.role().borrow()));
+                session.map(|session| {
+                    self.streams.spawn(session.run(
+                        asked,
+                        replies.clone(),
+                        *read_timeout,
+                        stop.clone(),
+                    ))
+                })
             }
+            CallRoute::Nowhere => Err(Reply::Redirect(pb::Redirect::default())),
+        };
+        if let Err(turned_away) = running {
+            let reply = pb::SessionReply { reply: Some(turned_away) };
+            replies.try_send(Ok(reply)).expect("a new queue has room");
         }
         let mut response = Response::new(stream::empty());
         response.extensions_mut().insert(SessionReplies::new(receiver));
@@ -165,9 +195,24 @@ impl Tasks for TaskService {
 
     async fn offer(&self, request: Request<pb::Offer>) -> Result<Response<pb::OfferReply>, Status> {
         let caller = Caller::of(request.extensions());
-        let (job, report) = caller_report(request.into_inner())?;
-        caller.require(Need::Call(job.as_str()))?;
-        let reply = self.receive_caller_report(job, report).await?;
+        let route = CallRoute::of(&self.context.consensus, self.port, &request)?;
+        let message = request.into_inner();
+        caller.require(Need::Call(job_name(&message.job)?.as_str()))?;
+        let reply = match route {
+            CallRoute::Here { .. } => {
+                let (job, report) = caller_report(message)?;
+                self.receive_caller_report(job, report).await?
+            }
+            CallRoute::Relay(relay) => {
+                let offer =
+                    |leader, offer| async move { TasksClient::new(leader).offer(offer).await };
+                if let Some(reply) = relay.call(message, offer).await? {
+                    return Ok(Response::new(reply));
+                }
+                CallerReportReply::Redirect(leader_of(&self.context.consensus.role().borrow()))
+            }
+            CallRoute::Nowhere => CallerReportReply::Redirect(pb::Redirect::default()),
+        };
         Ok(Response::new(pb::OfferReply { reply: Some(reply) }))
     }
 }

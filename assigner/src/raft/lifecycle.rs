@@ -154,6 +154,8 @@ async fn open_node(
     let state = machine.shared_state();
     let log = RaftLog::new(disk, writer.clone(), &loaded, snapshots.bytes);
     let address_book = AddressBook::new(&bootstrap);
+    let relay_dialer =
+        PeerDialer::new(transport.clone(), identity.clone(), AddressBook::new(&bootstrap));
     let dialer = Arc::new(PeerDialer::new(transport, identity.clone(), address_book));
     let machine = StateMachineLender::new(machine);
     let peer_reports = Arc::new(PeerReports::default());
@@ -173,6 +175,7 @@ async fn open_node(
         access_file,
         identity,
         dialer,
+        relay_dialer,
         peer_reports,
         state,
         writer,

@@ -37,6 +37,7 @@ pub(crate) mod member_poll;
 mod cluster_naming;
 mod log_compaction;
 mod status;
+mod leader_line;
 mod proposals;
 mod members;
 mod lifecycle;
@@ -57,6 +58,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use crate::raft::failure::NodeFailure;
+pub use crate::raft::leader_line::LeaderLine;
 pub use crate::raft::members::{ADD_MEMBER_TIMEOUT, MemberError};
 pub use crate::raft::membership_change::MemberTransition;
 use crate::raft::node::RaftNode;
@@ -104,6 +106,11 @@ impl Consensus {
     /// Returns the state as of the newest command that this node has applied.
     pub fn state(&self) -> Arc<ClusterState> {
         self.node.state.get()
+    }
+
+    /// Returns this node's id, once it has one.
+    pub fn node_id(&self) -> Option<NodeId> {
+        self.node.id()
     }
 
     /// Returns true if a feature is enabled. Every member supports it then, so the log may use it.

@@ -42,6 +42,8 @@ pub(crate) struct RaftNode {
     pub(crate) access_file: Option<AccessFile>,
     pub(crate) identity: OwnIdentity,
     pub(crate) dialer: Arc<PeerDialer>,
+    /// Relayed calls have connections of their own, so that they never delay the log.
+    pub(crate) relay_dialer: PeerDialer,
     pub(crate) peer_reports: Arc<PeerReports>,
     pub(crate) state: AppliedState,
     pub(crate) writer: DiskWriter,

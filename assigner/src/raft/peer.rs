@@ -39,6 +39,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two new connections to a peer. One that is down fails many calls a second.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
+/// So large that only the windows of streams count. Otherwise a few relayed tasks that do not read would stall all others.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for a short question to a peer.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -233,9 +235,14 @@ impl PeerDialer {
 
     /// Returns the client for a peer. It connects with the first call.
     pub(crate) fn client(&self, address: &str) -> Result<PeerClient<Channel>, Status> {
+        self.channel(address).map(PeerClient::new)
+    }
+
+    /// Returns the connection to a peer, for any service.
+    pub(crate) fn channel(&self, address: &str) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((channel, _)) = channels.get(address) {
-            return Ok(PeerClient::new(channel.clone()));
+            return Ok(channel.clone());
         }
         let endpoint = (self.transport.endpoint)(address).map_err(|error| {
             Status::new(
@@ -250,9 +257,10 @@ impl PeerDialer {
             .http2_keep_alive_interval(PING_EVERY)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .connect_lazy();
         channels.insert(address.to_owned(), (channel.clone(), uses_tls.then(Instant::now)));
-        Ok(PeerClient::new(channel))
+        Ok(channel)
     }
 
     /// Opens a new connection for the next call if this failure may be one of TLS. A connection keeps the certificate and the

@@ -62,6 +62,13 @@ pub enum LeaderEvent {
         /// The session.
         session: SessionId,
     },
+    /// The node that relayed a session is gone. That says nothing about the task.
+    RelayLost {
+        /// The job.
+        job: JobName,
+        /// The session.
+        session: SessionId,
+    },
     /// A session reported its load.
     Reported {
         /// The job.

@@ -240,6 +240,9 @@ impl JobLeader {
 
     /// Records a crashed task, and proposes a quarantine if certain keys seem to cause crashes.
     fn note_crash(&mut self, now: Time, session: SessionId, job: &Job, out: &mut Actions) {
+        if self.failures.liveness.has_lost_relay(session) {
+            return;
+        }
         let at = self.failures.liveness.last_alive(session).unwrap_or(now);
         let quarantine = self.crashes.note_crash(now, at, session, job);
         out.extend(quarantine.map(LeaderAction::Propose));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use mandoline_core::name::JobName;
-use mandoline_proto::metadata::{CALLER, NODE_PROOF};
+use mandoline_proto::metadata::{CALLER, NODE_PROOF, RELAYED_FOR};
 use mandoline_proto::pb;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Status;
@@ -87,9 +87,6 @@ impl AccessGuard {
         extensions: &Extensions,
     ) -> Result<Caller, Status> {
         let caller = self.admit(headers, extensions)?;
-        if self.port == PortKind::Peers {
-            caller.require(Need::Peer)?;
-        }
         if let Some(operators) = &self.operators
             && caller.name().is_none()
             && (operators.is_protected)(path)
@@ -105,6 +102,36 @@ impl AccessGuard {
 
     /// Admits or rejects a request, of gRPC or plain HTTP. The services ask the caller for its rights.
     pub fn admit(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
+        let caller = self.identify(headers, extensions)?;
+        if self.port == PortKind::Clients {
+            return Ok(caller);
+        }
+        caller.require(Need::Peer)?;
+        match headers.get(RELAYED_FOR) {
+            Some(name) => self.relayed_caller(&caller, name.to_str().unwrap_or("?")),
+            None => Ok(caller),
+        }
+    }
+
+    /// Returns the caller that another node has verified, with the rights that this node gives it.
+    fn relayed_caller(&self, relay: &Caller, name: &str) -> Result<Caller, Status> {
+        let counts = Arc::clone(&self.counts);
+        let has_shared_token = self.token.is_some() || self.operators.is_some();
+        let caller = match &self.file {
+            None => Some(Caller::unnamed(false, counts)),
+            Some(_) if name.is_empty() => has_shared_token.then(|| Caller::unnamed(false, counts)),
+            Some(file) => file.active().callers.named(name).map(|it| Caller::named(it, counts)),
+        };
+        caller.map(Caller::relayed).ok_or_else(|| {
+            relay.count_refusal("relays a call of an unknown caller");
+            Status::unauthenticated(
+                "the leader does not know this caller: give all nodes the same access file and tokens",
+            )
+        })
+    }
+
+    /// Finds out who has sent a request.
+    fn identify(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
         let mut problem = None;
         if let Some(file) = &self.file {
             let callers = &file.active().callers;
@@ -169,7 +196,9 @@ impl AccessGuard {
     ) -> Option<Admission> {
         let file = self.file.clone()?;
         let mut headers = HeaderMap::new();
-        for name in [AUTHORIZATION, HeaderName::from_static(CALLER)] {
+        for name in
+            [AUTHORIZATION, HeaderName::from_static(CALLER), HeaderName::from_static(RELAYED_FOR)]
+        {
             headers.extend(shown.get(&name).map(|value| (name, value.clone())));
         }
         let mut extensions = Extensions::new();

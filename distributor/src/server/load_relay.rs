@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::connect::Connector;
-use crate::dialer::random_seed;
+use crate::dial::random_seed;
 use crate::hub::Hub;
 use crate::leader_client::LeaderClient;
 

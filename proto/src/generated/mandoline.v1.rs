@@ -664,7 +664,7 @@ pub struct Drain {}
 pub struct Leave {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionRequest {
-    #[prost(oneof = "session_request::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "session_request::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<session_request::Request>,
 }
 /// Nested message and enum types in `SessionRequest`.
@@ -694,10 +694,16 @@ pub mod session_request {
         /// The task has released a slice.
         #[prost(message, tag = "9")]
         Acknowledge(super::HandOffId),
+        /// Only from a node that relays the session: the task's connection has ended. If a relayed stream ends without this,
+        /// the relay was lost.
+        #[prost(message, tag = "10")]
+        Disconnected(super::Disconnected),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resync {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disconnected {}
 /// The session is open. The message has the intervals for heartbeats and reports.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Attached {
@@ -710,6 +716,12 @@ pub struct Attached {
     /// The time that a task may serve after its latest renewal, by heartbeats; 0 in an affinity job.
     #[prost(uint64, tag = "4")]
     pub lease_ms: u64,
+    /// The id of the leader. An older leader sends none, and takes no relayed sessions.
+    #[prost(uint64, tag = "5")]
+    pub leader: u64,
+    /// The id of the node that relays the session, or 0.
+    #[prost(uint64, tag = "6")]
+    pub relay: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
@@ -905,6 +917,8 @@ pub mod tasks_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a call has the id of that
+    /// leader, the node relays the call to the leader's peer port instead.
     #[derive(Debug, Clone)]
     pub struct TasksClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1009,8 +1023,8 @@ pub mod tasks_client {
                 .insert(GrpcMethod::new("mandoline.v1.Tasks", "Session"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Load reports of callers, which have no session. A node that does not lead names the leader. The type has its full
-        /// name, because within a service its methods hide messages of the same name.
+        /// Load reports of callers, which have no session. The type has its full name, because
+        /// within a service its methods hide messages of the same name.
         pub async fn offer(
             &mut self,
             request: impl tonic::IntoRequest<super::Offer>,
@@ -1054,13 +1068,15 @@ pub mod tasks_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::SessionRequest>>,
         ) -> std::result::Result<tonic::Response<Self::SessionStream>, tonic::Status>;
-        /// Load reports of callers, which have no session. A node that does not lead names the leader. The type has its full
-        /// name, because within a service its methods hide messages of the same name.
+        /// Load reports of callers, which have no session. The type has its full name, because
+        /// within a service its methods hide messages of the same name.
         async fn offer(
             &self,
             request: tonic::Request<super::Offer>,
         ) -> std::result::Result<tonic::Response<super::OfferReply>, tonic::Status>;
     }
+    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a call has the id of that
+    /// leader, the node relays the call to the leader's peer port instead.
     #[derive(Debug)]
     pub struct TasksServer<T> {
         inner: Arc<T>,

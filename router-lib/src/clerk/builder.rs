@@ -9,7 +9,7 @@ use mandoline_core::replica_choice::Locality;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::watch::{WatchProblem, WatchState};
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::dialer::random_seed;
+use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::follow::{AssignmentFollower, FollowerEvent, WatchUpstreams};
 use mandoline_distributor::hub::Hub;
 use tokio::sync::watch;

@@ -8,7 +8,7 @@ use mandoline_core::pause_flags::{PauseCounts, PauseReport};
 use mandoline_core::pause_tracker::PAUSE_REPORT_EVERY;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::dialer::random_seed;
+use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::leader_client::LeaderClient;
 use mandoline_proto::flags::pause_report_message;
 use mandoline_proto::pb;
@@ -100,18 +100,14 @@ impl StandingReporter {
         if !message.rejected.is_empty() {
             message.name.clone_from(&self.name);
         }
-        let ask = |channel| {
-            let message = message.clone();
-            async move {
-                let reply = ProxiesClient::new(channel).stand(message).await?.into_inner().reply;
-                Ok(match reply {
-                    Some(Reply::Heard(heard)) => Ok(heard),
-                    Some(Reply::Redirect(leader)) => Err(Some(leader)),
-                    None => Err(None),
-                })
-            }
+        let ask = |channel, request| async move {
+            Ok(match ProxiesClient::new(channel).stand(request).await?.into_inner().reply {
+                Some(Reply::Heard(heard)) => Ok(heard),
+                Some(Reply::Redirect(leader)) => Err(Some(leader)),
+                None => Err(None),
+            })
         };
-        let heard = self.leader.report(ask).await?;
+        let heard = self.leader.report(message, ask).await?;
         let every = Duration::from_millis(heard.every_ms);
         let every = every.clamp(Duration::from_millis(100), PAUSE_REPORT_EVERY);
         self.leader.set_interval(every);

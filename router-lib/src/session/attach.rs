@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mandoline_core::command::NodeId;
+use mandoline_core::dialer::{Attempt, PAUSE_MAX, RETURN_EVERY, RefusalCause, detour_after};
 use mandoline_core::lease::LeaseEvent;
 use mandoline_core::task::{Address, SessionId};
-use mandoline_distributor::dialer::PAUSE_MAX;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use crate::owned_slices::pending_holdings::AfterSession;
 use crate::session::heartbeat::{FIRST_HEARTBEAT, Heartbeats};
 use crate::session::installer::InstallTask;
 use crate::session::leader_link::{
-    AttachError, AttachResult, DIAL_TIMEOUT, LeaderConnection, LeaderLink,
+    AttachError, AttachResult, DIAL_TIMEOUT, Dialing, LeaderConnection, LeaderLink, dial,
 };
 use crate::session::registration::Registration;
 use crate::session::state::{REFUSES_TASK, SessionProblem, State};
@@ -31,26 +32,82 @@ impl Session {
             self.link = LeaderLink::wait(self.heartbeat_timer.interval);
             return;
         }
-        self.link = match self.dialer.next_assigner() {
+        self.link = match self.dialer.next_attempt() {
             Err(pause) => {
                 self.serve_for_predecessor();
                 LeaderLink::wait(pause)
             }
-            Ok(address) => {
-                let known = self.feed.known.generation;
-                let process = (&self.setup.info, &self.setup.secret);
-                let first = self.registration.request(&self.setup.job, process, known);
-                // A new leader ends a session that does not come back within three heartbeats, and a node that is just
-                // starting may accept the connection without an answer. So there must be time to ask the next one.
-                let patience = match self.registration.session() {
-                    // A TLS handshake takes its time, however short the heartbeats are.
-                    Some(_) => (self.heartbeat_timer.interval * 3 / 2)
-                        .clamp(ATTACH_TIMEOUT_MIN, DIAL_TIMEOUT),
-                    None => DIAL_TIMEOUT,
-                };
-                LeaderLink::dial(self.setup.transport.clone(), address, first, patience)
-            }
+            Ok(attempt) => LeaderLink::Dialing(self.begin_attempt(attempt)),
         };
+    }
+
+    fn begin_attempt(&self, attempt: Attempt<Address>) -> Dialing {
+        let known = self.feed.known.generation;
+        let process = (&self.setup.info, &self.setup.secret);
+        let first = self.registration.request(&self.setup.job, process, known);
+        // A new leader ends a session that does not come back within three heartbeats, and a node that is just starting may
+        // accept the connection without an answer. So there must be time to ask the next one.
+        let patience = match self.registration.session() {
+            // A TLS handshake takes its time, however short the heartbeats are.
+            Some(_) => {
+                (self.heartbeat_timer.interval * 3 / 2).clamp(ATTACH_TIMEOUT_MIN, DIAL_TIMEOUT)
+            }
+            None => DIAL_TIMEOUT,
+        };
+        dial(self.setup.transport.clone(), attempt, first, patience)
+    }
+
+    /// Gives the connection up, and goes on with the attempt beside it or with a new one.
+    pub(super) fn redial(&mut self) {
+        if let LeaderLink::Attached(connection) = &mut self.link
+            && let Some(second) = connection.second.take()
+        {
+            self.link = LeaderLink::Dialing(second);
+            return;
+        }
+        self.dial();
+    }
+
+    /// Looks for a better way to the leader, beside the connection: for a relay if a heartbeat is overdue, and now and then
+    /// for the leader itself if a node relays.
+    pub(super) fn look_for_other_way(&mut self, now: Instant) {
+        let is_overdue = self.is_heartbeat_overdue(now);
+        let LeaderLink::Attached(connection) = &mut self.link else { return };
+        let was_doubted = std::mem::replace(&mut connection.is_doubted, is_overdue);
+        if is_overdue && !was_doubted {
+            self.dialer.silent(&connection.leader);
+            let attempt = self.dialer.next_attempt().ok();
+            self.dial_beside(attempt);
+        } else if connection.second.is_none() && connection.return_at.is_some_and(|at| at <= now) {
+            connection.return_at = Some(now + RETURN_EVERY);
+            self.dial_beside(self.dialer.return_attempt());
+        }
+    }
+
+    fn is_heartbeat_overdue(&self, now: Instant) -> bool {
+        self.heartbeats.are_unanswered(now, detour_after(self.heartbeat_timer.interval))
+    }
+
+    fn dial_beside(&mut self, attempt: Option<Attempt<Address>>) {
+        let second = attempt.map(|attempt| self.begin_attempt(attempt));
+        if let LeaderLink::Attached(connection) = &mut self.link {
+            connection.second = second;
+        }
+    }
+
+    /// Handles the failure of an attempt beside the connection. A refusal does not count: the connection will tell.
+    fn second_failed(&mut self, address: Address, error: AttachError) {
+        match error {
+            AttachError::NotLeader(redirect) => {
+                self.follow_redirect(&redirect);
+            }
+            AttachError::Failed(_) => self.dialer.unreached(address),
+            AttachError::Refused(_) | AttachError::Denied(_) => {}
+        }
+        if self.is_heartbeat_overdue(Instant::now()) {
+            let attempt = self.dialer.next_attempt().ok();
+            self.dial_beside(attempt);
+        }
     }
 
     /// Serves the slices of the previous process while no assigner answers. The callers still have the last assignment,
@@ -77,7 +134,10 @@ impl Session {
     pub(super) fn dialed(&mut self, address: Address, attached: AttachResult) {
         let problem = match attached {
             Ok((connection, reply)) => return self.attached(connection, &reply),
-            Err(AttachError::NotLeader(leader)) => return self.not_leader(address, leader),
+            Err(error) if matches!(self.link, LeaderLink::Attached(_)) => {
+                return self.second_failed(address, error);
+            }
+            Err(AttachError::NotLeader(redirect)) => return self.not_leader(address, &redirect),
             Err(AttachError::Refused(refused)) => return self.refused(address, refused),
             Err(AttachError::Denied(why)) => {
                 self.warn_of_refusal(&address, &why);
@@ -110,7 +170,15 @@ impl Session {
     fn attached(&mut self, connection: Box<LeaderConnection>, attached: &pb::Attached) {
         let session = SessionId(attached.session);
         let leader = connection.leader.clone();
-        tracing::info!(job = %self.setup.job, task = %self.setup.info.name, %session, %leader, "Attached");
+        let (job, task) = (&self.setup.job, &self.setup.info.name);
+        if attached.relay == 0 {
+            tracing::info!(%job, %task, %session, %leader, "Attached");
+            let node = (attached.leader != 0).then_some(NodeId(attached.leader));
+            self.dialer.reached(node, leader.clone());
+        } else {
+            let (leader, relay) = (NodeId(attached.leader), &leader);
+            tracing::warn!(%job, %task, %session, %leader, %relay, "Attached through another node, because the leader is out of reach");
+        }
         let before = std::mem::replace(&mut self.registration, Registration::Registered(session));
         self.feed.attach();
         self.keep_pace(attached);
@@ -148,12 +216,18 @@ impl Session {
         self.reports.set_interval(interval(attached.report_every_ms, FIRST_REPORT_EVERY), now);
     }
 
-    pub(super) fn not_leader(&mut self, asked: Address, leader: Option<Address>) {
-        match leader {
-            Some(leader) => self.dialer.redirected(leader),
-            None => self.detach(SessionProblem::NoLeader(asked)),
+    pub(super) fn not_leader(&mut self, asked: Address, redirect: &pb::Redirect) {
+        if self.follow_redirect(redirect).is_none() {
+            self.detach(SessionProblem::NoLeader(asked));
         }
         self.dial();
+    }
+
+    /// Tells the dialer of the leader in a redirect, and returns it. Returns `None` if the redirect names none.
+    fn follow_redirect(&mut self, redirect: &pb::Redirect) -> Option<NodeId> {
+        let leader = NodeId(redirect.node);
+        self.dialer.redirected(leader, redirect.address.parse().ok()?);
+        Some(leader)
     }
 
     pub(super) fn refused(&mut self, by: Address, refused: pb::Refused) {
@@ -170,7 +244,9 @@ impl Session {
             tracing::warn!(assigner = %by, %why, "The leader refused the task");
         }
         self.detach(why);
-        self.dialer.refused(by, code);
+        let is_name_taken = code == pb::RefusedCode::NameTaken;
+        let cause = if is_name_taken { RefusalCause::NameTaken } else { RefusalCause::Other };
+        self.dialer.refused(&by, cause);
         self.dial();
     }
 
@@ -232,7 +308,7 @@ impl Session {
         tracing::info!(%address, problem, "The session's connection broke");
         self.dialer.broken(address.clone());
         self.detach(SessionProblem::Unreachable { address, problem });
-        self.dial();
+        self.redial();
     }
 
     /// Records a problem and keeps the start of the outage. In an affinity job, starts to watch other sources.

@@ -1,5 +1,7 @@
 //! The connection to the leader: a pause, an attempt to attach, or an open session.
 //!
+//! An open session may have a second attempt beside it, by another way. The first connection stays until that one is attached.
+//!
 //! The session's loop has a single branch for it, which asks for the next event.
 
 use std::collections::BTreeSet;
@@ -7,17 +9,21 @@ use std::error::Error;
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::{Stream, StreamExt};
+use mandoline_core::command::NodeId;
+use mandoline_core::dialer::{Attempt, RETURN_EVERY};
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
-use mandoline_distributor::connect::{Connector, is_access_refusal};
+use mandoline_distributor::connect::{Connector, SourceChannel, is_access_refusal};
+use mandoline_distributor::dial::{first_connection, leader_request};
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use tokio::sync::mpsc;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
@@ -61,10 +67,13 @@ pub(crate) struct InProcessSession {
 /// The leader's replies, from either transport.
 type LeaderReplies = Pin<Box<dyn Stream<Item = Result<pb::SessionReply, Status>> + Send>>;
 
+/// An attempt in progress.
+pub(crate) type Dialing = Pin<Box<dyn Future<Output = LinkEvent> + Send>>;
+
 /// The state of the connection to the leader.
 pub(crate) enum LeaderLink {
     Waiting(Pin<Box<Sleep>>),
-    Dialing(Pin<Box<dyn Future<Output = LinkEvent> + Send>>),
+    Dialing(Dialing),
     Attached(Box<LeaderConnection>),
 }
 
@@ -81,20 +90,6 @@ pub(crate) enum LinkEvent {
 }
 
 impl LeaderLink {
-    /// Asks an assigner to attach the session within `patience`.
-    pub(crate) fn dial(
-        way: LeaderTransport,
-        address: Address,
-        first: Request,
-        patience: Duration,
-    ) -> Self {
-        Self::Dialing(Box::pin(async move {
-            let attached = timeout(patience, attach(&way, &address, first)).await;
-            let late = |_| Err(AttachError::Failed(format!("no answer within {patience:?}")));
-            LinkEvent::Dialed(address, attached.unwrap_or_else(late))
-        }))
-    }
-
     /// Waits before the next attempt.
     pub(crate) fn wait(pause: Duration) -> Self {
         Self::Waiting(Box::pin(sleep(pause)))
@@ -108,22 +103,25 @@ impl LeaderLink {
                 LinkEvent::PauseOver
             }
             Self::Dialing(dialed) => dialed.as_mut().await,
-            Self::Attached(connection) => match connection.next_reply().await {
-                Some(Ok(reply)) => LinkEvent::Reply(reply.reply),
-                None => LinkEvent::Broke("it closed the stream".to_owned()),
-                Some(Err(status)) => LinkEvent::Broke(describe_status(&status)),
-            },
+            Self::Attached(connection) => connection.next_event().await,
         }
     }
 }
 
 /// A connection to the leader with an attached session.
 pub(crate) struct LeaderConnection {
+    /// The leader, or the node that relays to it.
     pub(crate) leader: Address,
     pub(crate) requests: mpsc::Sender<pb::SessionRequest>,
     pub(crate) replies: LeaderReplies,
     /// The notices that wait for room in the queue. Each waits once, so there are at most two for each slice.
     notices: BTreeSet<HandOffNotice>,
+    /// An attempt to attach the session by another way.
+    pub(crate) second: Option<Dialing>,
+    /// Whether a heartbeat is overdue, and the task looks for another way.
+    pub(crate) is_doubted: bool,
+    /// When to try the leader itself again, if a node relays this connection.
+    pub(crate) return_at: Option<Instant>,
 }
 
 /// A message about a hand-off. A task may have thousands at once.
@@ -155,14 +153,22 @@ impl LeaderConnection {
         }
     }
 
-    /// Waits for the next reply, and sends notices meanwhile. Cancel safe.
-    async fn next_reply(&mut self) -> Option<Result<pb::SessionReply, Status>> {
+    /// Waits for the next reply or the end of the second attempt, and sends notices meanwhile. Cancel safe.
+    async fn next_event(&mut self) -> LinkEvent {
         loop {
             self.send_notices();
             let has_room =
                 async { self.requests.reserve_many(RESERVED_REQUESTS + 1).await.is_ok() };
             tokio::select! {
-                reply = self.replies.next() => return reply,
+                Some(dialed) = OptionFuture::from(self.second.as_mut()) => {
+                    self.second = None;
+                    return dialed;
+                }
+                reply = self.replies.next() => return match reply {
+                    Some(Ok(reply)) => LinkEvent::Reply(reply.reply),
+                    None => LinkEvent::Broke("it closed the stream".to_owned()),
+                    Some(Err(status)) => LinkEvent::Broke(describe_status(&status)),
+                },
                 true = has_room, if !self.notices.is_empty() => {}
             }
         }
@@ -175,7 +181,7 @@ pub(crate) type AttachResult = Result<(Box<LeaderConnection>, pb::Attached), Att
 /// The reason why an assigner did not attach the session.
 pub(crate) enum AttachError {
     /// The assigner does not lead, and names the leader if it knows one.
-    NotLeader(Option<Address>),
+    NotLeader(pb::Redirect),
     /// The assigner leads and refuses the task.
     Refused(pb::Refused),
     /// The assigner refuses the token or the certificate of this process, or the process lacks a right.
@@ -198,21 +204,64 @@ impl From<Status> for AttachError {
     }
 }
 
-async fn attach(way: &LeaderTransport, address: &Address, first: Request) -> AttachResult {
+/// Asks an assigner to attach the session within `patience`.
+pub(crate) fn dial(
+    way: LeaderTransport,
+    Attempt { assigners, unreached_leader }: Attempt<Address>,
+    first: Request,
+    patience: Duration,
+) -> Dialing {
+    Box::pin(async move {
+        let deadline = Instant::now() + patience;
+        let late = || Err(AttachError::Failed(format!("no answer within {patience:?}")));
+        let connecting = first_connection(&assigners, |address| connect(&way, address));
+        let (address, line) = match timeout_at(deadline, connecting).await {
+            Ok(Ok(connected)) => connected,
+            Ok(Err((address, error))) => return LinkEvent::Dialed(address, Err(error)),
+            Err(_) => return LinkEvent::Dialed(assigners[0].clone(), late()),
+        };
+        let attached = timeout_at(deadline, attach(line, &address, first, unreached_leader)).await;
+        LinkEvent::Dialed(address, attached.unwrap_or_else(|_| late()))
+    })
+}
+
+/// A connection to an assigner, without a session.
+enum AssignerLine {
+    Network(SourceChannel),
+    #[cfg(feature = "testing")]
+    InProcess(mpsc::Sender<InProcessSession>),
+}
+
+async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine, AttachError> {
+    let failed = |error: &dyn Error| AttachError::Failed(chain(error));
+    match way {
+        LeaderTransport::Network(connector) => {
+            let endpoint = connector.endpoint(&address).map_err(|error| failed(&error))?;
+            let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await;
+            let channel = channel.map_err(|error| failed(&error))?;
+            Ok(AssignerLine::Network(SourceChannel::new(channel, connector.authorize())))
+        }
+        #[cfg(feature = "testing")]
+        LeaderTransport::InProcess(sessions) => Ok(AssignerLine::InProcess(sessions.clone())),
+    }
+}
+
+async fn attach(
+    line: AssignerLine,
+    address: &Address,
+    first: Request,
+    unreached_leader: Option<NodeId>,
+) -> AttachResult {
     let (requests, queue) = mpsc::channel(REQUESTS_MAX);
     let first = pb::SessionRequest { request: Some(first) };
     requests.try_send(first).expect("a new queue has room");
-    let failed = |error: &dyn Error| AttachError::Failed(chain(error));
-    let mut replies: LeaderReplies = match way {
-        LeaderTransport::Network(connector) => {
-            let endpoint = connector.endpoint(address).map_err(|error| failed(&error))?;
-            let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await;
-            let channel = channel.map_err(|error| failed(&error))?;
-            let mut client = TasksClient::with_interceptor(channel, connector.authorize());
-            Box::pin(client.session(ReceiverStream::new(queue)).await?.into_inner())
+    let mut replies: LeaderReplies = match line {
+        AssignerLine::Network(channel) => {
+            let request = leader_request(ReceiverStream::new(queue), unreached_leader);
+            Box::pin(TasksClient::new(channel).session(request).await?.into_inner())
         }
         #[cfg(feature = "testing")]
-        LeaderTransport::InProcess(sessions) => {
+        AssignerLine::InProcess(sessions) => {
             let (sender, replies) = mpsc::channel(REQUESTS_MAX);
             let session = InProcessSession { requests: queue, replies: sender };
             let stopped = |_| AttachError::Failed("the service has stopped".to_owned());
@@ -223,13 +272,18 @@ async fn attach(way: &LeaderTransport, address: &Address, first: Request) -> Att
     };
     match replies.next().await.transpose()?.and_then(|reply| reply.reply) {
         Some(Reply::Attached(attached)) if attached.session != 0 => {
-            let (leader, notices) = (address.clone(), BTreeSet::new());
-            let connection = LeaderConnection { leader, requests, replies, notices };
+            let connection = LeaderConnection {
+                leader: address.clone(),
+                requests,
+                replies,
+                notices: BTreeSet::new(),
+                second: None,
+                is_doubted: false,
+                return_at: (attached.relay != 0).then(|| Instant::now() + RETURN_EVERY),
+            };
             Ok((Box::new(connection), attached))
         }
-        Some(Reply::Redirect(redirect)) => {
-            Err(AttachError::NotLeader(redirect.address.parse().ok()))
-        }
+        Some(Reply::Redirect(redirect)) => Err(AttachError::NotLeader(redirect)),
         Some(Reply::Refused(refused)) => Err(AttachError::Refused(refused)),
         Some(_) => Err(AttachError::Failed("its first reply was unexpected".to_owned())),
         None => Err(AttachError::Failed("it closed the stream".to_owned())),
@@ -245,6 +299,7 @@ mod tests {
     use futures_util::{FutureExt, stream};
     use mandoline_core::generation::Generation;
     use mandoline_core::key_hash::SliceKey;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -252,7 +307,15 @@ mod tests {
     async fn notices_wait_for_room_and_leave_some_for_heartbeats() {
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
         let (leader, replies) = ("a:1".parse().unwrap(), Box::pin(stream::pending()));
-        let mut link = LeaderConnection { leader, requests, replies, notices: BTreeSet::new() };
+        let mut link = LeaderConnection {
+            leader,
+            requests,
+            replies,
+            notices: BTreeSet::new(),
+            second: None,
+            is_doubted: false,
+            return_at: None,
+        };
         let id = |n| HandOffId { began: Generation::ZERO, first: SliceKey(n) };
         for n in (0..1_000).chain(500..1_000) {
             link.notify(HandOffNotice::Ready(id(n)));
@@ -264,9 +327,9 @@ mod tests {
             }
         };
         tokio::select! {
-            _ = link.next_reply() => unreachable!("the leader sends nothing"),
+            _ = link.next_event() => unreachable!("the leader sends nothing"),
             read = timeout(Duration::from_secs(20), read) => read.unwrap(),
         }
-        assert!(link.next_reply().now_or_never().is_none() && queue.is_empty(), "each goes once");
+        assert!(link.next_event().now_or_never().is_none() && queue.is_empty(), "each goes once");
     }
 }

@@ -12,7 +12,7 @@ use mandoline_core::report::Size;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::dialer::random_seed;
+use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;

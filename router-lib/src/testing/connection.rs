@@ -118,7 +118,10 @@ impl TestConnection {
                 self.subscription = self.plane.hub.subscribe(&job, None)?;
                 return Ok(None);
             }
-            Request::Leave(_) | Request::Register(_) | Request::Attach(_) => {
+            Request::Leave(_)
+            | Request::Disconnected(_)
+            | Request::Register(_)
+            | Request::Attach(_) => {
                 return Err("this stream already has a session".into());
             }
         };
@@ -145,6 +148,7 @@ impl TestConnection {
             heartbeat_ms: millis(spec.heartbeat),
             report_every_ms: millis(spec.report_every),
             lease_ms: lease.map_or(0, millis),
+            ..pb::Attached::default()
         }))
     }
 

@@ -382,6 +382,7 @@ impl Tasks for Leader {
                 heartbeat_ms: 100,
                 report_every_ms: 200,
                 lease_ms: self.lease_ms(),
+                ..pb::Attached::default()
             }),
             Err(turned_away) => turned_away.clone(),
         };

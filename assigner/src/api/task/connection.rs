@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::{Command, EndReason};
+use mandoline_core::command::{Command, EndReason, NodeId};
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::leader::LeaderEvent;
@@ -60,6 +60,8 @@ pub(super) struct SessionConnection {
 enum DisconnectReason {
     /// The task closed the connection, or it broke.
     ConnectionLost,
+    /// The connection of the node that relayed the session broke.
+    RelayLost,
     /// The task leaves.
     Left,
     /// Another connection took the session, or the session has ended. The last reply names the reason.
@@ -72,20 +74,25 @@ enum DisconnectReason {
 
 impl SessionConnection {
     /// Connects a task to its session, if that has not ended. Otherwise returns the final reply, with the reason.
-    /// `known` is the generation that the task has.
+    /// `known` is the generation that the task has, and `relay` the node that carries its messages.
     pub(super) async fn open(
         context: Arc<SessionContext>,
         term: u64,
         role: watch::Receiver<RaftRole>,
         identity: SessionIdentity,
         known: Option<Generation>,
+        relay: Option<NodeId>,
     ) -> Result<Self, Reply> {
-        let attached = context.find(&identity).await?.attached(identity.session);
+        let attached = pb::Attached {
+            leader: context.consensus.node_id().map_or(0, |leader| leader.0),
+            relay: relay.map_or(0, |relay| relay.0),
+            ..context.find(&identity).await?.attached(identity.session)
+        };
         let subscription = context
             .hub
             .subscribe(&identity.job, known)
             .map_err(|error| refused(pb::RefusedCode::Limit, error.to_string()))?;
-        let attachment = context.sessions.attach(&identity.job, identity.session);
+        let attachment = context.sessions.attach(&identity.job, identity.session, relay);
         let read_deadline = Instant::now() + context.read_timeout;
         Ok(Self {
             context,
@@ -116,7 +123,8 @@ impl SessionConnection {
         replies: SessionReplySender,
     ) {
         let SessionIdentity { job, session, .. } = self.identity.clone();
-        tracing::info!(%job, %session, "Session attached");
+        let relay = self.attachment.signals.relay.map(tracing::field::display);
+        tracing::info!(%job, %session, relay, "Session attached");
         self.context.leader.tell(LeaderEvent::Connected { job: job.clone(), session }).await;
         self.refresh();
         // A token of its own: all sessions would contend for the lock of the shared one.
@@ -138,7 +146,7 @@ impl SessionConnection {
                 () = self.attachment.signals.replaced.cancelled(), if goes_on => self.ending = Some(DisconnectReason::SessionOver),
                 permit = replies.reserve(), if !self.reply_queue.is_empty() => match permit {
                     Ok(permit) => self.send_reply(permit),
-                    Err(_) => break DisconnectReason::ConnectionLost,
+                    Err(_) => break self.broken(),
                 },
                 () = async { sleep_until(self.read_deadline).await }, if !self.reply_queue.is_empty() => break DisconnectReason::ReadTimeout,
                 drained = wait_for_pending(&mut self.draining) => self.drain_settled(drained).await,
@@ -146,7 +154,7 @@ impl SessionConnection {
                 () = self.callers_replaced.cancelled(), if goes_on => self.tell_callers(),
                 message = requests.message(), if goes_on => match message {
                     Ok(Some(message)) => self.handle_request(message).await,
-                    Ok(None) | Err(_) => break DisconnectReason::ConnectionLost,
+                    Ok(None) | Err(_) => break self.broken(),
                 },
                 frame = self.subscription.next(), if goes_on && self.reply_queue.is_empty() => {
                     self.queue_reply(Reply::Update(frame.message()));
@@ -155,6 +163,14 @@ impl SessionConnection {
             }
         };
         self.finish(end, &replies).await;
+    }
+
+    /// Returns what the end of the stream means. A relay says so if it is the task that has gone.
+    fn broken(&self) -> DisconnectReason {
+        match self.attachment.signals.relay {
+            Some(_) => DisconnectReason::RelayLost,
+            None => DisconnectReason::ConnectionLost,
+        }
     }
 
     fn send_reply(&mut self, permit: mpsc::Permit<'_, Result<pb::SessionReply, Status>>) {
@@ -215,6 +231,10 @@ impl SessionConnection {
                 Err(error) => self.warn(&error.within("acknowledge")),
             },
             Some(SessionMessage::Leave(pb::Leave {})) => self.ending = Some(DisconnectReason::Left),
+            Some(SessionMessage::Disconnected(pb::Disconnected {})) => {
+                self.reply_queue.clear();
+                self.ending = Some(DisconnectReason::ConnectionLost);
+            }
             Some(SessionMessage::Resync(pb::Resync {})) => self.resync(),
             Some(SessionMessage::Register(_) | SessionMessage::Attach(_)) => {
                 self.warn(&WireError::new("request", "this stream already has a session"));
@@ -298,7 +318,10 @@ impl SessionConnection {
         let state = self.context.consensus.state();
         let Ok(job) = state.job(&self.identity.job) else { return };
         let attached = match self.context.settings(&self.identity) {
-            Ok(settings) => settings.attached(self.identity.session),
+            Ok(settings) => {
+                let pb::Attached { leader, relay, .. } = self.last_attached;
+                pb::Attached { leader, relay, ..settings.attached(self.identity.session) }
+            }
             Err(_) => self.last_attached,
         };
         if self.last_attached != attached {
@@ -350,12 +373,17 @@ impl SessionConnection {
                 drop(replies.try_send(Err(Status::resource_exhausted(message))));
             }
             DisconnectReason::ConnectionLost
+            | DisconnectReason::RelayLost
             | DisconnectReason::SessionOver
             | DisconnectReason::Redirected => {}
         }
         tracing::info!(%job, %session, "Session detached");
         if let Some(room) = context.leader.reserve().await {
-            attachment.detach(|| room.tell(LeaderEvent::Disconnected { job, session }));
+            let event = match end {
+                DisconnectReason::RelayLost => LeaderEvent::RelayLost { job, session },
+                _ => LeaderEvent::Disconnected { job, session },
+            };
+            attachment.detach(|| room.tell(event));
         }
     }
 }

@@ -30,8 +30,7 @@ pub(super) enum OpeningMessage {
 }
 
 impl OpeningMessage {
-    pub(super) fn read(message: Option<pb::SessionRequest>) -> Result<Self, WireError> {
-        let message = need(message, "first message")?;
+    pub(super) fn read(message: pb::SessionRequest) -> Result<Self, WireError> {
         match need(message.request, "request")? {
             SessionMessage::Register(register) => {
                 Self::register(register).map_err(|error| error.within("register"))

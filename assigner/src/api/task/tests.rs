@@ -29,7 +29,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Streaming;
 
 use super::session::SessionContext;
-use super::{SharedUpdates, TaskService};
+use super::{PortKind, SharedUpdates, TaskService};
 use crate::leader_loop::{LeaderHandle, UnseenChanges, apply_listener};
 use crate::raft::Consensus;
 use crate::raft::config::{Bootstrap, PeerTransport, RaftConfig, SnapshotSchedule, Timings};
@@ -82,7 +82,11 @@ impl TestNode {
             stop: stop.clone(),
             read_timeout,
         };
-        let service = TaskService { context: Arc::new(context), streams: streams.clone() };
+        let service = TaskService {
+            context: Arc::new(context),
+            streams: streams.clone(),
+            port: PortKind::Clients,
+        };
         let server = tonic::transport::Server::builder()
             .add_service(SharedUpdates(TasksServer::new(service)))
             .serve_with_incoming_shutdown(

@@ -508,6 +508,23 @@ fn a_key_that_kills_stays_with_one_task_after_the_third() {
     assert!(crashed.iter().all(|name| *name == keeper), "{crashed:?}");
 }
 
+#[test]
+fn a_lost_relay_is_no_crash_of_its_tasks() {
+    let (mut scene, key) = (Scene::new(), SliceKey(0x7777_7777_7777_7777));
+    for id in 1..=4 {
+        scene.register(id);
+    }
+    scene.pass(60, &[], even);
+    poison(&mut scene, key, 2);
+    let session = holder(&scene, key).unwrap();
+    scene.happen(LeaderEvent::RelayLost { job: kv(), session });
+    scene.pass(2, &[session], even);
+    assert_eq!(holder(&scene, key), Some(session), "a broken connection has one heartbeat");
+    scene.pass(2, &[session], even);
+    assert_ne!(holder(&scene, key), Some(session));
+    assert_eq!(scene.state.jobs[&kv()].quarantines, [], "a third crash would be a pattern");
+}
+
 /// Ends the session of the task with the key, and has the same process register again.
 fn pause_holder(scene: &mut Scene, key: SliceKey) {
     let session = holder(scene, key).unwrap();
