@@ -189,7 +189,10 @@ impl Assigner {
             ProxyService::new(consensus.clone(), node.clone(), rejected_documents.clone(), port)
         });
         let follower = consensus.clone();
-        let follows_leader = move || follower.status().role != RaftRole::Follower { leader: None };
+        let follows_leader = move || {
+            let knows_leader = *follower.role().borrow() != RaftRole::Follower { leader: None };
+            knows_leader && follower.state().cluster.is_some()
+        };
         let source = HubSource::Node(Arc::new(follows_leader));
         let jobs = JobAccess { source, hub: hub.clone(), guard: entrance.guard() };
         let feed = job_routes(&jobs, &relay, closing.clone());

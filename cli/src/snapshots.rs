@@ -24,6 +24,7 @@ pub(crate) enum SnapshotCommand {
     /// Saves the cluster to a file
     ///
     /// Any node can do it, even if the others are lost. The file is replaced only by a whole one. Only you can read it.
+    /// If the file has a snapshot of another cluster, that is kept as FILE.previous.
     ///
     /// Example: mandoline snapshot save "backup-$(date +%F).snapshot"
     Save {
@@ -83,7 +84,7 @@ async fn save(file: &Path, ask: &AdminArgs) -> Result<(), UserError> {
             .try_this("mandoline snapshot save backup.snapshot"));
     }
     let content = fetch(&ask.client()?).await?;
-    let backup = Backup::decode(&content)
+    let backup = decode(&content)
         .map_err(|error| UserError::new("the assigner sent no valid snapshot").because(error))?;
     if !backup.is_latest {
         eprintln!(
@@ -97,11 +98,38 @@ async fn save(file: &Path, ask: &AdminArgs) -> Result<(), UserError> {
             UserError::new("cannot write the snapshot to standard output").because(error)
         });
     }
-    backup::write(file, &content).map_err(|error| {
-        UserError::new("cannot write the snapshot").because(error).at(file.display())
-    })?;
+    keep_other_cluster(file, &backup)?;
+    write(file, &content)?;
     print_summary(ask.output, &backup, content.len());
     Ok(())
+}
+
+/// Copies a snapshot of another cluster to `FILE.previous`. It may be the last one of a cluster that was lost.
+fn keep_other_cluster(file: &Path, new: &Backup) -> Result<(), UserError> {
+    // A pipe or a device would make the read wait.
+    let Some(Ok((content, old))) = file.is_file().then(|| read(file)) else { return Ok(()) };
+    let Some(cluster) = old.state.cluster.filter(|old| Some(*old) != new.state.cluster) else {
+        return Ok(());
+    };
+    let previous = file.with_added_extension("previous");
+    write(&previous, &content)?;
+    eprintln!(
+        "warning: {} had a snapshot of another cluster, {cluster}. It is kept as {}",
+        file.display(),
+        previous.display()
+    );
+    Ok(())
+}
+
+fn write(file: &Path, content: &[u8]) -> Result<(), UserError> {
+    backup::write(file, content).map_err(|error| {
+        UserError::new("cannot write the snapshot").because(error).at(file.display())
+    })
+}
+
+fn decode(content: &[u8]) -> Result<Backup, BackupError> {
+    let backup = Backup::decode(content)?;
+    if backup.state.cluster.is_some() { Ok(backup) } else { Err(BackupError::NoCluster) }
 }
 
 async fn fetch(client: &AssignerClient) -> Result<Vec<u8>, UserError> {
@@ -136,8 +164,7 @@ fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
 }
 
 fn read(file: &Path) -> Result<(Vec<u8>, Backup), UserError> {
-    let content = std::fs::read(file).map_err(BackupError::Io);
-    let read = content.and_then(|content| Ok((Backup::decode(&content)?, content)));
+    let read = backup::read(file).and_then(|content| Ok((decode(&content)?, content)));
     let (backup, content) = read.map_err(|error| {
         UserError::new("cannot read the snapshot").because(error).at(file.display())
     })?;
@@ -170,7 +197,7 @@ fn print_summary(output: OutputArgs, backup: &Backup, bytes: usize) {
     let pauses = state.flags.pauses.len();
     let text = format!(
         "cluster {}, saved {} by mandoline {version}{}: {bytes} bytes\n{}, {}, {}\n{table}",
-        cluster.as_deref().unwrap_or("no cluster yet"),
+        cluster.as_deref().unwrap_or_default(),
         saved_at.as_deref().unwrap_or_default(),
         if *is_latest { "" } else { ", without a leader" },
         count(state.jobs.len(), "job"),

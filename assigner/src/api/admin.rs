@@ -41,9 +41,9 @@ use mandoline_proto::pb::admin_server::{Admin, AdminServer};
 use tonic::{Code, Request, Response, Status};
 
 use crate::alarms::AlarmBoard;
-use crate::api::admin::context::AdminContext;
+use crate::api::admin::context::{AdminContext, CATCH_UP_TIMEOUT};
 pub(crate) use crate::api::admin::explain::explanation_json;
-use crate::api::admin::leader_router::LeaderRouter;
+use crate::api::admin::leader_router::{LEADER_SEARCH_TIMEOUT, LeaderRouter};
 use crate::api::admin::page_cache::PageCache;
 use crate::api::admin::purge_queue::PurgeQueue;
 use crate::api::admin::rights::Protected;
@@ -90,9 +90,12 @@ impl AdminService {
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    /// Refuses a call if its caller lacks a right.
-    fn admit<T: Protected>(request: &Request<T>) -> Result<(), Status> {
-        request.get_ref().check(&Caller::of(request.extensions()))
+    /// Refuses a call if its caller lacks a right, or if this node has no cluster. A cluster may be in its first second, so
+    /// a change waits as long as it would for a leader.
+    async fn admit<T: Protected>(&self, call: &str, request: &Request<T>) -> Result<(), Status> {
+        request.get_ref().check(&Caller::of(request.extensions()))?;
+        let within = if FREE.contains(&call) { CATCH_UP_TIMEOUT } else { LEADER_SEARCH_TIMEOUT };
+        self.inner.require_cluster(within).await
     }
 
     /// Counts a reply before it is sent.
@@ -136,7 +139,7 @@ macro_rules! admin_calls {
                 &self,
                 request: Request<pb::GetAssignmentRequest>,
             ) -> Result<Response<Self::GetAssignmentStream>, Status> {
-                let answer = Self::admit(&request)
+                let answer = self.admit("GetAssignment", &request).await
                     .and_then(|()| jobs::assignment(&self.inner, request.get_ref()));
                 self.counted("GetAssignment", answer.map(|all| parts(all.into_iter())))
             }
@@ -145,7 +148,7 @@ macro_rules! admin_calls {
                 &self,
                 request: Request<pb::SaveSnapshotRequest>,
             ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-                let answer = match Self::admit(&request) {
+                let answer = match self.admit("SaveSnapshot", &request).await {
                     Ok(()) => snapshots::save(&self.inner, request).await,
                     Err(status) => Err(status),
                 };
@@ -156,7 +159,7 @@ macro_rules! admin_calls {
                 &self,
                 request: Request<pb::$request>,
             ) -> Result<Response<pb::$reply>, Status> {
-                let answer = match Self::admit(&request) {
+                let answer = match self.admit(stringify!($name), &request).await {
                     Ok(()) => $answer(&self.inner, request).await,
                     Err(status) => Err(status),
                 };

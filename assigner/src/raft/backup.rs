@@ -5,7 +5,7 @@
 //! with the state from the file.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -55,6 +55,9 @@ pub enum BackupError {
         "this version of mandoline cannot read it: {0}. Use the version that saved it, or a newer one"
     )]
     Newer(String),
+    /// It is from a node that had not joined a cluster.
+    #[error("it is empty, because its node had not joined a cluster: save one from another node")]
+    NoCluster,
     /// The data directory belongs to a node.
     #[error("{0} has the data of a node already: to found a new cluster, use an empty directory")]
     InUse(PathBuf),
@@ -102,8 +105,19 @@ impl Backup {
 
     /// Reads a file.
     pub fn read(file: &Path) -> Result<Self, BackupError> {
-        Self::decode(&std::fs::read(file)?)
+        Self::decode(&read(file)?)
     }
+}
+
+/// Returns the bytes of a backup's file. Of another kind of file it reads only the beginning.
+pub fn read(file: &Path) -> Result<Vec<u8>, BackupError> {
+    let (mut file, mut content) = (File::open(file)?, Vec::new());
+    (&file).take(MAGIC.len() as u64).read_to_end(&mut content)?;
+    if content != MAGIC {
+        return Err(BackupError::Foreign);
+    }
+    file.read_to_end(&mut content)?;
+    Ok(content)
 }
 
 /// Writes a backup to a file that only this user can read. The file is whole or not there.

@@ -16,7 +16,7 @@ use crate::alarms::AlarmBoard;
 use crate::api::admin::leader_router::LeaderRouter;
 use crate::api::admin::page_cache::PageCache;
 use crate::api::admin::purge_queue::PurgeQueue;
-use crate::api::admin::statuses::refused;
+use crate::api::admin::statuses::{not_joined, refused};
 use crate::api::admin::stored_plans::StoredPlans;
 use crate::heat_recorder::HeatRecorder;
 use crate::leader_loop::LeaderHandle;
@@ -66,6 +66,13 @@ impl AdminContext {
         if !self.consensus.state().has(Feature::Origins) || self.change(by, note).await.is_err() {
             info!(operator = %by, change = what, "An operator made a change");
         }
+    }
+
+    /// Refuses a call unless this node has the state of a cluster, or gets it in time. Its empty state would look like a
+    /// healthy cluster without jobs.
+    pub(super) async fn require_cluster(&self, within: Duration) -> Result<(), Status> {
+        self.wait_until(within, |state| state.cluster.is_some()).await;
+        self.consensus.state().cluster.map(drop).ok_or_else(not_joined)
     }
 
     /// Waits for a moment until all nodes support a feature. Older nodes could not read its commands.

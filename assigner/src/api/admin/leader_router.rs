@@ -24,7 +24,7 @@ use crate::metrics::AssignerMetrics;
 use crate::raft::{Consensus, ProposeError, RaftRole};
 
 /// The timeout for a call to find a leader. An election takes half a second to a second, and may have to be repeated.
-const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the leader to answer a probe before a call is forwarded to it, and for a majority to confirm that
 /// this node leads. A leader that is cut off never answers. Without the probe, a change might be sent to it, and its
 /// result would stay unknown.

@@ -129,6 +129,10 @@ pub(super) fn no_leader(within: Duration, why: &str) -> Status {
     ))
 }
 
+pub(super) fn not_joined() -> Status {
+    retry_elsewhere("this node has not joined a cluster yet: ask another node, or read its log")
+}
+
 /// Returns a status that allows the same call on another node.
 fn retry_elsewhere(why: impl Into<String>) -> Status {
     let mut status = Status::unavailable(why);
