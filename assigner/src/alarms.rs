@@ -48,6 +48,8 @@ alarm_kinds! {
     NoLeader = "no_leader",
     /// A member does not answer the leader.
     MemberUnreachable = "member_unreachable",
+    /// A node of another cluster calls this one.
+    ForeignCluster = "foreign_cluster",
     /// Members run different versions.
     VersionsDiffer = "versions_differ",
     /// A member lacks the operators' token of the others.

@@ -1,5 +1,7 @@
 //! What a node finds about itself and the other members.
 
+use std::time::Duration;
+
 use mandoline_core::command::NodeId;
 use mandoline_core::feature::Feature;
 
@@ -13,6 +15,8 @@ const CERTIFICATE_DAYS: i64 = 14;
 const DISK_FREE_BYTES: u64 = 1 << 30;
 /// Leases need clocks of the same speed, not of the same time. But logs and moves of nodes are compared by time.
 const CLOCK_DIFFERENCE_MS: u64 = 1_000;
+/// A node without a leader asks for votes every few seconds.
+const FOREIGN_CALL_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// An exclusive job needs a lease of this many writes to disk. While a node writes, it answers after up to two writes.
 /// The leader has to ask a majority before it grants a lease, and a task asks three times during a lease.
@@ -105,12 +109,28 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let advice = "raise its limit (ulimit -n), or let callers watch a distributor";
         add(AlarmKind::DescriptorsNearlyUsed, AlarmSubject::Node(me), what, advice);
     }
+    findings.extend(foreign_cluster(me, &facts.status));
     if leads {
         findings.extend(clocks_that_differ(me, &facts.status.members));
         let others = facts.status.members.iter().filter(|member| member.node != me);
         findings.extend(others.filter_map(|member| member_behind(member, &facts.status)));
     }
     findings
+}
+
+/// Returns the finding about a node of another cluster that has called lately.
+fn foreign_cluster(me: NodeId, status: &RaftStatus) -> Option<Finding> {
+    let call =
+        status.foreign_call.as_ref().filter(|it| it.at.elapsed() < FOREIGN_CALL_COUNTS_FOR)?;
+    let from = call.from.map_or_else(String::new, |from| format!(" at {from}"));
+    Some(Finding {
+        kind: AlarmKind::ForeignCluster,
+        about: AlarmSubject::Node(me),
+        detail: String::new(),
+        what: format!("a node of another cluster{from} calls {me} (cluster {})", call.cluster),
+        advice: "find out which cluster has your jobs (`mandoline status` with one address at a time), and stop the nodes of the other one"
+            .to_owned(),
+    })
 }
 
 /// Returns a finding for each clock that differs from most others. If there is no such majority, the leader's counts as
@@ -166,8 +186,6 @@ fn lacks_operator_token(member: &MemberStatus) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::raft::PeerReport;
     use crate::raft::types::ClusterMember;
@@ -201,6 +219,7 @@ pub(super) mod tests {
             snapshot: None,
             purged: None,
             write_time: Duration::from_millis(5),
+            foreign_call: None,
             members: vec![member(1), member(2)],
         };
         NodeFacts {

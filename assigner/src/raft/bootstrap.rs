@@ -28,6 +28,7 @@ use crate::raft::bootstrap::founding::{found, found_cluster, found_together};
 use crate::raft::bootstrap::joining::{join, request_admission, update_address};
 use crate::raft::config::Bootstrap;
 use crate::raft::disk::DiskError;
+use crate::raft::foreign_calls::SecondCluster;
 use crate::raft::node::{IdentityError, RaftNode};
 use crate::raft::runner::RunnerError;
 use crate::raft::types::ClusterMember;
@@ -112,6 +113,9 @@ pub enum RaftStartError {
         /// The newest entry on the disk.
         newest: u64,
     },
+    /// The node has founded a cluster, although it is a member of another one.
+    #[error(transparent)]
+    SecondCluster(#[from] SecondCluster),
     /// The snapshot in the data directory cannot be restored.
     #[error("cannot restore {file}: {error}")]
     Restore {

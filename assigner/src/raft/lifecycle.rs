@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -15,6 +16,7 @@ use crate::raft::config::{Bootstrap, RaftConfig};
 use crate::raft::disk::{self, RaftDisk, Storage};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::failure::{FailureReporter, NodeFailure};
+use crate::raft::foreign_calls::{ForeignCalls, check_unmarked};
 use crate::raft::leadership::step_down;
 use crate::raft::log::RaftLog;
 use crate::raft::log_compaction::compact_log;
@@ -23,7 +25,7 @@ use crate::raft::node::RaftNode;
 use crate::raft::peer::{OwnIdentity, PeerDialer};
 use crate::raft::peer_reports::PeerReports;
 use crate::raft::role::{RaftRole, publish_role};
-use crate::raft::runner::{RaftRunner, openraft_config};
+use crate::raft::runner::{Raft, RaftRunner, openraft_config};
 use crate::raft::state_machine::{ApplyListener, SnapshotStore, StateMachine, StateMachineLender};
 use crate::raft::{Consensus, backup, member_poll};
 
@@ -72,6 +74,7 @@ impl Consensus {
         self.spawn(poll_members(node(), reporter.clone()));
         self.spawn(finish_interrupted_changes(node()));
         self.spawn(watch_disk(node(), reporter.clone()));
+        self.spawn(watch_foreign_calls(node(), reporter.clone()));
         self.spawn(compact_log(node()));
         // This task publishes one more role when the node ends.
         self.tasks.spawn(publish_role(node(), publisher, reporter, self.ending.clone()));
@@ -122,12 +125,14 @@ async fn open_node(
         access_file,
     } = config;
     let founder = bootstrap::founder_index(&bootstrap, &member)?;
-    let backup = match &storage {
-        Storage::Dir(dir) => backup::pending(dir)?,
+    let dir = match &storage {
+        Storage::Dir(dir) => Some(dir.clone()),
         Storage::Backend(..) => None,
     };
+    dir.as_deref().map(check_unmarked).transpose()?;
+    let backup = dir.as_deref().map(backup::pending).transpose()?.flatten();
     // Before the node's own file exists, so that another snapshot can be placed after a failure.
-    if let (Some(file), Storage::Dir(dir)) = (&backup, &storage)
+    if let (Some(file), Some(dir)) = (&backup, &dir)
         && !dir.join(disk::FILE).exists()
     {
         check_restore(file, &bootstrap, founder)?;
@@ -143,6 +148,8 @@ async fn open_node(
     if let Some(file) = &backup {
         check_restore(file, &bootstrap, founder)?;
     }
+    let founds_alone =
+        bootstrap == Bootstrap::Alone && loaded.identity.is_none() && backup.is_none();
     let disk = Arc::new(disk);
     let (writer, thread) = DiskWriter::start(disk.clone())?;
     let identity = OwnIdentity::default();
@@ -177,6 +184,7 @@ async fn open_node(
         dialer,
         relay_dialer,
         peer_reports,
+        foreign_calls: ForeignCalls::new(founds_alone, dir),
         state,
         writer,
         log,
@@ -204,6 +212,15 @@ async fn poll_members(node: Arc<RaftNode>, reporter: FailureReporter) {
     let Err(error) = member_poll::run(node).await;
     tracing::error!(%error, "The node failed and is stopping");
     reporter.report(NodeFailure::Start(Arc::new(error)));
+}
+
+/// Reports that the node has founded a second cluster by mistake.
+async fn watch_foreign_calls(node: Arc<RaftNode>, reporter: FailureReporter) {
+    let has_others =
+        |raft: Raft| raft.metrics().borrow_watched().membership_config.nodes().count() > 1;
+    let is_alone = || !node.raft.current().is_some_and(has_others);
+    let error = node.foreign_calls.until_second_cluster(is_alone).await;
+    reporter.report(NodeFailure::Start(Arc::new(error.into())));
 }
 
 /// Reports a failure of the disk.

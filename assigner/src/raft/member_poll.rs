@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mandoline_core::command::{Command, NodeId};
 use mandoline_core::feature::Feature;
+use mandoline_proto::command::cluster_bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
@@ -128,8 +129,9 @@ async fn ask(
     id: u64,
     peer: &str,
 ) -> Result<Option<BTreeSet<Feature>>, RaftStartError> {
+    let cluster = node.identity.get().map(|ours| cluster_bytes(ours.cluster));
     let reply = match node.dialer.hello(peer).await {
-        Ok(reply) if reply.node == id => reply,
+        Ok(reply) if reply.node == id && Some(&reply.cluster) == cluster.as_ref() => reply,
         Ok(_) | Err(_) => return Ok(None),
     };
     node.peer_reports.note(NodeId(id), PeerReport::new(&reply, wall_time()));
@@ -165,8 +167,8 @@ fn report_unreachable(node: &RaftNode, members: usize, missing: &BTreeSet<NodeId
     } else if node.bootstrap == Bootstrap::Alone {
         let id = node.id().map_or_else(String::new, |id| id.to_string());
         tracing::warn!(
-            "Waiting for {names}: this data directory belongs to {id} of a cluster of {members}. To found a new \
-             cluster, use another --data-dir"
+            "Waiting for {names}: this data directory belongs to {id} of a cluster of {members}, so --init has \
+             no effect. Start the other nodes, or check the network to them"
         );
     } else {
         tracing::warn!("Waiting for {names}");

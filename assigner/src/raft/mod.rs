@@ -24,6 +24,7 @@ pub(crate) mod address_book;
 pub(crate) mod adaptive_timings;
 pub mod peer;
 pub(crate) mod peer_reports;
+pub(crate) mod foreign_calls;
 pub(crate) mod network;
 pub(crate) mod runner;
 mod leadership;
@@ -58,6 +59,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use crate::raft::failure::NodeFailure;
+pub use crate::raft::foreign_calls::{ForeignCall, SecondCluster};
 pub use crate::raft::leader_line::LeaderLine;
 pub use crate::raft::members::{ADD_MEMBER_TIMEOUT, MemberError};
 pub use crate::raft::membership_change::MemberTransition;

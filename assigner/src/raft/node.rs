@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::raft::config::Bootstrap;
 use crate::raft::disk::DiskWrite;
 use crate::raft::disk_writer::DiskWriter;
+use crate::raft::foreign_calls::ForeignCalls;
 use crate::raft::leadership::step_down;
 use crate::raft::log::RaftLog;
 use crate::raft::peer::{OwnIdentity, PeerDialer, PeerRejection};
@@ -45,6 +46,7 @@ pub(crate) struct RaftNode {
     /// Relayed calls have connections of their own, so that they never delay the log.
     pub(crate) relay_dialer: PeerDialer,
     pub(crate) peer_reports: Arc<PeerReports>,
+    pub(crate) foreign_calls: ForeignCalls,
     pub(crate) state: AppliedState,
     pub(crate) writer: DiskWriter,
     pub(crate) log: RaftLog,

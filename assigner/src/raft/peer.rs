@@ -188,6 +188,11 @@ pub(crate) fn calling_node(metadata: &MetadataMap, ours: &NodeIdentity) -> Optio
     (read(metadata, CLUSTER_KEY) == ours.cluster.to_string()).then_some(NodeId(id))
 }
 
+/// Returns true if a call is for a certain member of the caller's cluster.
+pub(crate) fn is_for_member(metadata: &MetadataMap) -> bool {
+    !read(metadata, TO_KEY).is_empty()
+}
+
 /// Admits a call of any caller that speaks this protocol.
 pub(crate) fn check_protocol(metadata: &MetadataMap) -> Result<(), PeerRejection> {
     let theirs = read(metadata, PROTOCOL_KEY);

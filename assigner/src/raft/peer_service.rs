@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::raft::config::Bootstrap;
+use crate::raft::foreign_calls::ForeignCall;
 use crate::raft::membership_change::{caught_up, lock_membership};
 use crate::raft::node::{IdentityError, RaftNode};
 use crate::raft::peer::{self, ANSWER_TIMEOUT, PeerRejection, check_protocol};
@@ -44,6 +45,15 @@ const REASSEMBLED_MAX_BYTES: usize = 1 << 30;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the whole admission, which also needs two commits.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(65);
+/// The length of a cluster's id as text. Of a foreign one, no more is kept.
+const CLUSTER_ID_CHARS: usize = 32;
+
+/// The nodes that make a kind of call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Leader,
+    AnyMember,
+}
 
 /// The service of the peer port.
 #[derive(Clone)]
@@ -87,15 +97,30 @@ impl PeerService {
     }
 
     /// Admits a call from a member, and returns Raft.
-    fn admit<T>(&self, request: &Request<T>) -> Result<Raft, Status> {
-        self.0.identity.admit(request.metadata())?;
+    fn admit<T>(&self, request: &Request<T>, sender: Sender) -> Result<Raft, Status> {
+        let admitted = self.0.identity.admit(request.metadata());
+        if let Err(PeerRejection::ForeignCluster { theirs, .. }) = &admitted {
+            self.0.foreign_calls.note(ForeignCall {
+                cluster: theirs.chars().take(CLUSTER_ID_CHARS).collect(),
+                from: request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::peer),
+                at: Instant::now(),
+                claims_member: sender == Sender::Leader
+                    && peer::is_for_member(request.metadata())
+                    && Caller::of(request.extensions()).is_node(),
+            });
+        }
+        admitted?;
         self.raft()
     }
 
     /// Admits a call from a member once this node has verified its log. With an older copy of its disk, the node must
     /// not vote or report its log.
-    async fn admit_when_verified<T>(&self, request: &Request<T>) -> Result<Raft, Status> {
-        let raft = self.admit(request)?;
+    async fn admit_when_verified<T>(
+        &self,
+        request: &Request<T>,
+        sender: Sender,
+    ) -> Result<Raft, Status> {
+        let raft = self.admit(request, sender)?;
         self.0.log_verified.wait().await;
         Ok(raft)
     }
@@ -321,7 +346,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::RaftAdmit>,
     ) -> Result<Response<pb::RaftAdmitReply>, Status> {
-        let raft = Self::admit(self, &request)?;
+        let raft = Self::admit(self, &request, Sender::AnyMember)?;
         self.check_operator_token(&request)?;
         let address = request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::peer);
         let pb::RaftAdmit { node, member, fresh, features: numbers } = request.into_inner();
@@ -389,7 +414,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::RaftPart>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let raft = self.admit_when_verified(&request).await?;
+        let raft = self.admit_when_verified(&request, Sender::Leader).await?;
         let ours = self.0.identity.get();
         let leader = ours.and_then(|ours| peer::calling_node(request.metadata(), &ours));
         let failure = Arc::new(Mutex::new(None));
@@ -417,7 +442,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::RaftVoteRequest>,
     ) -> Result<Response<pb::RaftVoteReply>, Status> {
-        let raft = self.admit_when_verified(&request).await?;
+        let raft = self.admit_when_verified(&request, Sender::AnyMember).await?;
         let request = request.into_inner();
         let pre = request.pre;
         let own = raft.metrics().borrow_watched().vote;
@@ -430,7 +455,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::RaftPart>>,
     ) -> Result<Response<pb::RaftSnapshotReply>, Status> {
-        let raft = self.admit_when_verified(&request).await?;
+        let raft = self.admit_when_verified(&request, Sender::Leader).await?;
         let mut parts = request.into_inner();
         let (head, snapshot) =
             reassemble(&mut parts).await?.ok_or_else(|| Status::invalid_argument("no snapshot"))?;
@@ -452,7 +477,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::RaftTransfer>,
     ) -> Result<Response<pb::RaftTransferReply>, Status> {
-        let raft = Self::admit(self, &request)?;
+        let raft = Self::admit(self, &request, Sender::Leader)?;
         let request = wire::transfer(request.into_inner())?;
         let reply = raft.handle_transfer_leader(request).await.map_err(stopped)?;
         Ok(Response::new(wire::pb_transfer_reply(&reply)))

@@ -9,6 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::raft::Consensus;
+use crate::raft::foreign_calls::ForeignCall;
 use crate::raft::membership_change::{MemberTransition, transition_of};
 use crate::raft::peer_reports::PeerReport;
 use crate::raft::role::RaftRole;
@@ -35,6 +36,8 @@ pub struct RaftStatus {
     pub purged: Option<u64>,
     /// How long the node's disk takes for a write.
     pub write_time: Duration,
+    /// The latest call from a node of another cluster.
+    pub foreign_call: Option<ForeignCall>,
     /// The members, by id.
     pub members: Vec<MemberStatus>,
 }
@@ -86,6 +89,7 @@ impl Consensus {
             snapshot: None,
             purged: None,
             write_time: self.node.writer.write_time(),
+            foreign_call: self.node.foreign_calls.latest(),
             members: Vec::new(),
         };
         let Some(raft) = self.node.raft.current() else {
