@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mandoline_core::command::ClusterId;
 use mandoline_core::feature::Feature;
 use mandoline_core::task::Address;
 use mandoline_distributor::hub::Hub;
@@ -420,6 +421,10 @@ impl StatusPages for NodePages {
         let good = leader.is_ok();
         let detail = leader.unwrap_or_else(|why| why);
         vec![member, ReadinessCheck { name: "leader", passed: good, detail }, applied]
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.consensus.state().cluster
     }
 
     fn metrics(&self) -> String {

@@ -8,12 +8,16 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use mandoline_core::command::ClusterId;
 use mandoline_distributor::server::open_metrics;
+use mandoline_proto::metadata::CLUSTER;
 
 /// The data behind the pages.
 pub(crate) trait StatusPages: Send + Sync + 'static {
     /// Returns the conditions for a node that is ready, with their results.
     fn checks(&self) -> Vec<ReadinessCheck>;
+    /// Returns the id of the cluster, once the node has one.
+    fn cluster(&self) -> Option<ClusterId>;
     /// Returns all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
 }
@@ -49,7 +53,8 @@ async fn ready<P: StatusPages>(State(pages): State<Arc<P>>, RawQuery(query): Raw
     let shown = checks.iter().filter(|check| verbose || !check.passed);
     let mut text: String = shown.map(line).collect();
     text.push_str(if good { "ok\n" } else { "not ready\n" });
-    (status, text).into_response()
+    let cluster = pages.cluster().filter(|_| good).map(|cluster| [(CLUSTER, cluster.to_string())]);
+    (status, cluster, text).into_response()
 }
 
 async fn metrics<P: StatusPages>(State(pages): State<Arc<P>>) -> Response {
@@ -66,6 +71,10 @@ mod tests {
         fn checks(&self) -> Vec<ReadinessCheck> {
             let check = |name, good| ReadinessCheck { name, passed: good, detail: "n1".to_owned() };
             vec![check("log", true), check("leader", self.0)]
+        }
+
+        fn cluster(&self) -> Option<ClusterId> {
+            None
         }
 
         fn metrics(&self) -> String {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::certificate::strip_byte_order_mark;
 use http_body_util::{BodyExt as _, Limited};
 use mandoline_core::task::Address;
-use mandoline_proto::metadata::NODE_PROOF;
+use mandoline_proto::metadata::{CLUSTER, NODE_PROOF};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -214,6 +214,13 @@ struct ConnectionState {
 }
 
 impl SharedConnection {
+    /// Returns the cluster of the server, if it is an assigner node that hears a leader.
+    pub async fn cluster(&self) -> Option<String> {
+        let question = http::Request::get("/readyz").body(Body::empty());
+        let answer = self.channel.clone().oneshot(question.expect("the request is valid")).await;
+        Some(answer.ok()?.headers().get(CLUSTER)?.to_str().ok()?.to_owned())
+    }
+
     /// Records a failed call. If the connection broke, or if the server does not know this process, later callers get a new
     /// one. The log says why a server refuses this process.
     pub fn note_failure(&self, status: &Status) {

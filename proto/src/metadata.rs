@@ -20,3 +20,5 @@ pub const LEADERLESS: &str = "mandoline-leaderless";
 pub const UNREACHED_LEADER: &str = "mandoline-unreached-leader";
 /// The proven name of the caller of a relayed call; empty for a caller without a name. Only the peers' port believes it.
 pub const RELAYED_FOR: &str = "mandoline-relayed-for";
+/// The cluster of a node: in its calls to peers, and in its answer to `/readyz` while it is ready.
+pub const CLUSTER: &str = "mandoline-cluster";

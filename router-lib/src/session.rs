@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 use crate::owned_slices::load_report::ReportPeriod;
 use crate::owned_slices::pending_holdings::AfterSession;
 use crate::session::assignment_feed::AssignmentFeed;
+use crate::session::cluster_check::ClusterCheck;
 use crate::session::hand_off_steps::HandOffSteps;
 use crate::session::heartbeat::{HeartbeatTimer, Heartbeats};
 use crate::session::installer::{InstallTask, Installer};
@@ -37,6 +38,7 @@ use crate::session::registration::Registration;
 
 mod state;
 pub(crate) mod heartbeat;
+mod cluster_check;
 pub(crate) mod leader_link;
 mod lease;
 mod registration;
@@ -58,6 +60,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Session {
     setup: SessionConfig,
     dialer: Dialer<Address>,
+    clusters: ClusterCheck,
     link: LeaderLink,
     registration: Registration,
     lease: Lease,
@@ -88,6 +91,7 @@ impl Session {
         let steps = HandOffSteps::new(setup.calls.clone(), setup.transfers.clone());
         Self {
             dialer: Dialer::new(setup.assigners.clone(), setup.info.incarnation),
+            clusters: ClusterCheck::default(),
             link: LeaderLink::wait(Duration::ZERO),
             registration: Registration::of_restarted(&setup.info, setup.cached.take()),
             lease: Lease::new(setup.clock.clone()),
@@ -118,6 +122,7 @@ impl Session {
                 () = self.reports.ended() => self.report(),
                 event = self.link.next() => match event {
                     LinkEvent::PauseOver => self.dial(),
+                    LinkEvent::Checked(clusters) => self.checked(clusters),
                     LinkEvent::Dialed(assigner, attached) => self.dialed(assigner, attached),
                     LinkEvent::Reply(reply) => self.reply(reply),
                     LinkEvent::Broke(problem) => self.broke(problem),

@@ -110,7 +110,18 @@ impl TaskService {
             OpeningMessage::Attach { session, known, takes_callers } => {
                 (session, known, takes_callers)
             }
-            OpeningMessage::Register { job, info, stopped, shown, known, takes_callers } => {
+            OpeningMessage::Register {
+                job,
+                info,
+                stopped,
+                shown,
+                known,
+                takes_callers,
+                has_two_clusters,
+            } => {
+                if has_two_clusters {
+                    context.check_not_exclusive(&job)?;
+                }
                 (context.register(job, *info, stopped, shown, caller).await?, known, takes_callers)
             }
         };

@@ -27,7 +27,7 @@ use crate::raft::wire::NodeIdentity;
 pub const PROTOCOL: u64 = 1;
 
 const PROTOCOL_KEY: &str = "mandoline-protocol";
-const CLUSTER_KEY: &str = "mandoline-cluster";
+const CLUSTER_KEY: &str = mandoline_proto::metadata::CLUSTER;
 const FROM_KEY: &str = "mandoline-from";
 const TO_KEY: &str = "mandoline-to";
 const REFUSAL_KEY: &str = "mandoline-refusal";

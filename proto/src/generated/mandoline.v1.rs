@@ -631,6 +631,9 @@ pub struct Register {
     /// The task understands the reply `callers`.
     #[prost(bool, tag = "6")]
     pub takes_callers: bool,
+    /// The task's list of assigners names two clusters. An exclusive job refuses such a task.
+    #[prost(bool, tag = "7")]
+    pub has_two_clusters: bool,
 }
 /// Resumes a session over a new connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mandoline_core::command::NodeId;
 use mandoline_core::dialer::{Attempt, PAUSE_MAX, RETURN_EVERY, RefusalCause, detour_after};
 use mandoline_core::lease::LeaseEvent;
@@ -14,10 +15,11 @@ use tokio::time::Instant;
 
 use crate::owned_slices::load_report::FIRST_REPORT_EVERY;
 use crate::owned_slices::pending_holdings::AfterSession;
+use crate::session::cluster_check::ClusterCheck;
 use crate::session::heartbeat::{FIRST_HEARTBEAT, Heartbeats};
 use crate::session::installer::InstallTask;
 use crate::session::leader_link::{
-    AttachError, AttachResult, DIAL_TIMEOUT, Dialing, LeaderConnection, LeaderLink, dial,
+    AttachError, AttachResult, DIAL_TIMEOUT, Dialing, LeaderConnection, LeaderLink, LinkEvent, dial,
 };
 use crate::session::registration::Registration;
 use crate::session::state::{REFUSES_TASK, SessionProblem, State};
@@ -32,6 +34,15 @@ impl Session {
             self.link = LeaderLink::wait(self.heartbeat_timer.interval);
             return;
         }
+        if self.registration.session().is_none()
+            && self.setup.assigners.len() > 1
+            && self.clusters.is_due()
+            && let Some(connector) = self.setup.transport.connector()
+        {
+            let check = ClusterCheck::run(connector.clone(), self.setup.assigners.clone());
+            self.link = LeaderLink::Dialing(Box::pin(check.map(LinkEvent::Checked)));
+            return;
+        }
         self.link = match self.dialer.next_attempt() {
             Err(pause) => {
                 self.serve_for_predecessor();
@@ -41,10 +52,26 @@ impl Session {
         };
     }
 
+    pub(super) fn checked(&mut self, clusters: ClusterCheck) {
+        if let Some((one, other)) =
+            clusters.conflict.as_ref().filter(|_| self.clusters.conflict.is_none())
+        {
+            tracing::warn!(
+                %one, %other,
+                "These assigners belong to different clusters: give all tasks and callers the addresses of one cluster"
+            );
+        }
+        self.clusters = clusters;
+        self.dial();
+    }
+
     fn begin_attempt(&self, attempt: Attempt<Address>) -> Dialing {
         let known = self.feed.known.generation;
         let process = (&self.setup.info, &self.setup.secret);
-        let first = self.registration.request(&self.setup.job, process, known);
+        let mut first = self.registration.request(&self.setup.job, process, known);
+        if let Request::Register(register) = &mut first {
+            register.has_two_clusters = self.clusters.conflict.is_some();
+        }
         // A new leader ends a session that does not come back within three heartbeats, and a node that is just starting may
         // accept the connection without an answer. So there must be time to ask the next one.
         let patience = match self.registration.session() {

@@ -27,6 +27,8 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use crate::session::cluster_check::ClusterCheck;
+
 /// The longest timeout to attach a session. A registration takes one commit, and at worst an election.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a connection; a dead host never answers.
@@ -81,6 +83,8 @@ pub(crate) enum LeaderLink {
 pub(crate) enum LinkEvent {
     /// The pause is over.
     PauseOver,
+    /// The assigners have named their clusters.
+    Checked(ClusterCheck),
     /// An attempt to attach at this assigner has ended.
     Dialed(Address, AttachResult),
     /// The leader sent a reply.

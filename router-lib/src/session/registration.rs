@@ -106,7 +106,15 @@ impl Registration {
             Self::New | Self::Restarted { .. } | Self::StandsIn(_) => 0,
         };
         let info = Some(info.into());
-        Request::Register(pb::Register { job, info, stopped, known, secret, takes_callers })
+        Request::Register(pb::Register {
+            job,
+            info,
+            stopped,
+            known,
+            secret,
+            takes_callers,
+            has_two_clusters: false,
+        })
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) enum OpeningMessage {
         shown: Option<SecretDigest>,
         known: Option<Generation>,
         takes_callers: bool,
+        has_two_clusters: bool,
     },
     Attach {
         session: SessionIdentity,
@@ -62,6 +63,7 @@ impl OpeningMessage {
             shown: shown_digest(&register.secret),
             known: register.known.map(Generation::from),
             takes_callers: register.takes_callers,
+            has_two_clusters: register.has_two_clusters,
         })
     }
 

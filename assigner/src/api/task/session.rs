@@ -121,6 +121,17 @@ impl SessionContext {
         }
     }
 
+    /// Refuses a task with the assigners of two clusters, if its job is exclusive.
+    pub(super) fn check_not_exclusive(&self, job: &JobName) -> Result<(), Reply> {
+        if !self.consensus.state().job(job).is_ok_and(|job| job.assignment.is_exclusive()) {
+            return Ok(());
+        }
+        let message = format!(
+            "this task's assigners belong to two clusters, so a key of the exclusive job {job} could have two owners: list the nodes of one cluster. `mandoline check` compares them"
+        );
+        Err(refused(pb::RefusedCode::Invalid, message))
+    }
+
     /// Refuses the address of a task of another job, unless the caller may serve that job, too. Otherwise requests for this
     /// job would reach the data of the other one.
     fn check_address(
