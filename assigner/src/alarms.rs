@@ -124,6 +124,8 @@ pub enum AlarmSubject {
     Node(NodeId),
     /// A job.
     Job(JobName),
+    /// A document, by its name.
+    Document(String),
 }
 
 /// A condition at this moment.

@@ -50,8 +50,8 @@ impl RejectedDocuments {
         let all = known.values().flat_map(|report| {
             report.rejected.iter().map(|pb::RejectedDocument { document, why }| Finding {
                 kind: AlarmKind::DocumentsRejected,
-                about: AlarmSubject::Cluster,
-                detail: format!("{document} {}", report.proxy),
+                about: AlarmSubject::Document(document.clone()),
+                detail: report.proxy.clone(),
                 what: format!(
                     "{} cannot use the newest version of the document {document}: {why}",
                     report.proxy

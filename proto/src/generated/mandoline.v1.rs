@@ -3925,6 +3925,9 @@ pub struct CheckReply {
     pub alarms: ::prost::alloc::vec::Vec<Alarm>,
     #[prost(message, repeated, tag = "5")]
     pub calls: ::prost::alloc::vec::Vec<CallCount>,
+    /// Whether the node is the leader. Older nodes do not say.
+    #[prost(bool, tag = "6")]
+    pub leads: bool,
 }
 /// Something that an operator should look into.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3946,6 +3949,9 @@ pub struct Alarm {
     /// The time since it began.
     #[prost(uint64, tag = "6")]
     pub lasts_ms: u64,
+    /// The document that it is about, or empty.
+    #[prost(string, tag = "7")]
+    pub document: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PageDataRequest {

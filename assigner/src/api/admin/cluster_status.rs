@@ -1,5 +1,7 @@
 //! The status of the cluster: its nodes, its jobs and its pauses, and what needs an operator's attention.
 
+use std::sync::Arc;
+
 use mandoline_distributor::caller::{CallCount, Caller};
 use mandoline_distributor::callers::Need;
 use mandoline_proto::flags::millis;
@@ -10,7 +12,7 @@ use crate::alarms::{Alarm, AlarmSubject};
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::jobs;
 use crate::api::admin::leader_router::{LEADER_STATUS_TIMEOUT, ask_leader};
-use crate::api::admin::rights::sees;
+use crate::api::admin::rights::{reads, sees, sees_pause};
 use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
 
@@ -48,6 +50,9 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
             .unwrap_or_default(),
         change: member.change.map_or_else(String::new, |change| change.to_string()),
     };
+    let flags = Arc::clone(&context.consensus.state().flags);
+    let pauses = flags.pauses.values().filter(|pause| sees_pause(caller, pause));
+    let pauses = pauses.map(|pause| pause.id.0).collect();
     pb::StatusReply {
         cluster: status.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
         node: me,
@@ -57,7 +62,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
         applied: status.applied.unwrap_or_default(),
         nodes: status.members.iter().map(node).collect(),
         jobs: jobs::statuses(context, caller).await,
-        pauses: context.consensus.state().flags.pauses.keys().map(|id| id.0).collect(),
+        pauses,
     }
 }
 
@@ -67,7 +72,7 @@ pub(super) async fn check(
     request: Request<pb::CheckRequest>,
 ) -> Result<pb::CheckReply, Status> {
     let (mut reply, caller) = (own_alarms(context), Caller::of(request.extensions()));
-    reply.alarms.retain(|alarm| sees(&caller, &alarm.job));
+    reply.alarms.retain(|alarm| sees(&caller, &alarm.job) && reads(&caller, &alarm.document));
     reply.calls.retain(|count| caller.may(Need::Admin) || caller.name() == Some(&count.caller));
     Ok(reply)
 }
@@ -76,6 +81,7 @@ pub(super) async fn check(
 pub(super) fn own_alarms(context: &AdminContext) -> pb::CheckReply {
     pb::CheckReply {
         node: context.consensus.status().node.map_or(0, |node| node.0),
+        leads: context.consensus.role().borrow().leader_term().is_some(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         at_ms: wall_time().as_millis(),
         alarms: context.alarms.alarms().iter().map(alarm).collect(),
@@ -89,17 +95,19 @@ fn call_count(((caller, what), count): ((String, String), CallCount)) -> pb::Cal
 }
 
 fn alarm(alarm: &Alarm) -> pb::Alarm {
-    let (job, node) = match &alarm.about {
-        AlarmSubject::Cluster => (String::new(), 0),
-        AlarmSubject::Node(node) => (String::new(), node.0),
-        AlarmSubject::Job(job) => (job.to_string(), 0),
+    let about = match &alarm.about {
+        AlarmSubject::Cluster => pb::Alarm::default(),
+        AlarmSubject::Node(node) => pb::Alarm { node: node.0, ..pb::Alarm::default() },
+        AlarmSubject::Job(job) => pb::Alarm { job: job.to_string(), ..pb::Alarm::default() },
+        AlarmSubject::Document(name) => {
+            pb::Alarm { document: name.clone(), ..pb::Alarm::default() }
+        }
     };
     pb::Alarm {
         name: alarm.kind.name().to_owned(),
-        job,
-        node,
         what: alarm.what.clone(),
         advice: alarm.advice.clone(),
         lasts_ms: millis(alarm.since.elapsed()),
+        ..about
     }
 }

@@ -33,7 +33,7 @@ use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
 use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
 use crate::api::admin::page_cache::PageAnswer;
-use crate::api::admin::rights::sees;
+use crate::api::admin::rights::{reads, sees};
 use crate::api::admin::statuses::refused;
 use crate::heat_recorder::{busiest, slice_loads};
 use crate::leader_loop::TaskMeasurement;
@@ -84,12 +84,15 @@ pub(super) async fn page_data(
     Ok(pb::PageDataReply { json, by_leader })
 }
 
-/// Returns a page without what is about the jobs of others.
+/// Returns a page without what is about the jobs and documents of others.
 fn readable_by(caller: &Caller, json: &[u8]) -> Bytes {
     let mut page: Value = serde_json::from_slice(json).unwrap_or_default();
     for (list, job) in [("jobs", "name"), ("alarms", "job"), ("pauses", "job")] {
         if let Some(rows) = page[list].as_array_mut() {
-            rows.retain(|row| sees(caller, row[job].as_str().unwrap_or_default()));
+            rows.retain(|row| {
+                let text = |field: &str| row[field].as_str().unwrap_or_default();
+                sees(caller, text(job)) && reads(caller, text("document"))
+            });
         }
     }
     page.to_string().into()
@@ -166,7 +169,8 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     let mut alarms = BTreeMap::new();
     for reply in join_all(asked).await.into_iter().flatten().chain([own_alarms(context)]) {
         for alarm in reply.alarms {
-            alarms.insert((alarm.name.clone(), alarm.job.clone(), alarm.node), alarm);
+            let about = (alarm.job.clone(), alarm.node, alarm.document.clone());
+            alarms.insert((alarm.name.clone(), about), alarm);
         }
     }
     let alarm = |alarm: pb::Alarm| {
@@ -174,6 +178,7 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
             "name": alarm.name,
             "job": alarm.job,
             "node": alarm.node,
+            "document": alarm.document,
             "what": alarm.what,
             "advice": alarm.advice,
             "seconds": alarm.lasts_ms / 1_000,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::command::Command;
-use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::{Pause, PauseId, PauseOrder, check_release};
 use mandoline_core::pause_tracker::PauseProgress;
 use mandoline_core::state::{CommandError, CommandReply};
@@ -18,7 +17,7 @@ use tonic::{Request, Status};
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::leader_router::{LEADER_STATUS_TIMEOUT, ask_leader, at_leader};
 use crate::api::admin::operator::operator_of;
-use crate::api::admin::rights::{of_pause, sees};
+use crate::api::admin::rights::{of_pause, require_for, sees_pause};
 use crate::api::admin::statuses::refused;
 
 /// Starts a pause.
@@ -54,7 +53,7 @@ pub(super) async fn end(
         let state = context.consensus.state();
         let known = state.flags.pauses.get(&id);
         let scope = known.map(|pause| pb::Scope::from(&pause.order.scope));
-        caller.require(of_pause(scope.as_ref()))?;
+        require_for(&caller, of_pause(scope.as_ref()), "pause")?;
         let known = known.map(|pause| pause.order.release_over);
         // A new leader may not have applied the pause yet, so its release time is unknown here. Then the proposal
         // finds out whether the pause exists.
@@ -81,10 +80,8 @@ pub(super) async fn list(
     if wanted != 0 && !flags.pauses.contains_key(&PauseId(wanted)) {
         return Err(refused(&CommandError::NoSuchPause(PauseId(wanted))));
     }
-    let is_wanted = |pause: &&Pause| {
-        let job = pause.order.scope.job.as_ref();
-        (wanted == 0 || pause.id.0 == wanted) && sees(&caller, job.map_or("", JobName::as_str))
-    };
+    let is_wanted =
+        |pause: &&Pause| (wanted == 0 || pause.id.0 == wanted) && sees_pause(&caller, pause);
     let status = |pause: &Pause| pb::PauseStatus {
         pause: Some(pause.into()),
         progress: progress.get(&pause.id).map(pause_progress),

@@ -29,6 +29,7 @@ use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
 use crate::api::admin::leader_router::at_leader;
 use crate::api::admin::operator::operator_of;
+use crate::api::admin::rights::require_for;
 use crate::api::admin::statuses::{LeaderCallError, refused};
 use crate::raft::ProposeError;
 use crate::wall_clock::wall_time;
@@ -91,7 +92,7 @@ pub(super) async fn apply(
     context.wait_for(Feature::Together, &CommandError::CannotApplyPlans).await?;
     at_leader!(context, request, apply_plan, async {
         let (plan, age) = context.plans.get(&id).ok_or_else(|| unknown_plan(&id))?;
-        caller.require(Need::Operate(plan.job().as_str()))?;
+        require_for(&caller, Need::Operate(plan.job().as_str()), "plan")?;
         for attempt in 1.. {
             let state = context.consensus.state();
             let PlanExecution { command, moves, made, left_out } =

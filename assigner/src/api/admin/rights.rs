@@ -1,5 +1,7 @@
 //! What callers with names of their own need for each call of operators.
 
+use mandoline_core::name::JobName;
+use mandoline_core::pause_flags::Pause;
 use mandoline_distributor::caller::Caller;
 use mandoline_distributor::callers::Need;
 use mandoline_proto::pb;
@@ -96,4 +98,29 @@ pub(super) fn of_pause(scope: Option<&pb::Scope>) -> Need<'_> {
 /// Returns true if the caller may read what is about a job. What is about no job is for all.
 pub(super) fn sees(caller: &Caller, job: &str) -> bool {
     job.is_empty() || caller.may(Need::Call(job))
+}
+
+/// Returns true if the caller may read a pause.
+pub(super) fn sees_pause(caller: &Caller, pause: &Pause) -> bool {
+    sees(caller, pause.order.scope.job.as_ref().map_or("", JobName::as_str))
+}
+
+/// Returns true if the caller may read what is about a document. What is about no document is for all.
+pub(super) fn reads(caller: &Caller, document: &str) -> bool {
+    document.is_empty() || caller.may(Need::Read(document))
+}
+
+/// Refuses a caller that may not change a job's `thing`, such as a plan. The caller gave only its id, so the refusal names
+/// the job only if the caller may read it.
+pub(super) fn require_for(caller: &Caller, need: Need<'_>, thing: &str) -> Result<(), Status> {
+    match need {
+        Need::Operate(job) if !sees(caller, job) && !caller.may(need) => {
+            caller.count_refusal(&format!("may not `operate` the job of a {thing}"));
+            Err(Status::permission_denied(format!(
+                "{} may not do this: it needs the right `operate` for the job of this {thing}",
+                caller.name().unwrap_or_default()
+            )))
+        }
+        _ => caller.require(need),
+    }
 }
