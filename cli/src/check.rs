@@ -1,10 +1,12 @@
 //! `mandoline check`: what needs an operator's attention, from every node.
 
-use std::collections::BTreeMap;
+mod diagnosis;
+
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
+use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::age;
 use mandoline_proto::flags::millis;
@@ -17,6 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response};
 
 use crate::admin_commands::AdminArgs;
+use crate::check::diagnosis::{all_alarms, clusters_differ};
 
 /// The answers of all nodes.
 pub(crate) struct ClusterCheck {
@@ -31,6 +34,7 @@ pub(crate) struct ClusterCheck {
 #[derive(Default)]
 struct NodeCheck {
     version: String,
+    leads: bool,
     alarms: Vec<pb::Alarm>,
     /// Refused calls and purges since the node started, by caller.
     calls: Vec<pb::CallCount>,
@@ -47,15 +51,25 @@ pub(crate) async fn run(ask: AdminArgs) -> Result<ExitCode, UserError> {
 }
 
 impl ClusterCheck {
-    /// Asks every node that any assigner knows.
+    /// Asks every node of the first assigner's cluster, and every given address for its cluster.
     pub(crate) async fn ask(client: &AssignerClient) -> Result<Self, UserError> {
-        let pb::StatusReply { nodes, jobs, .. } = client.status().await?;
-        let asked = nodes.into_iter().map(async |node| {
-            let answer = ask_node(client, &node).await;
-            (node, answer.map_err(|error| error.line()))
-        });
-        let nodes = join_all(asked).await;
-        let alarms = all_alarms(&nodes);
+        let members = async {
+            let pb::StatusReply { nodes, jobs, .. } = client.status().await?;
+            let asked = nodes.into_iter().map(async |node| {
+                let answer = ask_node(client, &node).await;
+                (node, answer.map_err(|error| error.line()))
+            });
+            Ok::<_, UserError>((join_all(asked).await, jobs))
+        };
+        let cluster_of = async |address: &Address| {
+            let status = client.only(address.clone()).status().await.ok()?;
+            Some((address.clone(), status.cluster))
+        };
+        let clusters = join_all(client.addresses.iter().map(cluster_of));
+        let (members, clusters) = tokio::join!(members, clusters);
+        let (nodes, jobs) = members?;
+        let clusters = clusters_differ(clusters.into_iter().flatten());
+        let alarms = clusters.into_iter().chain(all_alarms(&nodes)).collect();
         Ok(Self { nodes, alarms, jobs })
     }
 
@@ -82,6 +96,7 @@ impl ClusterCheck {
                 "alarm": alarm.name,
                 "job": (!alarm.job.is_empty()).then_some(&alarm.job),
                 "node": (alarm.node != 0).then_some(alarm.node),
+                "document": (!alarm.document.is_empty()).then_some(&alarm.document),
                 "what": alarm.what,
                 "advice": alarm.advice,
                 "lasts_seconds": alarm.lasts_ms / 1_000,
@@ -191,34 +206,13 @@ async fn ask_node(client: &AssignerClient, node: &pb::NodeStatus) -> Result<Node
     let signed = |time: u64| i64::try_from(time).unwrap_or(i64::MAX);
     let clock_ahead_ms = signed(reply.at_ms) - signed(sent);
     let measured = Some((round_trip.as_secs_f64() * 1e3, clock_ahead_ms));
-    Ok(NodeCheck { version: reply.version, alarms: reply.alarms, calls: reply.calls, measured })
-}
-
-/// Returns the alarms of all nodes, each once. The leader knows since when a node does not answer, so its alarm comes
-/// first.
-fn all_alarms(nodes: &[(pb::NodeStatus, Result<NodeCheck, String>)]) -> Vec<pb::Alarm> {
-    let answers = nodes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let reported = answers.flat_map(|answer| answer.alarms.clone());
-    let silent = nodes.iter().filter(|(_, answer)| answer.is_err());
-    let mut alarms = BTreeMap::new();
-    for alarm in reported.chain(silent.map(|(node, _)| unreachable(node))) {
-        let about = (alarm.name.clone(), alarm.job.clone(), alarm.node);
-        alarms.entry(about).or_insert(alarm);
-    }
-    alarms.into_values().collect()
-}
-
-/// Returns the alarm for a node that does not answer this machine.
-fn unreachable(node: &pb::NodeStatus) -> pb::Alarm {
-    pb::Alarm {
-        name: "member_unreachable".to_owned(),
-        node: node.node,
-        what: format!("n{} does not answer this machine", node.node),
-        advice: "start it, or check the network between this machine and the node \
-                 (`mandoline check -o json` shows the error)"
-            .to_owned(),
-        ..pb::Alarm::default()
-    }
+    Ok(NodeCheck {
+        version: reply.version,
+        leads: reply.leads,
+        alarms: reply.alarms,
+        calls: reply.calls,
+        measured,
+    })
 }
 
 fn never_had_a_task(job: &pb::JobStatus) -> bool {

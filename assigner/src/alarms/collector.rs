@@ -71,6 +71,7 @@ impl AlarmCollector {
         findings.extend(relay_findings(self.sessions.relayed(), &self.consensus.state(), &status));
         findings.extend(node_findings(&NodeFacts {
             status,
+            hears_leader: self.consensus.hears_leader(),
             features: Feature::ALL.iter().map(|feature| feature.number()).collect(),
             has_operator_token: self.has_operator_token,
             certificate_days: self.tls.as_ref().and_then(|tls| tls.days_left()),

@@ -25,6 +25,7 @@ const WRITES_PER_LEASE: u32 = 6;
 /// What a node knows about itself.
 pub(super) struct NodeFacts {
     pub(super) status: RaftStatus,
+    pub(super) hears_leader: bool,
     /// The numbers of the log features that this node supports.
     pub(super) features: Vec<u32>,
     pub(super) has_operator_token: bool,
@@ -43,12 +44,12 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let advice = advice.to_owned();
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
-    if facts.status.role == (RaftRole::Follower { leader: None }) {
+    if facts.status.role == (RaftRole::Follower { leader: None }) || !facts.hears_leader {
         add(
             AlarmKind::NoLeader,
             AlarmSubject::Cluster,
-            "the cluster has no leader, so changes wait".to_owned(),
-            "start the missing nodes: more than half of all must run. If their disks are lost, restore a snapshot",
+            format!("{me} hears no leader"),
+            "more than half of all nodes must run and reach each other: `mandoline check` asks them all",
         );
     }
     let leads = matches!(facts.status.role, RaftRole::Leader { .. });
@@ -56,8 +57,10 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let (node, about) = (member.node, AlarmSubject::Node(member.node));
         if leads && !member.reachable {
             let what = format!("{node} at {} does not answer the leader", member.member.peer);
-            let advice =
-                format!("start it, or remove it for good: mandoline cluster remove {}", node.0);
+            let advice = format!(
+                "start it, or check the network to it. If it is gone for good: mandoline cluster remove {}",
+                node.0
+            );
             add(AlarmKind::MemberUnreachable, about.clone(), what, &advice);
         }
         if has_other_version(member, &facts.features) {
@@ -224,6 +227,7 @@ pub(super) mod tests {
         };
         NodeFacts {
             status,
+            hears_leader: true,
             features: vec![2, 3],
             has_operator_token: false,
             certificate_days: Some(14),
@@ -258,12 +262,10 @@ pub(super) mod tests {
         type Spoil = fn(&mut NodeFacts);
         let report: fn(&mut NodeFacts) -> &mut PeerReport =
             |facts| facts.status.members[1].report.as_mut().unwrap();
-        let cases: [(Spoil, &str); 12] = [
+        let cases: [(Spoil, &str); 13] = [
             (|_| {}, ""),
-            (
-                |it| it.status.role = RaftRole::Follower { leader: None },
-                "the cluster has no leader",
-            ),
+            (|it| it.status.role = RaftRole::Follower { leader: None }, "n1 hears no leader"),
+            (|it| it.hears_leader = false, "n1 hears no leader"),
             (|it| it.status.members[1].reachable = false, "n2 at n2:2 does not answer"),
             (|it| it.certificate_days = Some(13), "expires in 13 days"),
             (|it| it.certificate_days = Some(-1), "has expired"),
