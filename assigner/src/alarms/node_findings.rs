@@ -96,8 +96,12 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let advice = "free some space. A node with a full disk stops";
         add(AlarmKind::DiskNearlyFull, AlarmSubject::Node(me), what, advice);
     }
-    let write = facts.status.write_time;
-    if write >= SLOW_DISK {
+    let (write, hung_for) = (facts.status.write_time, facts.status.write_hung_for.as_secs());
+    if hung_for > 0 {
+        let what = format!("the disk of {me} has not finished a write for {hung_for} s");
+        let advice = "check the disk of its data directory. Until it works, the node does not count for a majority";
+        add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, advice);
+    } else if write >= SLOW_DISK {
         let what = format!("the disk of {me} takes {:.1} s for a write", write.as_secs_f64());
         let lease = (write * WRITES_PER_LEASE).as_secs_f64().ceil();
         let advice = format!(
@@ -222,6 +226,7 @@ pub(super) mod tests {
             snapshot: None,
             purged: None,
             write_time: Duration::from_millis(5),
+            write_hung_for: Duration::ZERO,
             foreign_call: None,
             members: vec![member(1), member(2)],
         };
@@ -262,7 +267,7 @@ pub(super) mod tests {
         type Spoil = fn(&mut NodeFacts);
         let report: fn(&mut NodeFacts) -> &mut PeerReport =
             |facts| facts.status.members[1].report.as_mut().unwrap();
-        let cases: [(Spoil, &str); 13] = [
+        let cases: [(Spoil, &str); 14] = [
             (|_| {}, ""),
             (|it| it.status.role = RaftRole::Follower { leader: None }, "n1 hears no leader"),
             (|it| it.hears_leader = false, "n1 hears no leader"),
@@ -273,6 +278,7 @@ pub(super) mod tests {
             (|it| it.disk = Some((1 << 29, 1 << 30)), ""),
             (|it| it.descriptors = Some((900, 1_024)), "uses 900 of 1024"),
             (|it| it.descriptors = None, ""),
+            (|it| it.status.write_hung_for = Duration::from_secs(9), "finished a write for 9 s"),
             (
                 |it| it.status.write_time = Duration::from_millis(1_600),
                 "the disk of n1 takes 1.6 s for a write",

@@ -24,6 +24,8 @@ use crate::raft::recent_times::RecentTimes;
 const QUEUE_MAX: usize = 1_024;
 /// From here on a disk is slow. With the default timeouts, a leader gets its answers in time up to here.
 pub(crate) const SLOW_DISK: Duration = Duration::from_millis(130);
+/// From here on a single write counts, before it ends. A busy disk may stall for a second or two.
+const HUNG_WRITE: Duration = Duration::from_secs(3);
 /// The delay of the committed mark, which does not deserve a sync of its own. If the mark is lost, the node only has to
 /// learn it again from the leader.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
@@ -38,11 +40,18 @@ enum WriterRequest {
     Close,
 }
 
+/// The latest writes, and the start of the one in progress.
+#[derive(Debug, Default)]
+struct WriteTimes {
+    ended: RecentTimes,
+    began: Option<Instant>,
+}
+
 /// The queue for data that must be on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskWriter {
     queue: SyncSender<WriterRequest>,
-    times: Arc<Mutex<RecentTimes>>,
+    times: Arc<Mutex<WriteTimes>>,
     failed: watch::Receiver<Option<Arc<DiskError>>>,
 }
 
@@ -51,7 +60,7 @@ impl DiskWriter {
     pub(crate) fn start(disk: Arc<RaftDisk>) -> io::Result<(Self, JoinHandle<()>)> {
         let (queue, jobs) = sync_channel(QUEUE_MAX);
         let (failure, failed) = watch::channel(None);
-        let times = Arc::new(Mutex::new(RecentTimes::default()));
+        let times = Arc::new(Mutex::new(WriteTimes::default()));
         let measured = times.clone();
         let thread = std::thread::Builder::new().name("raft-writer".to_owned());
         let thread = thread.spawn(move || run(&disk, &jobs, &measured, &failure))?;
@@ -87,13 +96,19 @@ impl DiskWriter {
     /// Returns how long the disk takes for a write with its syncs, by the shortest of the latest ones.
     pub(crate) fn write_time(&self) -> Duration {
         let times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
-        times.shortest().unwrap_or_default()
+        times.ended.shortest().unwrap_or_default()
     }
 
-    /// Returns how long the longest of the latest writes took.
+    /// Returns how long the write in progress has taken, if it hangs. Otherwise returns zero.
+    pub(crate) fn hung_for(&self) -> Duration {
+        let began = self.times.lock().unwrap_or_else(PoisonError::into_inner).began;
+        began.map(|began| began.elapsed()).filter(|took| *took >= HUNG_WRITE).unwrap_or_default()
+    }
+
+    /// Returns how long the longest of the latest writes took, also one that hangs.
     pub(crate) fn longest_write(&self) -> Duration {
-        let times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
-        times.longest().unwrap_or_default()
+        let ended = self.times.lock().unwrap_or_else(PoisonError::into_inner).ended.longest();
+        ended.unwrap_or_default().max(self.hung_for())
     }
 
     /// Returns a channel with the failure that ended all writing, once there is one.
@@ -120,7 +135,7 @@ fn closed() -> io::Error {
 fn run(
     disk: &RaftDisk,
     jobs: &Receiver<WriterRequest>,
-    times: &Mutex<RecentTimes>,
+    times: &Mutex<WriteTimes>,
     failure: &watch::Sender<Option<Arc<DiskError>>>,
 ) {
     let (mut mark, mut mark_delay) = (None, COMMITTED_DELAY);
@@ -150,11 +165,14 @@ fn run(
         if idle || last || !changes.is_empty() {
             changes.extend(mark.take().map(DiskWrite::Committed));
         }
+        let times = || times.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();
+        times().began = Some(began);
         let result = write(disk, &changes, failure);
+        times().began = None;
         if !changes.is_empty() {
             let took = began.elapsed();
-            times.lock().unwrap_or_else(PoisonError::into_inner).note(took);
+            times().ended.note(took);
             mark_delay = COMMITTED_DELAY.max(took * COMMITTED_DELAY_WRITES);
         }
         for then in done {

@@ -94,7 +94,7 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
 /// Transfers the leadership to the voter with the fastest disk, if this node leads and its own disk is slow. `answers`
 /// tells which members answer.
 async fn leave_slow_disk(node: &RaftNode, raft: &Raft, answers: impl Fn(NodeId) -> bool) {
-    let own = node.writer.write_time();
+    let own = node.writer.write_time().max(node.writer.hung_for());
     if own < SLOW_DISK || !raft.is_leader() {
         return;
     }

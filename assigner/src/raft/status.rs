@@ -36,6 +36,8 @@ pub struct RaftStatus {
     pub purged: Option<u64>,
     /// How long the node's disk takes for a write.
     pub write_time: Duration,
+    /// How long a write has been in progress, if it hangs. Otherwise zero.
+    pub write_hung_for: Duration,
     /// The latest call from a node of another cluster.
     pub foreign_call: Option<ForeignCall>,
     /// The members, by id.
@@ -89,6 +91,7 @@ impl Consensus {
             snapshot: None,
             purged: None,
             write_time: self.node.writer.write_time(),
+            write_hung_for: self.node.writer.hung_for(),
             foreign_call: self.node.foreign_calls.latest(),
             members: Vec::new(),
         };
