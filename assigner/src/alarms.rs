@@ -74,6 +74,8 @@ alarm_kinds! {
     TasksFailing = "tasks_failing",
     /// Tasks reach the leader only through another node.
     TasksRelayed = "tasks_relayed",
+    /// A region is the home of keys, and has no task.
+    HomeWithoutTask = "home_without_task",
     /// Keys crash tasks.
     KeysQuarantined = "keys_quarantined",
     /// A drain would lose the state of tasks.
@@ -104,6 +106,7 @@ impl AlarmKind {
             Self::SlicesUnserved
             | Self::CallersLag
             | Self::TasksRelayed
+            | Self::HomeWithoutTask
             | Self::DiskSlow
             | Self::MemberBehind
             | Self::OperatorTokensDiffer => 10,

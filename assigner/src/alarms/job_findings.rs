@@ -1,8 +1,11 @@
 //! What the leader finds about a job.
 
+use std::collections::BTreeSet;
+
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
 use mandoline_core::name::JobName;
+use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::SessionId;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
@@ -89,8 +92,28 @@ pub(super) fn job_findings(
         );
         add(AlarmKind::MoveStuck, transit.id.to_string(), what, advice);
     }
+    findings.extend(homes_without_task(job));
     findings.extend(tasks_without_secret(job));
     findings
+}
+
+/// Returns a finding for each region that is the home of keys and has no task, while other regions have some.
+fn homes_without_task(job: &Job) -> Vec<Finding> {
+    let regions = job.assignment.serving_tasks().map(|task| task.info.labels.get(REGION));
+    let regions: BTreeSet<Option<&String>> = regions.collect();
+    let homes: BTreeSet<&String> = job.spec.homes.iter().map(|home| &home.region).collect();
+    let empty =
+        homes.into_iter().filter(|home| !regions.is_empty() && !regions.contains(&Some(home)));
+    let one = |region: &String| Finding {
+        kind: AlarmKind::HomeWithoutTask,
+        about: AlarmSubject::Job(job.spec.name.clone()),
+        detail: region.clone(),
+        what: format!("region {region} has no task, so other regions serve its keys"),
+        advice: format!(
+            "start tasks with the label {REGION}={region}, or change `homes` in the job's spec"
+        ),
+    };
+    empty.map(one).collect()
 }
 
 /// Returns the finding about the tasks of a job without a secret.
