@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
 use std::time::Duration;
 
-use crate::certificate::strip_byte_order_mark;
 use http_body_util::{BodyExt as _, Limited};
 use mandoline_core::task::Address;
 use mandoline_proto::metadata::{CLUSTER, NODE_PROOF};
@@ -23,7 +22,7 @@ use tonic::{Code, Request, Status};
 use tower::ServiceExt as _;
 use tracing::warn;
 
-use crate::join_token::JoinToken;
+use crate::join_token::{JoinToken, read_token_file};
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,8 +100,8 @@ impl Connector {
     pub fn with_token_file(self, path: &Path) -> Result<Self, TokenFileError> {
         let fail =
             |why: &dyn fmt::Display| TokenFileError(path.display().to_string(), why.to_string());
-        let text = std::fs::read(path).map_err(|error| fail(&error))?;
-        let text = String::from_utf8_lossy(&strip_byte_order_mark(text)).into_owned();
+        let text = read_token_file(path).map_err(|error| fail(&error))?;
+        let text = String::from_utf8_lossy(&text).into_owned();
         let token = JoinToken::from_file(path, &text).map_err(|error| fail(&error))?;
         Ok(self.with_join_token(token))
     }

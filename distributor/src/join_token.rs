@@ -5,6 +5,8 @@
 //! again while it runs. So a token can change without an outage.
 
 use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -66,6 +68,19 @@ const TOKEN_MIN: usize = 16;
 const TOKEN_MAX: usize = 1_024;
 /// The most tokens: the one in use, and the next one or the last one.
 const TOKENS_MAX: usize = 2;
+/// The largest file: far more than two tokens need in any encoding.
+const FILE_MAX_BYTES: usize = 64 << 10;
+
+/// Reads a file of tokens, without its byte order mark. Of a wrong file it reads only the beginning.
+pub fn read_token_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    File::open(path)?.take(FILE_MAX_BYTES as u64 + 1).read_to_end(&mut content)?;
+    if content.len() > FILE_MAX_BYTES {
+        let why = format!("it has more than {FILE_MAX_BYTES} bytes, so it is no file with a token");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+    }
+    Ok(strip_byte_order_mark(content))
+}
 /// The time between two reads of a file. A change has to count within ten seconds.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
@@ -152,7 +167,7 @@ impl TokenFile {
         if !self.path.is_file() {
             return None;
         }
-        let content = strip_byte_order_mark(std::fs::read(&self.path).ok()?);
+        let content = read_token_file(&self.path).ok()?;
         if content == latest.content {
             return None;
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::certificate::strip_byte_order_mark;
-use mandoline_distributor::join_token::{JoinToken, JoinTokenError};
+use mandoline_distributor::join_token::{JoinToken, JoinTokenError, read_token_file};
 use mandoline_distributor::server::access::{
     AccessConfig, ClusterTls, ClusterTlsFiles, read_revocation_lists,
 };
@@ -116,7 +116,7 @@ impl AccessArgs {
 /// Reads a token from its file. The token changes with the file.
 pub fn read_token(path: &Path) -> Result<JoinToken, UserError> {
     warn_if_world_readable(path);
-    let text = String::from_utf8(read(path)?)
+    let text = String::from_utf8(read_token_file(path).map_err(|error| unreadable(path, error))?)
         .map_err(|_| UserError::new(format!("{} is not a text file", path.display())))?;
     JoinToken::from_file(path, &text).map_err(|error| invalid_token(path.display(), error))
 }
@@ -140,9 +140,11 @@ pub fn is_world_readable(path: &Path) -> bool {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, UserError> {
-    std::fs::read(path)
-        .map(strip_byte_order_mark)
-        .map_err(|error| UserError::new(format!("cannot read {}", path.display())).because(error))
+    std::fs::read(path).map(strip_byte_order_mark).map_err(|error| unreadable(path, error))
+}
+
+fn unreadable(path: &Path, error: std::io::Error) -> UserError {
+    UserError::new(format!("cannot read {}", path.display())).because(error)
 }
 
 #[cfg(test)]
