@@ -126,6 +126,9 @@ impl Guard {
         let (_, assigned) = view.assignment().get(key);
         let own = view.session.and_then(|session| assigned.replicas.of(session));
         let Some(own) = own.filter(|_| view.holds(key)) else {
+            if view.lacks_lease_for(key) {
+                return Err(NotOwner::NoLease { generation: view.assignment().generation });
+            }
             return Err(owned_elsewhere(view, key));
         };
         view.count(view.index_of(key), key, thousandths);

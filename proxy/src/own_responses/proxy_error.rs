@@ -105,7 +105,7 @@ pub(crate) enum ProxyError {
     Moving,
     /// The same, while no assigner can say who owns the key.
     #[error(
-        "no assigner answers, so no task may serve this key: retry in a second, or start the assigners"
+        "no assigner answers with a lease, so no task may serve this key: retry in a second, and run `mandoline check`"
     )]
     NoAssigner,
     /// The key is moving to another task, and the queue for such requests is full.

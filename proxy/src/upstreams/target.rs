@@ -173,9 +173,9 @@ impl OwnerLookup {
         }
     }
 
-    /// Returns true if no source of assignments answers, so the current one may be old.
+    /// Returns true if no source of assignments answers, or none hears a leader, so the current one may be old.
     pub(crate) fn is_cut_off(&self) -> bool {
-        matches!(self.clerk.state(), State::Stale { .. })
+        matches!(self.clerk.state(), State::Stale { .. }) || !self.clerk.leaderless_for().is_zero()
     }
 
     fn target(

@@ -18,6 +18,8 @@ use crate::owned_slices::lease_end::LeaseEnd;
 pub(crate) struct OwnershipView {
     /// The task's session; none before the registration and after the session's end.
     pub(crate) session: Option<SessionId>,
+    /// The session of the last lease, after that has ended.
+    lapsed: Option<SessionId>,
     assignment: Arc<Assignment>,
     /// True for each slice of the assignment that the task holds.
     pub(super) mine: Box<[bool]>,
@@ -33,7 +35,7 @@ impl OwnershipView {
     pub(super) fn new(assignment: Arc<Assignment>) -> Self {
         let mine = vec![false; assignment.slices.count()].into();
         let (slices, hot) = (CountedSlices::new(&assignment), Arc::new(HotKeyFinder::new()));
-        Self { session: None, assignment, mine, holdings: None, slices, hot }
+        Self { session: None, lapsed: None, assignment, mine, holdings: None, slices, hot }
     }
 
     /// Makes the next view of a task without a lease.
@@ -43,7 +45,8 @@ impl OwnershipView {
             |index| session.is_some_and(|own| slices.value_at(index).replicas.of(own).is_some());
         let mine = (0..slices.count()).map(mine).collect();
         let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
-        Self { session, assignment, mine, holdings: None, slices, hot }
+        let lapsed = self.holdings.as_ref().map(|it| it.lease_end.session).or(self.lapsed);
+        Self { session, lapsed, assignment, mine, holdings: None, slices, hot }
     }
 
     /// Returns this view of an affinity job before the application is ready for the slices in `added`.
@@ -59,7 +62,7 @@ impl OwnershipView {
     pub(super) fn next_of_owner(&self, holdings: Holdings, assignment: Arc<Assignment>) -> Self {
         let (session, mine) = (Some(holdings.lease_end.session), holdings.are_held());
         let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
-        Self { session, assignment, mine, holdings: Some(holdings), slices, hot }
+        Self { session, lapsed: None, assignment, mine, holdings: Some(holdings), slices, hot }
     }
 
     /// Returns the index of a key's slice.
@@ -81,6 +84,11 @@ impl OwnershipView {
     /// Returns true if the task holds the key, even while the slice is being released.
     pub(crate) fn holds(&self, key: SliceKey) -> bool {
         self.mine[self.index_of(key)]
+    }
+
+    /// Returns true if the task would own the key, had its lease not ended.
+    pub(crate) fn lacks_lease_for(&self, key: SliceKey) -> bool {
+        self.lapsed.is_some_and(|lapsed| self.assignment().get(key).1.replicas.of(lapsed).is_some())
     }
 
     /// Returns true if the slice at an index accepts new work.

@@ -280,7 +280,7 @@ pub(crate) async fn attempt(
     upstream.counters.count(match &answer {
         Ok((response, _)) if response.status().is_server_error() => TaskCounterId::Failed,
         Ok(_) => TaskCounterId::Answered,
-        Err(AttemptError::Misdirected(_)) => TaskCounterId::Misdirected,
+        Err(AttemptError::Misdirected(_) | AttemptError::NoLease(_)) => TaskCounterId::Misdirected,
         Err(AttemptError::InTransit(_)) => TaskCounterId::Releasing,
         Err(_) => TaskCounterId::Failed,
     });
@@ -304,9 +304,12 @@ fn judged(answer: &Result<Answer, AttemptError>) -> Option<Verdict> {
         Err(AttemptError::Final(ProxyError::ResponseTimeout | ProxyError::InvalidResponse(_))) => {
             Some(Verdict::Failed)
         }
-        Err(AttemptError::Misdirected(_) | AttemptError::InTransit(_) | AttemptError::Final(_)) => {
-            None
-        }
+        Err(
+            AttemptError::Misdirected(_)
+            | AttemptError::NoLease(_)
+            | AttemptError::InTransit(_)
+            | AttemptError::Final(_),
+        ) => None,
     }
 }
 
@@ -346,7 +349,12 @@ async fn by_gateway(
                 }
                 return Err(AttemptError::Final(refusal));
             }
-            Ok(_) | Err(AttemptError::Misdirected(_) | AttemptError::InTransit(_)) => {
+            Ok(_)
+            | Err(
+                AttemptError::Misdirected(_)
+                | AttemptError::NoLease(_)
+                | AttemptError::InTransit(_),
+            ) => {
                 gateways.answered(&gateway);
                 return answer;
             }

@@ -144,7 +144,7 @@ pub(crate) fn refused(response: &Response<ResponseBody>, is_grpc: bool) -> Optio
         retry::Refusal::NotOwner(told) => Some(AttemptError::Misdirected(told)),
         retry::Refusal::InTransit(told) => Some(AttemptError::InTransit(told)),
         retry::Refusal::Unreached => {
-            named(response.headers(), &GENERATION).map(AttemptError::Misdirected)
+            named(response.headers(), &GENERATION).map(AttemptError::NoLease)
         }
     }
 }

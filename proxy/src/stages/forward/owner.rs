@@ -62,7 +62,7 @@ impl OwnerSearch<'_> {
             has_body: body.is_whole(),
             is_idempotent,
             has_owner: request.has_owner(),
-            is_cut_off: owners.is_cut_off(),
+            is_cut_off: owners.is_cut_off() || matches!(error, AttemptError::NoLease(_)),
         }) {
             Next::GiveUp => return Err(error.refusal(is_idempotent)),
             Next::Ask { after } => {

@@ -20,6 +20,8 @@ pub(crate) enum AttemptError {
     Refused,
     /// The task says that the key is not its own, and by which assignment.
     Misdirected(Generation),
+    /// The task says that it has no lease, and which assignment it knows.
+    NoLease(Generation),
     /// The task is giving the key's slice away, by this assignment or an older one.
     InTransit(Generation),
     /// The task broke off before it answered.
@@ -35,7 +37,7 @@ impl AttemptError {
             Self::Unreached(ConnectError::Tls(..) | ConnectError::NoHttp2(_)) => Failure::Unfit,
             Self::Unreached(_) => Failure::Unreached,
             Self::Refused => Failure::Refused,
-            Self::Misdirected(told) => Failure::Misdirected(*told),
+            Self::Misdirected(told) | Self::NoLease(told) => Failure::Misdirected(*told),
             Self::InTransit(told) => Failure::InTransit(*told),
             Self::Broken => Failure::Broken,
             Self::Final(_) => return None,
@@ -47,6 +49,7 @@ impl AttemptError {
         match self {
             Self::Unreached(_) | Self::Refused => ProxyError::TaskUnreachable,
             Self::Misdirected(_) | Self::InTransit(_) => ProxyError::Moving,
+            Self::NoLease(_) => ProxyError::NoAssigner,
             Self::Broken if is_idempotent => ProxyError::TaskDisconnectedRetryable,
             Self::Broken => ProxyError::TaskDisconnected,
             Self::Final(refusal) => refusal,
@@ -85,7 +88,7 @@ pub(crate) struct Tried {
     pub(crate) is_idempotent: bool,
     /// Whether each key has an owner. Servers of a pool own none.
     pub(crate) has_owner: bool,
-    /// Whether no assigner answers, so that the leases of tasks may have ended.
+    /// Whether the lease of the task has ended, or may have: it says so, or no assigner with a leader answers the proxy.
     pub(crate) is_cut_off: bool,
 }
 
