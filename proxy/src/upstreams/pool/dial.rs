@@ -145,16 +145,17 @@ impl TaskSocket {
         }
     }
 
-    /// Has the kernel notice an other side that has vanished: one that does not answer its probes, or takes nothing for `stall`.
+    /// Has the kernel notice an other side that has vanished: one that does not answer its probes, or takes nothing for `stall`. Zero
+    /// sets no such limit.
     pub(crate) fn keep_alive(&self, stall: Duration) -> io::Result<()> {
         self.probe(&TcpKeepalive::new().with_time(KEEPALIVE), stall)
     }
 
-    /// The same for a connection that many requests share, so that few meet one whose other side has vanished.
-    pub(crate) fn keep_alive_shared(&self) -> io::Result<()> {
+    /// The same with short times, for an other side that reads at all times.
+    pub(crate) fn keep_alive_closely(&self) -> io::Result<()> {
         let keepalive =
-            TcpKeepalive::new().with_time(KEEPALIVE_SHARED).with_interval(KEEPALIVE_SHARED / 2);
-        self.probe(&keepalive, STALL_SHARED)
+            TcpKeepalive::new().with_time(KEEPALIVE_CLOSE).with_interval(KEEPALIVE_CLOSE / 2);
+        self.probe(&keepalive, STALL_CLOSE)
     }
 
     fn probe(&self, keepalive: &TcpKeepalive, stall: Duration) -> io::Result<()> {
@@ -170,10 +171,11 @@ impl TaskSocket {
 
 /// How long a connection is silent before the kernel asks whether the other side is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// The same for one that many requests share.
-const KEEPALIVE_SHARED: Duration = Duration::from_secs(10);
-/// How long such a connection's other side may answer no probe and take nothing. Servers of HTTP/2 read at all times, whatever waits.
-const STALL_SHARED: Duration = Duration::from_secs(20);
+/// The same for one that is watched closely.
+const KEEPALIVE_CLOSE: Duration = Duration::from_secs(10);
+/// How long such a connection's other side may answer no probe and acknowledge nothing. Without a limit, the kernel would double its
+/// pauses for a quarter of an hour.
+const STALL_CLOSE: Duration = Duration::from_secs(20);
 
 impl AsyncRead for TaskSocket {
     fn poll_read(

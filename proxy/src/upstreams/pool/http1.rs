@@ -7,10 +7,11 @@ use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::{Method, Response, StatusCode};
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use hyper::ext::ReasonPhrase;
 use mandoline_http1::body::{BodyError, BodyReader};
 use mandoline_http1::framing::{self, BodyLength, FramingError};
@@ -27,7 +28,7 @@ use crate::messages::client_body::upload::Upload;
 use crate::messages::outgoing_message::SendError;
 use crate::messages::task_request::TaskRequest;
 use crate::messages::write_batch::{MessageWriter, WriteBatch};
-use crate::upstreams::pool::dial::Io;
+use crate::upstreams::pool::dial::{Io, TaskSocket};
 use crate::upstreams::pool::fate::Fate;
 
 /// A connection to a task.
@@ -43,6 +44,8 @@ pub(crate) struct Http1Connection {
     // The rest of a request's body, once its answer has begun.
     upload: Option<AbortOnDropHandle<Result<(), Http1Error>>>,
     keeps_alive: bool,
+    // Whether the task may leave data unread, because the latest request had a long body.
+    may_stall: bool,
 }
 
 /// The reasons why a request got no answer, or only a part of one.
@@ -94,6 +97,8 @@ impl Http1Error {
 
 /// Most heads fit into one read, with a short body.
 const HEAD_READ_BYTES: usize = 8 << 10;
+/// The kernel of a task takes a body of this size, even if the task does not read.
+const BUFFERED_BODY_BYTES: u64 = 16 << 10;
 
 impl Http1Connection {
     pub(crate) fn new(
@@ -112,6 +117,7 @@ impl Http1Connection {
             limits: HeadLimits { bytes: limits.header_bytes, headers: limits.headers },
             upload: None,
             keeps_alive: true,
+            may_stall: false,
         }
     }
 
@@ -146,7 +152,26 @@ impl Http1Connection {
     /// Begins to send a request. `is_checked` says that [`Self::is_open`] has just found nothing to read. Only then may the
     /// request wait for the batch. Otherwise a read could come before the write, and hide that nothing was sent.
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>, is_checked: bool) {
+        self.allow_stall(
+            request.body.size_hint().upper().is_none_or(|bytes| bytes > BUFFERED_BODY_BYTES),
+        );
         self.writer.begin(is_checked, |message| message.begin_request(request));
+    }
+
+    /// Sets whether the task may leave data unread. The kernel takes that for a lost machine, too. So during a long body only the
+    /// proxy's own timeouts count.
+    fn allow_stall(&mut self, may_stall: bool) {
+        if std::mem::replace(&mut self.may_stall, may_stall) == may_stall {
+            return;
+        }
+        let io = self.io.borrow();
+        let socket = TaskSocket::of(&io);
+        // If this fails, the connection is broken, and the write will say so.
+        drop(if may_stall {
+            socket.keep_alive(Duration::ZERO)
+        } else {
+            socket.keep_alive_closely()
+        });
     }
 
     /// Sends the request, which has this method, and waits for the head of the final response. Calls `interim` with each

@@ -195,10 +195,10 @@ impl ConnectionPool {
         let (io, is_http2) = dial::dial(&upstream.endpoint, tls, version).await?;
         upstream.opened(&TaskSocket::of(&io).cut);
         let refused = |error| ConnectError::Refused(upstream.endpoint.clone(), error);
+        TaskSocket::of(&io).keep_alive_closely().map_err(refused)?;
         let limits = self.limits.get();
         if is_http2 {
             upstream.chosen.set(Some(HttpVersion::Http2));
-            TaskSocket::of(&io).keep_alive_shared().map_err(refused)?;
             let (connection, driver) = Http2Connection::new(io, http2::limits(&limits));
             self.drivers.spawn_local(driver);
             return Ok(upstream.checkout(Sender::Http2(upstream.shared.add(connection)), false));
