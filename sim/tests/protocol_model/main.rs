@@ -147,7 +147,7 @@ const SCENARIOS: [Scenario; 9] = [
 ];
 
 /// For each rule: the log and the faults that show its need, and the way in which the real code refuses.
-const MUTANTS: [(Rule, u8, FaultBudget, Mismatch); 21] = [
+const MUTANTS: [(Rule, u8, FaultBudget, Mismatch); 23] = [
     (Rule::DriftMargin, 3, NOTHING, Mismatch::NotBelieved),
     (Rule::CountFromSend, 3, NOTHING, Mismatch::NotBelieved),
     (Rule::ConfirmedGrant, 3, FaultBudget { elections: 1, ..NOTHING }, Mismatch::NotGranted),
@@ -174,6 +174,8 @@ const MUTANTS: [(Rule, u8, FaultBudget, Mismatch); 21] = [
         FaultBudget { restores: 1, crashes: 1, sessions: 1, ..NOTHING },
         Mismatch::NotGranted,
     ),
+    (Rule::RelayNeverAnswers, 3, NOTHING, Mismatch::NotGranted),
+    (Rule::RelayNeverMerges, 3, NOTHING, Mismatch::NotBelieved),
 ];
 
 impl Scenario {
@@ -315,7 +317,8 @@ fn without_any_one_of_its_rules_the_protocol_fails_and_the_real_machines_refuse(
         let (resumes, one_name) = (rule == Rule::SameSince, rule == Rule::SameProcess);
         let rules = Rules { without: Some(rule), resumes, one_name };
         // A session with a lease has lapsed for good when its end is decided. One without a lease can still get one.
-        let fresh = matches!(rule, Rule::NoGrantAfterEnd | Rule::CountFromSend);
+        let fresh =
+            matches!(rule, Rule::NoGrantAfterEnd | Rule::CountFromSend | Rule::RelayNeverMerges);
         let protocol = Protocol { rules, left, log, lease: 2, clocks: &CLOCKS[..1], fresh };
         let any = HasDiscoveries::AnyFailures;
         let checker = protocol.clone().checker().finish_when(any).spawn_bfs().join();

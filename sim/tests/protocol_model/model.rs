@@ -65,10 +65,14 @@ pub(crate) enum ModelAction {
     Tick,
     /// A process sends a renewal.
     Send { process: u8 },
-    /// The renewal arrives at a leader.
+    /// The renewal arrives at a leader, by any way. A relay that keeps its rules only delays or loses it.
     Arrive { process: u8, renewal: u8, leader: u8 },
     /// The leader grants it.
     Grant { process: u8, renewal: u8 },
+    /// A relay answers the renewal itself, against the rules.
+    RelayAnswers { process: u8, renewal: u8 },
+    /// The process sends a renewal, and a relay merges it with one that the leader has, against the rules.
+    RelayMerges { process: u8, renewal: u8 },
     /// The process receives the grant.
     Take { process: u8, renewal: u8 },
     /// A process installs the state of a generation. `guard` says if a guard is out while the slice is released there.
@@ -143,6 +147,12 @@ impl Model for Protocol {
                 next.renewal(process, renewal).stage = RenewalStage::Waits { leader };
             }
             ModelAction::Grant { process, renewal } => grant(&mut next, process, renewal),
+            ModelAction::RelayAnswers { process, renewal } => {
+                next.renewal(process, renewal).stage = RenewalStage::Granted { applied: 0 };
+            }
+            ModelAction::RelayMerges { process, renewal } => {
+                next.renewal(process, renewal).worth = self.hold();
+            }
             ModelAction::Take { process, renewal } => self.take(&mut next, process, renewal),
             ModelAction::Install { process, generation, guard } => {
                 install(&mut next, process, generation, guard);
@@ -281,6 +291,7 @@ impl Protocol {
             acts.push(ModelAction::Send { process });
         }
         for (renewal, mail) in (0..).zip(&it.mail) {
+            acts.extend(self.act_of_bad_relay(*mail, process, renewal));
             match mail.stage {
                 RenewalStage::None => {}
                 RenewalStage::Sent => acts.extend(
@@ -317,6 +328,19 @@ impl Protocol {
         }
         if world.now().process(it.session).is_none() {
             acts.push(ModelAction::Dismiss { process });
+        }
+    }
+
+    /// Returns what a relay may do with a renewal if one of its rules is left out.
+    fn act_of_bad_relay(&self, mail: Renewal, process: u8, renewal: u8) -> Option<ModelAction> {
+        match (self.rules.without?, mail.stage) {
+            (Rule::RelayNeverAnswers, RenewalStage::Sent) => {
+                Some(ModelAction::RelayAnswers { process, renewal })
+            }
+            (Rule::RelayNeverMerges, RenewalStage::Granted { .. }) if mail.worth < self.hold() => {
+                Some(ModelAction::RelayMerges { process, renewal })
+            }
+            _ => None,
         }
     }
 

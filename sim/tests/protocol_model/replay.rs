@@ -222,6 +222,13 @@ impl RealReplay {
                 self.arrive(place(process), place(leader))?;
             }
             ModelAction::Grant { process, .. } => self.grant(before, place(process))?,
+            // Only a `LeaseTable` makes grants, and only the leader has one.
+            ModelAction::RelayAnswers { .. } => return Err(Mismatch::NotGranted),
+            // A real grant keeps the number of its renewal.
+            ModelAction::RelayMerges { process, .. } => {
+                let now = self.process_time();
+                self.processes[place(process)].holder.heartbeat(now, &mut Vec::new());
+            }
             ModelAction::Take { process, .. } => self.take(place(process)),
             ModelAction::Install { process, generation, .. } => {
                 self.install(place(process), generation, after);

@@ -46,10 +46,14 @@ pub(crate) enum Rule {
     HoldOff,
     /// No session id is used twice, not even by a restored cluster (2.8, g).
     FreshSessions,
+    /// A relay never answers a renewal itself (2.10).
+    RelayNeverAnswers,
+    /// A relay never lets the grant for one renewal stand for a later one (2.10).
+    RelayNeverMerges,
 }
 
 /// All rules, in the order of the document.
-pub(crate) const RULES: [Rule; 21] = [
+pub(crate) const RULES: [Rule; 23] = [
     Rule::DriftMargin,
     Rule::CountFromSend,
     Rule::ConfirmedGrant,
@@ -71,4 +75,6 @@ pub(crate) const RULES: [Rule; 21] = [
     Rule::TokenGrows,
     Rule::HoldOff,
     Rule::FreshSessions,
+    Rule::RelayNeverAnswers,
+    Rule::RelayNeverMerges,
 ];
