@@ -43,7 +43,10 @@ fn a_seed_repeats_to_the_byte() {
 #[test]
 fn what_makes_no_sense_is_refused() {
     let cases = [
-        (["--scenario", "mixd"], "use calm, crashes, partitions, pauses, drift, restore or mixed"),
+        (
+            ["--scenario", "mixd"],
+            "use calm, crashes, partitions, pauses, drift, restore, mixed or links",
+        ),
         (["--seeds", "0"], "there are no seeds: run at least one"),
         (["--minutes", "1"], "60s is out of range: run each seed between"),
         (["--threads", "0"], "invalid value '0'"),

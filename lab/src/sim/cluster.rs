@@ -32,10 +32,11 @@ static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Simulates whole clusters with a bad network on a virtual clock, and checks invariants
 ///
-/// Each seed is one cluster: three assigners, four to seven tasks and some clerks. They run the
+/// Each seed is one cluster: three or five assigners, two to seven tasks and some clerks. They run the
 /// product's own state machines for the given number of simulated minutes. Scenarios: calm, crashes,
 /// partitions, pauses, drift (clocks are further off than the protocol allows, so there will be two
-/// owners, and fencing must hold), restore, mixed (every fault).
+/// owners, and fencing must hold), restore, mixed (all of these faults), links (single links break for
+/// minutes, and the job must be served meanwhile).
 ///
 /// A seed gives the same result on every machine. After a violation, the seed runs again, and the
 /// command prints the steps that led to it and how to repeat it. Ctrl-C ends a sweep and prints the

@@ -11,6 +11,9 @@ pub(crate) mod fencing;
 pub(crate) mod convergence;
 pub(crate) mod imported_state;
 pub(crate) mod retained_state;
+pub(crate) mod service;
+pub(crate) mod leader_emerges;
+pub(crate) mod kept_tasks;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +51,34 @@ pub(crate) enum Observation<'a> {
     Calm(Duration),
     /// The state of all processes in the calm period.
     Inspected(&'a Inspection),
+    /// A link has changed, or another fault has begun, ended or goes on.
+    Disturbed,
+    /// What the cluster can do over the present links, and what it does.
+    Service(&'a ServiceView),
+}
+
+/// What a cluster can do over the present links, and what it does.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceView {
+    /// The node that leads and reaches a majority, with its term.
+    pub(crate) leader: Option<(usize, u64)>,
+    /// Whether a node has links to a majority whose logs are no newer than its own.
+    pub(crate) may_elect: bool,
+    /// The clerks that must be served.
+    pub(crate) clerks: Vec<ClerkService>,
+    /// Whether all tasks live, and reach no node.
+    pub(crate) are_tasks_isolated: bool,
+    /// The leader's assignment, in an affinity job.
+    pub(crate) affinity_assignment: Option<Arc<Assignment>>,
+}
+
+/// A clerk that must be served.
+#[derive(Clone, Debug)]
+pub(crate) struct ClerkService {
+    /// Its machine.
+    pub(crate) who: usize,
+    /// The slices whose requests it sends to a task that accepts them, and those that are exempt.
+    pub(crate) served: Vec<Slice>,
 }
 
 /// The state of all processes in the calm period.
@@ -84,6 +115,9 @@ pub(crate) struct Checks {
     convergence: convergence::Convergence,
     imported: imported_state::ImportedState,
     memory: retained_state::RetainedState,
+    service: service::Service,
+    leader: leader_emerges::LeaderEmerges,
+    kept: kept_tasks::KeptTasks,
     /// Two owners are counted, not reported: clocks drift further than the protocol allows.
     allows_two_owners: bool,
     /// How often two tasks owned a key at once.
@@ -116,6 +150,9 @@ impl Checks {
             (convergence::NAME, self.convergence.observe(at, seen)),
             (imported_state::NAME, self.imported.observe(seen)),
             (retained_state::NAME, self.memory.observe(seen)),
+            (service::NAME, self.service.observe(at, seen)),
+            (leader_emerges::NAME, self.leader.observe(at, seen)),
+            (kept_tasks::NAME, self.kept.observe(at, seen)),
         ];
         verdicts.into_iter().find_map(|(check, verdict)| {
             let (message, slice) = verdict.err()?;

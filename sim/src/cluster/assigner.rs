@@ -1,7 +1,7 @@
 //! An assigner node: its log, the state it has applied, the leader while it leads, and its subscribers.
 //!
 //! The counterpart of `assigner/src/leader_loop.rs` and `assigner/src/api/task.rs` on the virtual clock. A session has
-//! one connection, the newest. A follower redirects clients to the leader. A node turns an unknown session away only
+//! one connection, the newest. A follower redirects tasks to the leader, or relays them. A node turns an unknown session away only
 //! after it has confirmed its leadership.
 
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::state::{ApplyResult, ClusterState, CommandError, CommandReply};
 use mandoline_core::task::{SessionId, TaskInfo, TaskPhase};
 use mandoline_core::time::{Time, jitter};
+use mandoline_core::watch::{LEADERLESS_AFTER, LEADERLESS_STAY};
 use rand::RngExt;
 
 use crate::check::Observation;
@@ -28,6 +29,7 @@ use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::flaw::Flaw;
 use crate::cluster::messages::{Datagram, SessionRefusal, StreamMessage};
 use crate::cluster::network::{SimulatedStreamId, StreamSide};
+use crate::cluster::relay::SimulatedRelay;
 use crate::cluster::replicated_log::SimulatedLog;
 
 /// The assigner's side of a stream.
@@ -48,6 +50,7 @@ pub(crate) struct SimulatedAssigner {
     applied: AppliedState,
     leading: Option<LeaderTerm>,
     streams: BTreeMap<SimulatedStreamId, Subscriber>,
+    relay: SimulatedRelay,
     /// Proposals by their place in the log, each with its term.
     proposals: BTreeMap<usize, (u64, ProposalOrigin)>,
 }
@@ -67,6 +70,10 @@ struct Subscriber {
     known: Option<Generation>,
     /// True once it receives assignments.
     listens: bool,
+    /// True if another node relays it.
+    is_relayed: bool,
+    /// The end of a watch that began while this node heard no leader.
+    ends_at: Option<Time>,
 }
 
 /// The origin of a proposal, which gets its result.
@@ -101,6 +108,7 @@ impl SimulatedAssigner {
             applied: AppliedState::new(job, ClusterState::default()),
             leading: None,
             streams: BTreeMap::new(),
+            relay: SimulatedRelay::default(),
             proposals: BTreeMap::new(),
         }
     }
@@ -122,6 +130,7 @@ impl SimulatedAssigner {
         self.syncing = false;
         self.leading = None;
         self.streams.clear();
+        self.relay = SimulatedRelay::default();
         self.proposals.clear();
         self.settle(ground);
     }
@@ -134,6 +143,16 @@ impl SimulatedAssigner {
     /// Returns the newest assignment that was applied here.
     pub(crate) fn assignment(&self) -> Option<&Arc<Assignment>> {
         self.applied.assignment()
+    }
+
+    /// Returns the log.
+    pub(crate) const fn log(&self) -> &SimulatedLog<impl Sized> {
+        &self.log
+    }
+
+    /// Returns the leader's own state, while this node leads.
+    pub(crate) fn leader(&self) -> Option<&Leader> {
+        self.leading.as_ref().map(|leading| &leading.leader)
     }
 
     fn job(&self) -> JobName {
@@ -171,8 +190,16 @@ impl SimulatedAssigner {
                     self.tell_leader(ground, LeaderEvent::ProposalFailed(Command::clone(&command)));
                 }
             }
-            ProcessInput::Message(stream, say) => self.handle_message(ground, stream, say),
-            ProcessInput::StreamClosed(stream) => self.stream_closed(ground, stream),
+            ProcessInput::Message(stream, say) => {
+                if let Some(say) = self.relay.pass(ground, stream, say) {
+                    self.handle_message(ground, stream, say);
+                }
+            }
+            ProcessInput::StreamClosed(stream) => {
+                self.relay.stream_closed(ground, stream);
+                let is_relayed = self.streams.get(&stream).is_some_and(|it| it.is_relayed);
+                self.stream_closed(ground, stream, is_relayed);
+            }
             ProcessInput::Datagram(..) | ProcessInput::Event(_) => {}
         }
         self.settle(ground);
@@ -183,6 +210,8 @@ impl SimulatedAssigner {
         self.follow_role(ground);
         self.apply_agreed(ground);
         self.confirmed(ground);
+        self.relay.follow(ground, self.log.leader());
+        self.send_watchers_away(ground);
         if self.leading.is_some() {
             self.lead(ground, |leader, now, state, out| leader.tick(now, state, out));
         }
@@ -409,10 +438,33 @@ impl SimulatedAssigner {
         let known = self.streams.get(&id).and_then(|stream| stream.session);
         match (say, known) {
             (StreamMessage::Watch(known), None) => {
-                let stream = Subscriber { session: None, known, listens: true };
-                self.streams.insert(id, stream);
+                let ends_at = self.is_leaderless(ground).then(|| ground.clock() + LEADERLESS_STAY);
+                self.streams
+                    .insert(id, Subscriber { known, listens: true, ends_at, ..<_>::default() });
+                if ends_at.is_some() {
+                    ground.send(id, HERE, StreamMessage::Leaderless);
+                }
                 ground.send(id, HERE, StreamMessage::Opened);
                 self.catch_up(ground, id);
+            }
+            (StreamMessage::Unreached(leader, first), None) => {
+                let relays = self.log.leader() == Some(leader) && leader != ground.place;
+                if !relays || ground.flaw == Some(Flaw::NoRelay) {
+                    self.handle_message(ground, id, *first);
+                } else if self.log.hears_leader(ground.clock()) {
+                    ground.tally.count(CountedEvent::Relays);
+                    self.relay.open(ground, id, leader, first);
+                } else {
+                    self.refuse(ground, id, StreamMessage::Redirect(None));
+                }
+            }
+            (StreamMessage::Relayed(first), None) => {
+                self.streams.insert(id, Subscriber { is_relayed: true, ..Subscriber::default() });
+                self.handle_message(ground, id, *first);
+            }
+            (StreamMessage::Disconnected, _) => {
+                ground.close(id, HERE);
+                self.stream_closed(ground, id, false);
             }
             (StreamMessage::Register { .. } | StreamMessage::Attach { .. }, None)
                 if self.leading.is_none() =>
@@ -421,7 +473,7 @@ impl SimulatedAssigner {
                 self.refuse(ground, id, StreamMessage::Redirect(leader));
             }
             (StreamMessage::Register { info, stopped }, None) => {
-                self.streams.insert(id, Subscriber::default());
+                self.streams.entry(id).or_default();
                 if ground.flaw == Some(Flaw::OwnershipByName)
                     && let Some(session) = self.named(&info)
                 {
@@ -438,7 +490,7 @@ impl SimulatedAssigner {
                 self.propose(ground, Arc::new(command), waiter);
             }
             (StreamMessage::Attach { session, incarnation, known }, None) => {
-                self.streams.insert(id, Subscriber::default());
+                self.streams.entry(id).or_default();
                 if self.lives(session, incarnation) {
                     self.attach(ground, id, session, known);
                 } else {
@@ -490,7 +542,7 @@ impl SimulatedAssigner {
                 let command = Command::EndSession { job, session, reason: EndReason::Left };
                 self.propose(ground, Arc::new(command), ProposalOrigin::Nobody);
                 ground.close(id, HERE);
-                self.stream_closed(ground, id);
+                self.stream_closed(ground, id, false);
             }
             StreamMessage::Resync => {
                 if let Some(stream) = self.streams.get_mut(&id) {
@@ -551,13 +603,14 @@ impl SimulatedAssigner {
     ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Some(leading) = &mut self.leading else { return };
-        *stream = Subscriber { session: Some(session), known, listens: true };
+        (stream.session, stream.known, stream.listens) = (Some(session), known, true);
+        let is_relayed = stream.is_relayed;
         if let Some(before) = leading.session_streams.insert(session, id) {
             self.streams.remove(&before);
             ground.close(before, HERE);
         }
         let lease = self.lease(session);
-        ground.send(id, HERE, StreamMessage::Attached { session, lease });
+        ground.send(id, HERE, StreamMessage::Attached { session, lease, is_relayed });
         let job = self.job();
         self.tell_leader(ground, LeaderEvent::Connected { job, session });
         self.catch_up(ground, id);
@@ -570,7 +623,7 @@ impl SimulatedAssigner {
         self.streams.remove(&id);
     }
 
-    fn stream_closed(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+    fn stream_closed(&mut self, ground: &mut Environment, id: SimulatedStreamId, by_relay: bool) {
         let Some(Subscriber { session: Some(session), .. }) = self.streams.remove(&id) else {
             return;
         };
@@ -578,7 +631,11 @@ impl SimulatedAssigner {
         if leading.session_streams.get(&session) == Some(&id) {
             leading.session_streams.remove(&session);
             let job = self.job();
-            self.tell_leader(ground, LeaderEvent::Disconnected { job, session });
+            let event = match by_relay {
+                true => LeaderEvent::RelayLost { job, session },
+                false => LeaderEvent::Disconnected { job, session },
+            };
+            self.tell_leader(ground, event);
         }
     }
 
@@ -593,6 +650,21 @@ impl SimulatedAssigner {
     }
 
     // --- The hub.
+
+    fn is_leaderless(&self, ground: &Environment) -> bool {
+        ground.clock().since(self.log.leader_heard()) >= LEADERLESS_AFTER
+            && ground.flaw != Some(Flaw::KeepsWatchers)
+    }
+
+    /// Ends the watches that have to look for a node with a leader.
+    fn send_watchers_away(&mut self, ground: &mut Environment) {
+        let (now, is_leaderless) = (ground.clock(), self.is_leaderless(ground));
+        let watches = self.streams.iter().filter(|(_, it)| it.listens && it.session.is_none());
+        let due = watches.filter(|(_, it)| it.ends_at.map_or(is_leaderless, |at| at <= now));
+        for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.refuse(ground, id, StreamMessage::Leaderless);
+        }
+    }
 
     fn publish(&mut self, ground: &mut Environment, now: &Arc<Assignment>, delta: Option<Delta>) {
         let delta = delta.map(Arc::new);

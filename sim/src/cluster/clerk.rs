@@ -20,6 +20,8 @@ use crate::cluster::task;
 
 /// The mean time between two requests of a clerk.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
+/// The silence before a ping and the timeout for its answer, as in the real connection.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A simulated clerk.
 #[derive(Debug)]
@@ -28,13 +30,15 @@ pub(crate) struct SimulatedClerk {
     sources: usize,
     watcher: Watcher,
     stream: Option<(Ask, SimulatedStreamId)>,
+    /// When the source of the stream last answered a ping.
+    pinged: Time,
 }
 
 impl SimulatedClerk {
     /// Makes a clerk that has never run, for this number of assigners.
     pub(crate) fn new(job: JobName, sources: usize) -> Self {
         let watcher = watcher(&job, sources, Time::ZERO, 0);
-        Self { job, sources, watcher, stream: None }
+        Self { job, sources, watcher, stream: None, pinged: Time::ZERO }
     }
 
     /// Starts the clerk without an assignment.
@@ -75,6 +79,7 @@ impl SimulatedClerk {
                 let again = REQUEST_EVERY.mul_f64(0.5 + ground.prng.random::<f64>());
                 ground.schedule_in_process(again, ProcessEvent::Request);
                 self.request(ground);
+                self.ping(ground, &mut out);
             }
             ProcessInput::Event(_) | ProcessInput::Datagram(..) => {}
         }
@@ -84,6 +89,7 @@ impl SimulatedClerk {
     fn event(&self, id: SimulatedStreamId, say: StreamMessage) -> Option<WatchEvent> {
         let (ask, _) = self.stream.filter(|(_, stream)| *stream == id)?;
         match say {
+            StreamMessage::Leaderless => Some(WatchEvent::Leaderless(ask)),
             StreamMessage::Opened => Some(WatchEvent::Opened(ask)),
             StreamMessage::Full(assignment) => Some(WatchEvent::Full(ask, assignment)),
             StreamMessage::Delta(delta) => Some(WatchEvent::Delta(ask, (*delta).clone())),
@@ -100,7 +106,7 @@ impl SimulatedClerk {
                 WatchAction::Ask { stream: ask, source, known } => {
                     self.hang_up(ground);
                     let id = ground.open(source);
-                    self.stream = Some((ask, id));
+                    (self.stream, self.pinged) = (Some((ask, id)), now);
                     ground.send(id, 0, StreamMessage::Watch(known));
                 }
                 WatchAction::Close => self.hang_up(ground),
@@ -113,6 +119,16 @@ impl SimulatedClerk {
         }
         if let Some(deadline) = self.watcher.deadline() {
             ground.wake_at(deadline);
+        }
+    }
+
+    /// Fails a stream whose source has not answered pings for a while.
+    fn ping(&mut self, ground: &Environment, out: &mut Vec<WatchAction>) {
+        let (Some((ask, id)), now) = (self.stream, ground.clock()) else { return };
+        if ground.network.place(id, 1).is_some_and(|source| ground.connects(source)) {
+            self.pinged = now;
+        } else if now.since(self.pinged) >= PING_TIMEOUT {
+            self.watcher.handle(now, WatchEvent::Failed(ask, "no ping was answered".into()), out);
         }
     }
 

@@ -41,6 +41,8 @@ pub(crate) enum ClusterEvent {
     FaultEnds(FaultKind),
     /// The checks inspect all processes.
     Inspect,
+    /// The checks inspect what clerks are owed, and what they get.
+    InspectService,
 }
 
 /// An event within one process.
@@ -240,6 +242,11 @@ impl Environment {
                 self.schedule(delay, ClusterEvent::DatagramArrives { from, to, letter });
             }
         }
+    }
+
+    /// Returns true if the running process gets a connection to another one.
+    pub(crate) fn connects(&self, to: usize) -> bool {
+        self.network.are_linked(self.place, to) && self.machines[to].health != ProcessHealth::Down
     }
 
     /// Opens a stream.

@@ -59,6 +59,10 @@ named! {
         DoubleOwners = "double_owners",
         /// Slices that came back to their owner after its lease had ended, with their state intact.
         Resumed = "slices_resumed",
+        /// Sessions that a node began to relay.
+        Relays = "relays",
+        /// Seconds in which a clerk had to be served, although links were broken.
+        SecondsOwed = "seconds_served_over_broken_links",
     }
 }
 

@@ -23,15 +23,17 @@ named! {
         Drift = "drift",
         /// The cluster is restored from a backup.
         Restore = "restore",
-        /// All of these, with clocks within the allowed drift.
+        /// All of the above, with clocks within the allowed drift.
         Mixed = "mixed",
+        /// Single links break for minutes, among nodes, tasks, clerks and regions. The job must be served meanwhile.
+        Links = "links",
     }
 }
 
 /// The name of a scenario is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "there is no scenario {0:?}: use calm, crashes, partitions, pauses, drift, restore or mixed"
+    "there is no scenario {0:?}: use calm, crashes, partitions, pauses, drift, restore, mixed or links"
 )]
 pub struct FaultScenarioError(String);
 
@@ -79,6 +81,8 @@ named! {
         Shift = "load_shifts",
         /// The cluster is lost and restored from a backup.
         Restore = "restores",
+        /// Other links break in place of those before.
+        Links = "link_changes",
     }
 }
 
@@ -101,6 +105,8 @@ pub struct ClusterSetup {
     pub calm: Duration,
     /// The largest drift of a clock from true time, in millionths.
     pub drift: i64,
+    /// The usual time until a process starts again after a crash.
+    pub downtime: Duration,
     /// The mean time between two events of each kind.
     pub every: Vec<(FaultKind, Duration)>,
 }
@@ -131,11 +137,11 @@ impl ClusterSetup {
         JobName::new("kv").expect("it is short and plain")
     }
 
-    /// Draws a setup for a scenario, with at least three assigners and four tasks.
+    /// Draws a setup for a scenario, with at least three assigners and two tasks.
     pub fn draw(scenario: FaultScenario, length: Duration, prng: &mut SplitMix64) -> Self {
         use FaultKind::{
-            AssignerCrash, Break, Drain, Loss, OneWay, Partition, Pause, Rate, Restore, Shift,
-            Slow, Stall, TaskCrash,
+            AssignerCrash, Break, Drain, Links, Loss, OneWay, Partition, Pause, Rate, Restore,
+            Shift, Slow, Stall, TaskCrash,
         };
         let secs = |kinds: &[(FaultKind, u64)]| -> Vec<(FaultKind, Duration)> {
             kinds.iter().map(|(kind, secs)| (*kind, Duration::from_secs(*secs))).collect()
@@ -147,6 +153,7 @@ impl ClusterSetup {
             FaultScenario::Partitions => {
                 &[(Partition, 25), (OneWay, 25), (Loss, 60), (Slow, 60), (Break, 15)]
             }
+            FaultScenario::Links => &[(Links, 90), (TaskCrash, 150), (AssignerCrash, 400)],
             FaultScenario::Pauses => &[(Pause, 12)],
             FaultScenario::Drift => &[(Pause, 20), (Partition, 40), (TaskCrash, 60), (Rate, 60)],
             FaultScenario::Restore => &[(Restore, 300), (TaskCrash, 120), (Partition, 120)],
@@ -167,16 +174,23 @@ impl ClusterSetup {
         for (_, every) in &mut every {
             *every = every.mul_f64(0.5 + 1.5 * prng.random::<f64>());
         }
+        let (assigners, fewest_tasks, affinity_of_four) = match scenario {
+            FaultScenario::Links => (if prng.random() { 3 } else { 5 }, 2, 2),
+            FaultScenario::Mixed => (3, 4, 0),
+            _ => (3, 4, 1),
+        };
         Self {
-            assigners: 3,
-            tasks: 4 + prng.random_range(0..4_u64) as usize,
+            assigners,
+            tasks: fewest_tasks + prng.random_range(0..4_u64) as usize,
             twins: usize::from(prng.random_range(0..4_u64) == 0),
-            lease: (scenario == FaultScenario::Mixed || prng.random_range(0..4_u64) > 0)
+            lease: (prng.random_range(0..4_u64) >= affinity_of_four)
                 .then(|| LEASES[prng.random_range(0..LEASES.len() as u64) as usize]),
             clerks: 2 + prng.random_range(0..2_u64) as usize,
             length: length.max(LENGTH_MIN),
             calm: if scenario == FaultScenario::Restore { CALM + HOLD_OFF } else { CALM },
             drift: if scenario == FaultScenario::Drift { DRIFT_BEYOND } else { DRIFT },
+            // A task that stays away refuses no request, so it tells no clerk of a newer assignment.
+            downtime: Duration::from_secs(if scenario == FaultScenario::Links { 120 } else { 6 }),
             every,
         }
     }

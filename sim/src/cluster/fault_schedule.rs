@@ -6,6 +6,7 @@ use mandoline_core::time::Time;
 use rand::{Rng, RngExt};
 use rand_xoshiro::SplitMix64;
 
+use crate::cluster::broken_links::{self, BrokenLink};
 use crate::cluster::environment::{ClusterEvent, DISK, Environment, ProcessHealth};
 use crate::cluster::fault_scenario::{ClusterSetup, FaultKind, HOLD_OFF};
 use crate::cluster::network::NetworkConditions;
@@ -20,6 +21,8 @@ pub(crate) struct FaultSchedule {
     /// How many faults of each kind last at the moment. The newest decides on the details, and the last one ends the
     /// effect.
     spells: [u32; FaultKind::ALL.len()],
+    /// The links that fail and work by turns, and whether they work at the moment.
+    flapping: Option<(Vec<BrokenLink>, bool)>,
 }
 
 impl FaultSchedule {
@@ -29,7 +32,7 @@ impl FaultSchedule {
             let first = spread(*every, &mut ground.prng);
             ground.schedule(first, ClusterEvent::Fault(*kind));
         }
-        Self { setup, until, spells: [0; FaultKind::ALL.len()] }
+        Self { setup, until, spells: [0; FaultKind::ALL.len()], flapping: None }
     }
 
     /// Returns true if this fault still happens, and draws the next one of its kind.
@@ -107,14 +110,51 @@ impl FaultSchedule {
         ground.schedule(lasts, ClusterEvent::FaultEnds(kind));
     }
 
+    /// Breaks other links in place of those before, until the next change. Now and then they flap.
+    pub(crate) fn change_links(&mut self, leader: usize, ground: &mut Environment) {
+        let links = broken_links::draw(&self.setup, leader, ground);
+        let flaps = ground.prng.random_range(0..8_u64) == 0;
+        ground.record_at(0, None, || {
+            let links = links.iter().map(|(these, those)| format!(" {these:b}-{those:b}"));
+            format!("links {}:{}", if flaps { "flap" } else { "break" }, links.collect::<String>())
+        });
+        ground.network.heal();
+        links.iter().for_each(|(these, those)| ground.network.separate(*these, *those));
+        self.flapping = flaps.then_some((links, false));
+        self.spells[FaultKind::Links as usize] += 1;
+        ground.schedule(self.until.since(ground.now), ClusterEvent::FaultEnds(FaultKind::Links));
+    }
+
+    /// Mends the flapping links, or breaks them again.
+    pub(crate) fn flap(&mut self, ground: &mut Environment) {
+        let Some((links, work)) = &mut self.flapping else { return };
+        *work = !*work;
+        ground.network.heal();
+        for (these, those) in links.iter().filter(|_| !*work) {
+            ground.network.separate(*these, *those);
+        }
+    }
+
+    /// Returns true if links flap, messages are lost or slow, or disks stall.
+    pub(crate) fn is_unsteady(&self) -> bool {
+        let spells = [FaultKind::Loss, FaultKind::Slow, FaultKind::Stall];
+        self.flapping.is_some() || spells.iter().any(|kind| self.spells[*kind as usize] > 0)
+    }
+
+    /// Returns true if any link is broken.
+    pub(crate) fn has_broken_links(&self) -> bool {
+        let spells = [FaultKind::Partition, FaultKind::OneWay, FaultKind::Links];
+        spells.iter().any(|kind| self.spells[*kind as usize] > 0)
+    }
+
     /// Ends a fault.
     pub(crate) fn end(&mut self, kind: FaultKind, ground: &mut Environment) {
-        let spells = &mut self.spells;
-        spells[kind as usize] -= 1;
-        if spells[FaultKind::Partition as usize] + spells[FaultKind::OneWay as usize] == 0 {
+        self.spells[kind as usize] -= 1;
+        if !self.has_broken_links() {
+            self.flapping = None;
             ground.network.heal();
         }
-        if spells[FaultKind::Stall as usize] == 0 {
+        if self.spells[FaultKind::Stall as usize] == 0 {
             ground.machines.iter_mut().for_each(|machine| machine.disk = DISK);
         }
         self.weather(ground);

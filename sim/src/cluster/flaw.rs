@@ -4,7 +4,8 @@
 //! cluster --self-test` runs each flaw until one of its checks catches it.
 
 use crate::check::{
-    coverage, fencing, generations, imported_state, retained_state, single_owner, slices_served,
+    coverage, fencing, generations, imported_state, kept_tasks, retained_state, service,
+    single_owner, slices_served,
 };
 use crate::cluster::fault_scenario::FaultScenario;
 
@@ -41,6 +42,12 @@ named! {
         NoHoldOff = "a restore without the hold-off",
         /// A new owner reads from storage before it advances the fence.
         NoAdvance = "a new owner that reads before it advances the fence",
+        /// A follower only redirects a task that cannot reach the leader.
+        NoRelay = "a follower that relays no session",
+        /// A node that hears no leader keeps its watchers.
+        KeepsWatchers = "a node without a leader that keeps its watchers",
+        /// The leader ends the sessions of an affinity job although all its tasks are silent.
+        EndsLastTasks = "an affinity job that loses its last tasks",
     }
 }
 
@@ -49,6 +56,7 @@ impl Flaw {
     pub const fn scenario(self) -> FaultScenario {
         match self {
             Self::NoHoldOff => FaultScenario::Restore,
+            Self::NoRelay | Self::KeepsWatchers | Self::EndsLastTasks => FaultScenario::Links,
             Self::NoMargin => FaultScenario::Pauses,
             Self::AcknowledgesEarly
             | Self::NoAdvance
@@ -68,6 +76,8 @@ impl Flaw {
             Self::ImportKept => &[imported_state::NAME],
             Self::MemoryKept => &[retained_state::NAME],
             Self::NoAdvance => &[fencing::NAME],
+            Self::NoRelay | Self::KeepsWatchers => &[service::NAME],
+            Self::EndsLastTasks => &[kept_tasks::NAME],
             // There are two owners, or the old owner changed the state after the new one had begun with it.
             Self::AcknowledgesEarly | Self::GrantGivesBack => {
                 &[single_owner::NAME, imported_state::NAME]

@@ -1,9 +1,13 @@
-//! The connection of a task to the leading assigner: one stream at a time, with heartbeats.
+//! The connection of a task to the leading assigner, with heartbeats. The task looks for the leader or a relay with the
+//! product's dialer, also beside a connection that it doubts.
 
 use std::time::Duration;
 
-use mandoline_core::time::{Time, jitter};
-use rand_xoshiro::SplitMix64;
+use mandoline_core::command::NodeId;
+use mandoline_core::dialer::{
+    Attempt, Dialer, RETURN_EVERY, RefusalCause, detour_after, hang_up_after,
+};
+use mandoline_core::time::Time;
 
 use crate::cluster::environment::Environment;
 use crate::cluster::messages::StreamMessage;
@@ -12,239 +16,249 @@ use crate::cluster::network::{SimulatedStreamId, StreamSide};
 /// The task's side of a stream.
 pub(in crate::cluster) const HERE: StreamSide = 0;
 /// How long the task waits for an assigner to answer.
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
-/// After this many heartbeats without a grant the task tries another assigner.
-const SILENT_HEARTBEATS: u32 = 2;
+const DIAL_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A task's connection to the leader.
 #[derive(Debug)]
 pub(crate) struct LeaderLink {
-    /// Chooses the assigner for the next stream.
-    pub(crate) finder: LeaderFinder,
-    stage: LinkStage,
+    dialer: Dialer<usize>,
+    connection: Option<Connection>,
+    attempt: Option<OpenAttempt>,
+    /// The earliest time for the next attempt.
+    paused_until: Time,
     next_heartbeat: Time,
+    has_ended: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkStage {
-    Waiting { until: Time },
-    Dialing { stream: SimulatedStreamId, to: usize, since: Time },
-    Attached { stream: SimulatedStreamId, to: usize, unanswered: Option<Time> },
-    Ended,
+/// A stream with the attached session.
+#[derive(Clone, Copy, Debug)]
+struct Connection {
+    stream: SimulatedStreamId,
+    to: usize,
+    /// The last answer, and whether a heartbeat was sent since.
+    heard: Time,
+    is_waiting: bool,
+    /// Whether a heartbeat is overdue, and the task looks for another way.
+    is_doubted: bool,
+    /// When to try the leader itself again, if a node relays.
+    return_at: Option<Time>,
 }
 
-/// What a link needs from its task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkStatus {
-    /// Nothing: it waits.
-    Waits,
-    /// A new stream: the last one is closed, or there was none.
-    NeedsStream,
-    /// Heartbeats and reports.
-    Attached,
+/// A stream that waits for its first answer.
+#[derive(Clone, Copy, Debug)]
+struct OpenAttempt {
+    stream: SimulatedStreamId,
+    to: usize,
+    until: Time,
 }
 
 impl LeaderLink {
-    /// Makes the link of a task that does not run, for this number of assigners.
-    pub(crate) fn new(assigners: usize) -> Self {
-        let finder = LeaderFinder::new((0..assigners).collect());
-        Self { finder, stage: LinkStage::Ended, next_heartbeat: Time::ZERO }
-    }
-
-    /// Returns the link of a new process in the same place.
-    #[must_use]
-    pub(crate) fn restarted(&self, now: Time) -> Self {
-        let stage = LinkStage::Waiting { until: now };
-        Self { stage, ..Self::new(self.finder.places.len()) }
+    /// Makes the link of a new process, for this number of assigners.
+    pub(crate) fn new(assigners: usize, seed: u64) -> Self {
+        Self {
+            dialer: Dialer::new((0..assigners).collect(), seed),
+            connection: None,
+            attempt: None,
+            paused_until: Time::ZERO,
+            next_heartbeat: Time::ZERO,
+            has_ended: false,
+        }
     }
 
     /// Ends the link for good.
-    pub(crate) const fn end(&mut self) {
-        self.stage = LinkStage::Ended;
+    pub(crate) fn end(&mut self, ground: &mut Environment) {
+        self.hang_up(ground);
+        self.has_ended = true;
     }
 
     /// Returns true if the link has ended for good.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.stage == LinkStage::Ended
+    pub(crate) const fn has_ended(&self) -> bool {
+        self.has_ended
     }
 
-    /// Returns the open stream, and its assigner.
-    pub(crate) const fn stream(&self) -> Option<(SimulatedStreamId, usize)> {
-        match self.stage {
-            LinkStage::Dialing { stream, to, .. } | LinkStage::Attached { stream, to, .. } => {
-                Some((stream, to))
-            }
-            LinkStage::Waiting { .. } | LinkStage::Ended => None,
-        }
+    /// Returns the assigner of a stream, if the stream is open.
+    fn assigner_of(&self, stream: SimulatedStreamId) -> Option<usize> {
+        let connection = self.connection.map(|it| (it.stream, it.to));
+        let streams = connection.into_iter().chain(self.attempt.map(|it| (it.stream, it.to)));
+        streams.filter(|(open, _)| *open == stream).map(|(_, to)| to).next()
     }
 
-    /// Opens a stream with this first message, or waits a while.
-    pub(crate) fn dial(&mut self, ground: &mut Environment, first: impl FnOnce() -> StreamMessage) {
+    /// Returns true if a stream is open.
+    pub(crate) fn is_open(&self, stream: SimulatedStreamId) -> bool {
+        self.assigner_of(stream).is_some()
+    }
+
+    /// Returns true if a stream is an attempt beside the connection.
+    pub(crate) fn is_second(&self, stream: SimulatedStreamId) -> bool {
+        self.connection.is_some_and(|connection| connection.stream != stream)
+    }
+
+    /// Opens a stream with this first message, if the task needs one.
+    pub(crate) fn search(
+        &mut self,
+        ground: &mut Environment,
+        first: impl FnOnce() -> StreamMessage,
+    ) {
         let now = ground.clock();
-        self.stage = match self.finder.next(&mut ground.prng) {
-            Err(pause) => LinkStage::Waiting { until: now + pause },
-            Ok(to) => {
-                let stream = ground.open(to);
-                ground.send(stream, HERE, first());
-                LinkStage::Dialing { stream, to, since: now }
-            }
+        if let Some(late) = self.attempt.filter(|attempt| attempt.until <= now) {
+            self.broke(ground, late.stream);
+        }
+        if self.has_ended || self.attempt.is_some() || now < self.paused_until {
+            return;
+        }
+        let Some(Attempt { assigners, unreached_leader }) = self.next_attempt(now) else { return };
+        let to = assigners.iter().copied().find(|to| ground.connects(*to)).unwrap_or(assigners[0]);
+        let first = match unreached_leader {
+            Some(NodeId(leader)) => StreamMessage::Unreached(leader as usize, Box::new(first())),
+            None => first(),
         };
+        let stream = ground.open(to);
+        ground.send(stream, HERE, first);
+        self.attempt = Some(OpenAttempt { stream, to, until: now + DIAL_PATIENCE });
     }
 
-    /// Closes the stream.
-    pub(crate) fn hang_up(&self, ground: &mut Environment) {
-        if let Some((stream, _)) = self.stream() {
-            ground.close(stream, HERE);
+    fn next_attempt(&mut self, now: Time) -> Option<Attempt<usize>> {
+        if let Some(connection) = self.connection.as_mut().filter(|it| !it.is_doubted) {
+            let return_at = connection.return_at.as_mut().filter(|at| **at <= now)?;
+            *return_at = now + RETURN_EVERY;
+            return self.dialer.return_attempt();
         }
+        self.dialer.next_attempt().inspect_err(|pause| self.paused_until = now + *pause).ok()
     }
 
-    /// Notes that the stream broke. If the assigner had taken the session on, the next stream goes there again.
-    pub(crate) const fn broke(&mut self) {
-        if let LinkStage::Attached { to, .. } = self.stage {
-            self.finder.broken(to);
+    /// Closes all streams.
+    pub(crate) fn hang_up(&mut self, ground: &mut Environment) {
+        let (connection, attempt) = (self.connection.take(), self.attempt.take());
+        let streams = connection.map(|it| it.stream).into_iter().chain(attempt.map(|it| it.stream));
+        streams.for_each(|stream| ground.close(stream, HERE));
+    }
+
+    fn close(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
+        self.connection.take_if(|connection| connection.stream == stream);
+        self.attempt.take_if(|attempt| attempt.stream == stream);
+        ground.close(stream, HERE);
+    }
+
+    /// Notes that a stream broke. If its assigner had taken the session on, the next stream goes there again.
+    pub(crate) fn broke(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
+        let Some(to) = self.assigner_of(stream) else { return };
+        match self.connection.is_some_and(|connection| connection.stream == stream) {
+            true => self.dialer.broken(to),
+            false => self.dialer.unreached(to),
         }
+        self.close(ground, stream);
     }
 
-    /// Notes that the assigner took the session on. The first heartbeat is due at once.
-    pub(crate) const fn attached(&mut self, now: Time) {
-        self.finder.attached();
+    /// Notes that an assigner does not lead, and the leader that it names.
+    pub(crate) fn redirected(
+        &mut self,
+        ground: &mut Environment,
+        stream: SimulatedStreamId,
+        to: Option<usize>,
+    ) {
+        if let Some(leader) = to {
+            self.dialer.redirected(NodeId(leader as u64), leader);
+        }
+        self.close(ground, stream);
+    }
+
+    /// Notes that the leader refused the task.
+    pub(crate) fn refused(
+        &mut self,
+        ground: &mut Environment,
+        stream: SimulatedStreamId,
+        why: RefusalCause,
+    ) {
+        if let Some(by) = self.assigner_of(stream) {
+            self.dialer.refused(&by, why);
+        }
+        self.close(ground, stream);
+    }
+
+    /// Notes that the session has ended. The same assigner gets the next registration.
+    pub(crate) fn session_ended(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
+        if let Some(by) = self.assigner_of(stream) {
+            self.dialer.broken(by);
+        }
+        self.hang_up(ground);
+    }
+
+    /// Notes that the attempt has attached the session. The first heartbeat is due at once.
+    pub(crate) fn attached(&mut self, ground: &mut Environment, is_relayed: bool) {
+        let Some(OpenAttempt { stream, to, .. }) = self.attempt.take() else { return };
+        self.hang_up(ground);
+        if !is_relayed {
+            self.dialer.reached(Some(NodeId(to as u64)), to);
+        }
+        self.dialer.attached(ground.heartbeat);
+        let now = ground.clock();
+        let return_at = is_relayed.then_some(now + RETURN_EVERY);
+        let (is_waiting, is_doubted) = (false, false);
+        self.connection =
+            Some(Connection { stream, to, heard: now, is_waiting, is_doubted, return_at });
         self.next_heartbeat = now;
-        if let Some((stream, to)) = self.stream() {
-            self.stage = LinkStage::Attached { stream, to, unanswered: None };
-        }
+    }
+
+    /// Returns true if the session is attached.
+    pub(crate) const fn is_attached(&self) -> bool {
+        self.connection.is_some()
     }
 
     /// Sends a message, if the session is attached.
     pub(crate) fn say(&self, ground: &mut Environment, say: StreamMessage) {
-        if let LinkStage::Attached { stream, .. } = self.stage {
-            ground.send(stream, HERE, say);
+        if let Some(connection) = &self.connection {
+            ground.send(connection.stream, HERE, say);
         }
     }
 
-    /// Sends a heartbeat, and waits for an answer from then on, unless it waits already.
+    /// Sends a heartbeat, and waits for an answer.
     pub(crate) fn say_heartbeat(&mut self, ground: &mut Environment, request: u64) {
         self.say(ground, StreamMessage::Heartbeat(request));
-        if let LinkStage::Attached { unanswered, .. } = &mut self.stage {
-            unanswered.get_or_insert(ground.clock());
+        if let Some(connection) = &mut self.connection {
+            connection.is_waiting = true;
         }
     }
 
-    /// Notes the answer to the newest heartbeat.
-    pub(crate) const fn answered(&mut self) {
-        if let LinkStage::Attached { unanswered, .. } = &mut self.stage {
-            *unanswered = None;
+    /// Notes a grant.
+    pub(crate) const fn answered(&mut self, now: Time, is_newest: bool) {
+        if let Some(connection) = &mut self.connection {
+            (connection.heard, connection.is_waiting) = (now, !is_newest);
         }
     }
 
-    /// Closes a stream whose assigner has been silent for too long, and returns what the link needs.
-    pub(crate) fn check(&mut self, ground: &mut Environment) -> LinkStatus {
-        let now = ground.clock();
-        match self.stage {
-            LinkStage::Waiting { until } if until <= now => LinkStatus::NeedsStream,
-            LinkStage::Dialing { since, .. } if since + DIAL_PATIENCE <= now => {
-                self.hang_up(ground);
-                LinkStatus::NeedsStream
+    /// Returns true if a heartbeat is due, and schedules the next one. If the last ones have no answer, it doubts the
+    /// connection or closes it.
+    pub(crate) fn take_heartbeat(&mut self, ground: &mut Environment) -> bool {
+        let (now, every) = (ground.clock(), ground.heartbeat);
+        let Some(connection) = self.connection.as_mut().filter(|_| self.next_heartbeat <= now)
+        else {
+            return false;
+        };
+        self.next_heartbeat = now + every;
+        let silence =
+            if connection.is_waiting { now.since(connection.heard) } else { Duration::ZERO };
+        let was_doubted =
+            std::mem::replace(&mut connection.is_doubted, silence > detour_after(every));
+        let Connection { stream, to, is_doubted, .. } = *connection;
+        if is_doubted && !was_doubted {
+            self.dialer.silent(&to);
+            if let Some(attempt) = self.attempt {
+                self.close(ground, attempt.stream);
             }
-            LinkStage::Attached { to, unanswered: Some(at), .. }
-                if now.since(at) >= ground.heartbeat * SILENT_HEARTBEATS =>
-            {
-                self.finder.silent(to);
-                self.hang_up(ground);
-                LinkStatus::NeedsStream
-            }
-            LinkStage::Attached { .. } => LinkStatus::Attached,
-            _ => LinkStatus::Waits,
         }
-    }
-
-    /// Returns true if a heartbeat is due, and schedules the next one.
-    pub(crate) fn take_heartbeat(&mut self, now: Time, every: Duration) -> bool {
-        let is_due = self.next_heartbeat <= now;
-        if is_due {
-            self.next_heartbeat = now + every;
+        if silence > hang_up_after(every) {
+            self.close(ground, stream);
         }
-        is_due
+        self.is_attached()
     }
 
     /// Returns the time of the next check. `report` is when the next report is due.
     pub(crate) fn deadline(&self, report: Time) -> Option<Time> {
-        match self.stage {
-            LinkStage::Waiting { until } => Some(until),
-            LinkStage::Dialing { since, .. } => Some(since + DIAL_PATIENCE),
-            LinkStage::Attached { .. } => Some(self.next_heartbeat.min(report)),
-            LinkStage::Ended => None,
-        }
-    }
-}
-
-const PAUSE_FIRST: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-const PAUSE_REFUSED: Duration = Duration::from_secs(1);
-const HOPS_MAX: u32 = 3;
-
-/// Finds the leading assigner for a task, as `distributor/src/dialer.rs` does, with numbers of machines instead of
-/// addresses.
-#[derive(Clone, Debug)]
-pub(crate) struct LeaderFinder {
-    places: Vec<usize>,
-    at: usize,
-    hint: Option<usize>,
-    hops: u32,
-    pause: Duration,
-}
-
-impl LeaderFinder {
-    /// Begins with the first assigner of a list.
-    pub(crate) const fn new(places: Vec<usize>) -> Self {
-        Self { places, at: 0, hint: None, hops: 0, pause: PAUSE_FIRST }
-    }
-
-    /// Returns the next assigner to ask. After each round, returns how long to wait before the next one.
-    fn next(&mut self, prng: &mut SplitMix64) -> Result<usize, Duration> {
-        if let Some(hint) = self.hint.take() {
-            return Ok(hint);
-        }
-        if let Some(place) = self.places.get(self.at) {
-            self.at += 1;
-            return Ok(*place);
-        }
-        let pause = self.pause;
-        self.pause = (2 * pause).min(PAUSE_MAX);
-        (self.at, self.hops) = (0, 0);
-        Err(jitter(prng, pause))
-    }
-
-    /// The assigner named another one as the leader.
-    pub(crate) const fn redirected(&mut self, to: usize) {
-        if self.hops < HOPS_MAX {
-            self.hops += 1;
-            self.hint = Some(to);
-        }
-    }
-
-    /// The assigner took the session on.
-    pub(crate) const fn attached(&mut self) {
-        (self.at, self.hops, self.pause) = (0, 0, PAUSE_FIRST);
-    }
-
-    /// The stream to this assigner broke: ask it again at once.
-    pub(crate) const fn broken(&mut self, attached: usize) {
-        self.hint = Some(attached);
-    }
-
-    /// This assigner does not answer: ask it last.
-    pub(crate) fn silent(&mut self, attached: usize) {
-        if let Some(at) = self.places.iter().position(|place| *place == attached) {
-            self.places.rotate_left(at + 1);
-        }
-    }
-
-    /// The assigner refused: only waiting helps.
-    pub(crate) fn refused(&mut self, by: usize) {
-        self.at = self.places.len();
-        self.pause = PAUSE_REFUSED;
-        if let Some(at) = self.places.iter().position(|place| *place == by) {
-            self.places.rotate_left(at);
-        }
+        let attached = self.connection.map(|_| self.next_heartbeat.min(report));
+        let search = match self.attempt {
+            Some(attempt) => Some(attempt.until),
+            None => attached.is_none().then_some(self.paused_until),
+        };
+        attached.into_iter().chain(search).min().filter(|_| !self.has_ended)
     }
 }

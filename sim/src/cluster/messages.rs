@@ -25,6 +25,12 @@ pub(crate) enum StreamMessage {
     Register { info: Box<TaskInfo>, stopped: Option<SessionId> },
     /// A task attaches its session to this stream. It holds the assignment `known`.
     Attach { session: SessionId, incarnation: u64, known: Option<Generation> },
+    /// The first message of a task that cannot reach this leader. A node that hears the leader relays the session.
+    Unreached(usize, Box<StreamMessage>),
+    /// The first message of a session, from the node that relays it.
+    Relayed(Box<StreamMessage>),
+    /// The relay says that the task's stream has ended.
+    Disconnected,
     /// A task asks to renew its lease, by the heartbeat with this number.
     Heartbeat(u64),
     /// A task reports its load.
@@ -43,9 +49,11 @@ pub(crate) enum StreamMessage {
     Watch(Option<Generation>),
     /// The assigner accepts the watch.
     Opened,
+    /// The assigner hears no leader. It says so before `Opened`, or before it ends the watch.
+    Leaderless,
     /// The assigner accepts the session. `lease` is how long the task may serve after its last heartbeat; nothing in an
     /// affinity job.
-    Attached { session: SessionId, lease: Option<Duration> },
+    Attached { session: SessionId, lease: Option<Duration>, is_relayed: bool },
     /// The assigner refuses the session.
     Refused(SessionRefusal),
     /// The assigner does not lead, and names the leader if it knows one.

@@ -100,6 +100,12 @@ impl<S> SimulatedNetwork<S> {
         }
     }
 
+    /// Blocks all traffic between two sets of machines.
+    pub(crate) fn separate(&mut self, these: u32, those: u32) {
+        self.cut(these, those);
+        self.cut(those, these);
+    }
+
     /// Ends all partitions.
     pub(crate) fn heal(&mut self) {
         self.cut.fill(0);
@@ -108,6 +114,11 @@ impl<S> SimulatedNetwork<S> {
     /// Sets how well the network works.
     pub(crate) const fn set_conditions(&mut self, weather: NetworkConditions) {
         self.weather = weather;
+    }
+
+    /// Returns true if two machines reach each other, both ways.
+    pub(crate) fn are_linked(&self, one: usize, other: usize) -> bool {
+        !self.is_cut(one, other) && !self.is_cut(other, one)
     }
 
     fn is_cut(&self, from: usize, to: usize) -> bool {

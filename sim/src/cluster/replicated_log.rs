@@ -1,7 +1,7 @@
 //! The replicated log of one assigner node. It keeps the contract on which `core` is built, and no more.
 //!
 //! The log votes, appends and counts majorities by messages over the simulated network. It leaves out snapshots over
-//! the wire, membership changes, pre-votes and pipelines: they change only how long things take.
+//! the wire, membership changes and pipelines: they change only how long things take.
 //! `assigner/src/raft/tests/simulated_log_contract.rs` checks the same contract against the real log, claim by claim:
 //!
 //! 1. At most one node leads in a term.
@@ -16,6 +16,8 @@
 //!    It has also applied every entry from before its term that could ever be committed.
 //! 9. A node that starts again knows its term, its vote and its log as of the last finished fsync. It tells nobody of
 //!    anything newer than that. It starts as a follower.
+//!
+//! Like the real log it has pre-votes. So a node that is cut off from the leader does not depose it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +49,10 @@ pub(crate) struct SimulatedLogEntry {
 /// A message between assigner nodes.
 #[derive(Clone, Debug)]
 pub(crate) enum LogMessage {
+    /// A node in this term asks whether it would get a vote in the next one.
+    RequestPreVote { term: u64, last: (u64, usize) },
+    /// It would.
+    PreVote { term: u64 },
     /// A candidate asks for a vote. `last` is the end of its log: the term of the last entry, and the number of entries.
     RequestVote { term: u64, last: (u64, usize) },
     /// Answers a candidate.
@@ -85,6 +91,7 @@ impl LogState {
 #[derive(Debug)]
 enum LogRole<Q> {
     Follower,
+    PreCandidate { votes: u32 },
     Candidate { votes: u32 },
     Leader(LeaderProgress<Q>),
 }
@@ -124,6 +131,8 @@ pub(crate) struct SimulatedLog<Q> {
     dirty: Option<usize>,
     agreed: usize,
     leader: Option<usize>,
+    /// When this node last heard a leader, or led with answers from a majority.
+    leader_heard: Time,
     role: LogRole<Q>,
     election: Time,
     /// Messages to send.
@@ -149,6 +158,7 @@ impl<Q> SimulatedLog<Q> {
             dirty: None,
             agreed: founding.len(),
             leader: None,
+            leader_heard: Time::ZERO,
             role: LogRole::Follower,
             // The first node stands for election at once.
             election: Time::ZERO + BEAT * (me as u32),
@@ -178,6 +188,21 @@ impl<Q> SimulatedLog<Q> {
     /// Returns the leader, as far as this node knows.
     pub(crate) const fn leader(&self) -> Option<usize> {
         self.leader
+    }
+
+    /// Returns when this node last heard a leader, or led with answers from a majority.
+    pub(crate) const fn leader_heard(&self) -> Time {
+        self.leader_heard
+    }
+
+    /// Returns true if this node has heard its leader within an election timeout.
+    pub(crate) fn hears_leader(&self, now: Time) -> bool {
+        self.leader.is_some() && now.since(self.leader_heard) < ELECTION
+    }
+
+    /// Returns the end of the log: the term of its last entry, and the number of entries.
+    pub(crate) fn last(&self) -> (u64, usize) {
+        self.memory.last()
     }
 
     /// Returns the number of committed entries, as far as this node knows.
@@ -265,11 +290,12 @@ impl<Q> SimulatedLog<Q> {
         if now < self.deadline() {
             return;
         }
-        let LogRole::Leader(leading) = &self.role else { return self.start_election(now, prng) };
-        let near = |(at, (_, heard)): &(usize, &(u64, Time))| {
-            *at == self.me || now.since(*heard) < leading.belief
-        };
-        if leading.answered.iter().enumerate().filter(near).count() < self.nodes / 2 + 1 {
+        let LogRole::Leader(leading) = &self.role else { return self.ask_for_pre_votes(now, prng) };
+        let mut answers: Vec<Time> = leading.answered.iter().map(|(_, at)| *at).collect();
+        answers[self.me] = now;
+        answers.sort_unstable();
+        self.leader_heard = answers[self.nodes - (self.nodes / 2 + 1)];
+        if now.since(self.leader_heard) >= leading.belief {
             self.leader = None;
             self.follow(now, self.memory.term, prng);
         } else {
@@ -285,7 +311,9 @@ impl<Q> SimulatedLog<Q> {
         packet: LogMessage,
         prng: &mut SplitMix64,
     ) {
-        let (LogMessage::RequestVote { term, .. }
+        let (LogMessage::RequestPreVote { term, .. }
+        | LogMessage::PreVote { term }
+        | LogMessage::RequestVote { term, .. }
         | LogMessage::Vote { term, .. }
         | LogMessage::Append { term, .. }
         | LogMessage::Appended { term, .. }) = packet;
@@ -294,6 +322,21 @@ impl<Q> SimulatedLog<Q> {
             self.follow(now, term, prng);
         }
         match packet {
+            LogMessage::RequestPreVote { term, last } => {
+                if term < self.memory.term {
+                    self.answer(from, LogMessage::Vote { term: self.memory.term, given: false });
+                } else if last >= self.memory.last() && !self.hears_leader(now) {
+                    self.answer(from, LogMessage::PreVote { term });
+                }
+            }
+            LogMessage::PreVote { term } if term == self.memory.term => {
+                if let LogRole::PreCandidate { votes } = &mut self.role {
+                    *votes |= 1 << from;
+                    if votes.count_ones() as usize > self.nodes / 2 {
+                        self.start_election(now, prng);
+                    }
+                }
+            }
             LogMessage::RequestVote { term, last } => {
                 let given = term == self.memory.term
                     && self.memory.voted.is_none_or(|voted| voted == from)
@@ -315,7 +358,7 @@ impl<Q> SimulatedLog<Q> {
             }
             LogMessage::Append { term, after, entries, agreed, round } => {
                 let (held, round) = if term == self.memory.term {
-                    self.leader = Some(from);
+                    (self.leader, self.leader_heard) = (Some(from), now);
                     self.role = LogRole::Follower;
                     self.reset_election_timeout(now, prng);
                     (self.append(after, entries, agreed), round)
@@ -329,7 +372,7 @@ impl<Q> SimulatedLog<Q> {
             LogMessage::Appended { term, held, round } if term == self.memory.term => {
                 self.appended(now, from, held, round);
             }
-            LogMessage::Vote { .. } | LogMessage::Appended { .. } => {}
+            LogMessage::PreVote { .. } | LogMessage::Vote { .. } | LogMessage::Appended { .. } => {}
         }
     }
 
@@ -355,6 +398,16 @@ impl<Q> SimulatedLog<Q> {
         self.reset_election_timeout(now, prng);
     }
 
+    fn ask_for_pre_votes(&mut self, now: Time, prng: &mut SplitMix64) {
+        self.reset_election_timeout(now, prng);
+        (self.leader, self.role) = (None, LogRole::PreCandidate { votes: 1 << self.me });
+        let ask = LogMessage::RequestPreVote { term: self.memory.term, last: self.memory.last() };
+        let me = self.me;
+        for to in (0..self.nodes).filter(|to| *to != me) {
+            self.answer(to, ask.clone());
+        }
+    }
+
     fn start_election(&mut self, now: Time, prng: &mut SplitMix64) {
         self.follow(now, self.memory.term + 1, prng);
         (self.leader, self.memory.voted) = (None, Some(self.me));
@@ -366,7 +419,7 @@ impl<Q> SimulatedLog<Q> {
     }
 
     fn lead(&mut self, now: Time, prng: &mut SplitMix64) {
-        self.leader = Some(self.me);
+        (self.leader, self.leader_heard) = (Some(self.me), now);
         let began = self.memory.entries.len();
         self.role = LogRole::Leader(LeaderProgress {
             began,

@@ -7,7 +7,7 @@ use mandoline_core::command::{ClusterId, Command};
 use mandoline_core::feature::Feature;
 use mandoline_core::name::JobName;
 use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::spec::{Consistency, JobSpec, Ratio};
 use mandoline_core::state::ClusterState;
 use mandoline_core::time::Time;
 use rand::{RngExt, SeedableRng};
@@ -27,12 +27,13 @@ use crate::cluster::fenced_storage::FencedStorage;
 use crate::cluster::flaw::Flaw;
 use crate::cluster::load_profile::LoadProfile;
 use crate::cluster::network::{NetworkConditions, SimulatedNetwork, StreamItem};
+use crate::cluster::service_view::Processes;
 use crate::cluster::task::{HEARTBEAT, REPORT_EVERY, SimulatedTask};
 use crate::cluster::trace::Trace;
 
 /// Clocks start some time after their origin.
 const HOUR: Time = Time::from_millis(3_600_000);
-/// The time between two inspections in the calm period.
+/// The time between two inspections.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The time until a peer notices that no process listens.
 const REFUSED: Duration = Duration::from_millis(2);
@@ -113,7 +114,7 @@ impl SimulatedCluster {
             let drift = faults.drift(&mut ground.prng);
             ground.machines[place].clock.set_drift(Time::ZERO, drift);
         }
-        let founding = founding(&job, lease);
+        let founding = founding(&job, lease, flaw);
         let node = |place| SimulatedAssigner::new(place, assigners, job.clone(), &founding);
         let task = |n| {
             // A twin has the name of an earlier task.
@@ -140,6 +141,7 @@ impl SimulatedCluster {
         }
         let calm = self.end.since(Time::ZERO) - self.faults.setup.calm;
         self.environment.schedule(calm, ClusterEvent::Inspect);
+        self.environment.schedule(LOOK_EVERY, ClusterEvent::InspectService);
         while self.environment.violation.is_none()
             && let Some(event) = self.environment.next_event()
             && self.environment.now < self.end
@@ -220,7 +222,11 @@ impl SimulatedCluster {
                 strikes.then(|| self.inject_fault(kind));
                 return;
             }
-            ClusterEvent::FaultEnds(kind) => return self.faults.end(kind, &mut self.environment),
+            ClusterEvent::FaultEnds(kind) => {
+                self.environment.check(&Observation::Disturbed);
+                return self.faults.end(kind, &mut self.environment);
+            }
+            ClusterEvent::InspectService => return self.inspect_service(),
             ClusterEvent::Resume { place, life } => return self.resume_process(place, life),
             ClusterEvent::Inspect => return self.inspect(),
         };
@@ -274,8 +280,13 @@ impl SimulatedCluster {
     fn inject_fault(&mut self, kind: FaultKind) {
         let assigners = 0..self.assigners.len();
         let tasks = assigners.end..assigners.end + self.tasks.len();
+        if !matches!(kind, FaultKind::Drain | FaultKind::Shift) {
+            self.environment.check(&Observation::Disturbed);
+        }
+        let leader = self.processes().leader().map_or(0, |(leader, _)| leader);
         let Self { environment: ground, faults, .. } = self;
         match kind {
+            FaultKind::Links => faults.change_links(leader, ground),
             FaultKind::TaskCrash | FaultKind::AssignerCrash => {
                 let places = if kind == FaultKind::TaskCrash { tasks } else { assigners };
                 if let Some(place) = faults.pick(places, ground) {
@@ -369,7 +380,7 @@ impl SimulatedCluster {
         });
         ground.reset_streams(place, silently);
         ground.machines[place].kill();
-        let later = faults.lasts(Duration::from_secs(6), ground);
+        let later = faults.lasts(faults.setup.downtime, ground);
         ground.resume_after(later, place);
     }
 
@@ -395,11 +406,35 @@ impl SimulatedCluster {
             }
             ProcessHealth::Down => {
                 self.environment.tally.count(CountedEvent::Restarts);
+                if place < self.first_task() {
+                    self.environment.check(&Observation::Disturbed);
+                }
                 self.environment.record_at(place, None, || "starts".to_owned());
                 self.start(place);
             }
             ProcessHealth::Up => {}
         }
+    }
+
+    fn processes(&self) -> Processes<'_> {
+        let Self { environment: ground, assigners, tasks, clerks, .. } = self;
+        Processes { job: self.faults.setup.job(), ground, assigners, tasks, clerks }
+    }
+
+    /// Shows the checks what clerks are owed and get, unless a fault is in progress that is no broken link.
+    fn inspect_service(&mut self) {
+        self.environment.schedule(LOOK_EVERY, ClusterEvent::InspectService);
+        self.faults.flap(&mut self.environment);
+        let machines = &self.environment.machines;
+        if self.faults.is_unsteady() || machines.iter().any(|it| it.health == ProcessHealth::Paused)
+        {
+            return self.environment.check(&Observation::Disturbed);
+        }
+        let view = self.processes().view();
+        if self.faults.has_broken_links() && !view.clerks.is_empty() {
+            self.environment.tally.count(CountedEvent::SecondsOwed);
+        }
+        self.environment.check(&Observation::Service(&view));
     }
 
     /// Shows the checks the state of all processes.
@@ -446,7 +481,7 @@ fn heartbeat(lease: Option<Duration>) -> Duration {
 }
 
 /// Returns the first commands of every log: the cluster and its job.
-fn founding(job: &JobName, lease: Option<Duration>) -> Vec<Arc<Command>> {
+fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<Arc<Command>> {
     let mut spec = JobSpec {
         report_every: REPORT_EVERY,
         balance_every: BALANCE_EVERY,
@@ -455,6 +490,9 @@ fn founding(job: &JobName, lease: Option<Duration>) -> Vec<Arc<Command>> {
     if let Some(lease) = lease {
         (spec.consistency, spec.lease) = (Consistency::Exclusive, lease);
         spec.heartbeat = heartbeat(Some(lease));
+    }
+    if flaw == Some(Flaw::EndsLastTasks) {
+        spec.brake = Ratio::percent(100);
     }
     spec.check().expect("the spec of a simulated job is good");
     vec![

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
+use mandoline_core::dialer::RefusalCause;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
@@ -23,7 +24,7 @@ use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessEvent, ProcessInput};
 use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::flaw::Flaw;
-use crate::cluster::leader_link::{HERE, LeaderLink, LinkStatus};
+use crate::cluster::leader_link::{HERE, LeaderLink};
 use crate::cluster::load_profile::LoadProfile;
 use crate::cluster::messages::{Datagram, SessionRefusal, StreamMessage};
 use crate::cluster::network::SimulatedStreamId;
@@ -42,6 +43,7 @@ const OLD_WORDS: usize = 8;
 pub(crate) struct SimulatedTask {
     job: JobName,
     info: TaskInfo,
+    assigners: usize,
     link: LeaderLink,
     holder: LeaseHolder,
     work: SliceWorker,
@@ -72,7 +74,8 @@ impl SimulatedTask {
         Self {
             job,
             info: TaskInfo::new(name, 0, address),
-            link: LeaderLink::new(assigners),
+            assigners,
+            link: LeaderLink::new(assigners, 0),
             holder: LeaseHolder::new(Margin::STANDARD),
             work: SliceWorker::default(),
             stopped: None,
@@ -87,9 +90,9 @@ impl SimulatedTask {
     /// Starts a new process, without any state of the one before.
     pub(crate) fn start(&mut self, ground: &mut Environment) {
         let now = ground.clock();
-        let (link, name, job) =
-            (self.link.restarted(now), self.info.name.clone(), self.job.clone());
-        *self = Self { link, ..Self::new(ground.place, name, job, 0) };
+        let link = LeaderLink::new(self.assigners, ground.prng.next_u64());
+        let (name, job) = (self.info.name.clone(), self.job.clone());
+        *self = Self { link, ..Self::new(ground.place, name, job, self.assigners) };
         if ground.flaw == Some(Flaw::NoMargin) {
             self.holder = LeaseHolder::new(Margin::NONE);
         }
@@ -108,6 +111,11 @@ impl SimulatedTask {
     /// Returns true if the task drained and stopped.
     pub(crate) fn is_gone(&self) -> bool {
         self.link.has_ended()
+    }
+
+    /// Returns true if the task wants to stop, and takes no new slices.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.leaving != DrainStage::No
     }
 
     /// Returns true if it has a session.
@@ -153,14 +161,11 @@ impl SimulatedTask {
         // First notice a lease that has ended, before any input is handled.
         self.tell(ground, |holder, out| holder.tick(now, out));
         match heard {
-            ProcessInput::Message(stream, say) if self.is_open(stream) => {
+            ProcessInput::Message(stream, say) if self.link.is_open(stream) => {
                 self.handle_message(ground, stream, say);
             }
             ProcessInput::Message(stream, ..) => ground.close(stream, HERE),
-            ProcessInput::StreamClosed(stream) if self.is_open(stream) => {
-                self.link.broke();
-                self.dial(ground);
-            }
+            ProcessInput::StreamClosed(stream) => self.link.broke(ground, stream),
             ProcessInput::Datagram(from, Datagram::Request(key)) => {
                 ground.tally.count(CountedEvent::Requests);
                 if !self.work.request(ground, &self.holder, key) {
@@ -184,6 +189,7 @@ impl SimulatedTask {
         if self.leaving == DrainStage::Done && self.work.held.is_empty() {
             self.leave(ground);
         }
+        self.search(ground);
         self.wake(ground);
     }
 
@@ -251,16 +257,11 @@ impl SimulatedTask {
             self.leaving = DrainStage::Done;
         }
         self.link.hang_up(ground);
-        self.dial(ground);
     }
 
     fn place_of(&self, session: SessionId) -> Option<usize> {
         let task = self.known.tasks.get(&session)?;
         place(task.info.address.as_str())
-    }
-
-    fn is_open(&self, stream: SimulatedStreamId) -> bool {
-        self.link.stream().is_some_and(|(open, _)| open == stream)
     }
 
     fn wake(&self, ground: &mut Environment) {
@@ -271,20 +272,14 @@ impl SimulatedTask {
     }
 
     fn tick(&mut self, ground: &mut Environment, field: &LoadProfile) {
-        match self.link.check(ground) {
-            LinkStatus::Waits => {}
-            LinkStatus::NeedsStream => self.dial(ground),
-            LinkStatus::Attached => {
-                let now = ground.clock();
-                if self.link.take_heartbeat(now, ground.heartbeat) {
-                    self.tell(ground, |holder, out| holder.heartbeat(now, out));
-                    self.resend_old_message(ground);
-                }
-                if self.next_report <= now {
-                    self.next_report = now + REPORT_EVERY;
-                    self.report(ground, field);
-                }
-            }
+        let now = ground.clock();
+        if self.link.take_heartbeat(ground) {
+            self.tell(ground, |holder, out| holder.heartbeat(now, out));
+            self.resend_old_message(ground);
+        }
+        if self.link.is_attached() && self.next_report <= now {
+            self.next_report = now + REPORT_EVERY;
+            self.report(ground, field);
         }
     }
 
@@ -309,11 +304,11 @@ impl SimulatedTask {
         self.link.say(ground, StreamMessage::Report(Box::new(report)));
     }
 
-    /// Looks for the leader, with the session if there is one.
-    fn dial(&mut self, ground: &mut Environment) {
+    /// Looks for the leader if need be, with the session if there is one.
+    fn search(&mut self, ground: &mut Environment) {
         let (info, stopped) = (&self.info, self.stopped);
         let (session, known) = (self.holder.session(), Some(self.known.generation));
-        self.link.dial(ground, || match session {
+        self.link.search(ground, || match session {
             Some(session) => {
                 StreamMessage::Attach { session, incarnation: info.incarnation, known }
             }
@@ -328,43 +323,35 @@ impl SimulatedTask {
         say: StreamMessage,
     ) {
         let now = ground.clock();
-        let Some((_, to)) = self.link.stream() else { return };
         match say {
-            StreamMessage::Attached { session, lease } => {
-                self.link.attached(now);
+            StreamMessage::Attached { session, lease, is_relayed } => {
+                self.link.attached(ground, is_relayed);
                 self.stopped = None;
                 self.tell_event(ground, LeaseEvent::Connected { session, lease });
                 if self.leaving == DrainStage::Asked {
                     self.link.say(ground, StreamMessage::Drain);
                 }
             }
-            StreamMessage::Redirect(leader) => {
-                if let Some(leader) = leader {
-                    self.link.finder.redirected(leader);
-                }
-                ground.close(stream, HERE);
-                self.dial(ground);
+            StreamMessage::Redirect(leader) => self.link.redirected(ground, stream, leader),
+            // The connection will tell.
+            StreamMessage::Refused(_) if self.link.is_second(stream) => {
+                self.link.redirected(ground, stream, None);
             }
             StreamMessage::Refused(SessionRefusal::Ended) if self.holder.session().is_some() => {
                 ground.record(None, || "learns that its session has ended".to_owned());
                 self.tell_event(ground, LeaseEvent::Ended);
                 self.work.end(ground);
-                ground.close(stream, HERE);
                 if self.leaving != DrainStage::No {
                     self.leaving = DrainStage::Done;
                 }
-                self.link.finder.broken(to);
-                self.dial(ground);
+                self.link.session_ended(ground, stream);
             }
-            StreamMessage::Refused(_) => {
-                ground.close(stream, HERE);
-                self.link.finder.refused(to);
-                self.dial(ground);
+            StreamMessage::Refused(SessionRefusal::Taken) => {
+                self.link.refused(ground, stream, RefusalCause::NameTaken);
             }
+            StreamMessage::Refused(_) => self.link.refused(ground, stream, RefusalCause::Other),
             StreamMessage::Grant { session, request, generation } => {
-                if request == self.holder.last_request() {
-                    self.link.answered();
-                }
+                self.link.answered(now, request == self.holder.last_request());
                 self.work.granted(ground);
                 self.tell_event(ground, LeaseEvent::Granted { session, request, generation });
             }
@@ -396,8 +383,7 @@ impl SimulatedTask {
         self.tell_event(ground, LeaseEvent::Ended);
         self.work.end(ground);
         self.link.say(ground, StreamMessage::Leave);
-        self.link.hang_up(ground);
-        self.link.end();
+        self.link.end(ground);
     }
 }
 

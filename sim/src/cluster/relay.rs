@@ -1,0 +1,76 @@
+//! The sessions that a node relays to the leader: the counterpart of `assigner/src/api/relay.rs`.
+
+use std::collections::BTreeMap;
+
+use crate::cluster::environment::Environment;
+use crate::cluster::messages::StreamMessage;
+use crate::cluster::network::{SimulatedStreamId, StreamSide};
+
+/// The relay has accepted the stream of the task, and opened the one to the leader.
+const TO_TASK: StreamSide = 1;
+const TO_LEADER: StreamSide = 0;
+
+/// The relayed sessions of a node.
+#[derive(Debug, Default)]
+pub(crate) struct SimulatedRelay {
+    /// The leader at the other end.
+    leader: Option<usize>,
+    /// The stream to the leader, by that of the task.
+    pairs: BTreeMap<SimulatedStreamId, SimulatedStreamId>,
+}
+
+impl SimulatedRelay {
+    /// Begins to relay a task's stream.
+    pub(crate) fn open(
+        &mut self,
+        ground: &mut Environment,
+        task: SimulatedStreamId,
+        leader: usize,
+        first: Box<StreamMessage>,
+    ) {
+        self.follow(ground, Some(leader));
+        let onward = ground.open(leader);
+        ground.send(onward, TO_LEADER, StreamMessage::Relayed(first));
+        self.pairs.insert(task, onward);
+    }
+
+    /// Passes a message on. Returns it if its stream is not relayed.
+    pub(crate) fn pass(
+        &self,
+        ground: &mut Environment,
+        stream: SimulatedStreamId,
+        say: StreamMessage,
+    ) -> Option<StreamMessage> {
+        match self.pair_of(stream) {
+            Some((task, onward)) if task == stream => ground.send(onward, TO_LEADER, say),
+            Some((task, _)) => ground.send(task, TO_TASK, say),
+            None => return Some(say),
+        }
+        None
+    }
+
+    /// Passes the end of a stream on, if it is relayed.
+    pub(crate) fn stream_closed(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
+        let Some((task, onward)) = self.pair_of(stream) else { return };
+        self.pairs.remove(&task);
+        ground.send(onward, TO_LEADER, StreamMessage::Disconnected);
+        ground.close(onward, TO_LEADER);
+        ground.close(task, TO_TASK);
+    }
+
+    /// Ends all sessions, unless they go to this leader.
+    pub(crate) fn follow(&mut self, ground: &mut Environment, leader: Option<usize>) {
+        if std::mem::replace(&mut self.leader, leader) == leader {
+            return;
+        }
+        for (task, onward) in std::mem::take(&mut self.pairs) {
+            ground.close(task, TO_TASK);
+            ground.close(onward, TO_LEADER);
+        }
+    }
+
+    fn pair_of(&self, stream: SimulatedStreamId) -> Option<(SimulatedStreamId, SimulatedStreamId)> {
+        let mut pairs = self.pairs.iter().map(|(task, onward)| (*task, *onward));
+        pairs.find(|(task, onward)| *task == stream || *onward == stream)
+    }
+}
