@@ -113,6 +113,39 @@ tests:
             exp_annotations: {summary: "An assigner lacks entries of the log", runbook: "docs/operations.md#member_behind"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="foreign_cluster",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="foreign_cluster",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineForeignCluster, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineForeignCluster
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "foreign_cluster"}
+            exp_annotations: {summary: "A node of another cluster calls an assigner", runbook: "docs/operations.md#foreign_cluster"}
+  - interval: 1m
+    input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_relayed",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_relayed",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineTasksRelayed, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineTasksRelayed
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "tasks_relayed"}
+            exp_annotations: {summary: "Tasks reach the leader only through another node", runbook: "docs/operations.md#tasks_relayed"}
+  - interval: 1m
+    input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="home_without_task",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="home_without_task",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineHomeWithoutTask, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineHomeWithoutTask
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "home_without_task"}
+            exp_annotations: {summary: "A region with keys of its own has no task", runbook: "docs/operations.md#home_without_task"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="descriptors_nearly_used",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="descriptors_nearly_used",instance="b"}', values: '0x13'}
     alert_rule_test:

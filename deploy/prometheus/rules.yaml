@@ -73,6 +73,27 @@ groups:
         annotations:
           summary: An assigner lacks entries of the log
           runbook: docs/operations.md#member_behind
+      - alert: MandolineForeignCluster
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="foreign_cluster"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A node of another cluster calls an assigner
+          runbook: docs/operations.md#foreign_cluster
+      - alert: MandolineTasksRelayed
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="tasks_relayed"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Tasks reach the leader only through another node
+          runbook: docs/operations.md#tasks_relayed
+      - alert: MandolineHomeWithoutTask
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="home_without_task"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: A region with keys of its own has no task
+          runbook: docs/operations.md#home_without_task
       - alert: MandolineDescriptorsNearlyUsed
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="descriptors_nearly_used"}) > 0
         for: 5m
