@@ -127,6 +127,43 @@ async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_agent_may_hang_or_die() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    let (a, b) = (Plain::start("a", ANY).await, Plain::start("b", ANY).await);
+    let list = format!("{},{}", a.listed(), b.listed());
+    let mut running = agent(&cluster, &["--tasks", &list]);
+    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
+    answered_by(&cluster, &proxy, &["a", "b"]).await;
+    let assigner = cluster.addresses()[0].to_string();
+    assert!(run(&["assignment", "freeze", "kv", "--assigners", &assigner]).status.success());
+    let owners = async || {
+        let (mut connection, mut tasks) = (None, Vec::new());
+        for key in 0..60 {
+            tasks.push(ask(&mut connection, proxy.address, "GET", key).await.unwrap().task);
+        }
+        tasks
+    };
+    let is_held =
+        || text(&run(&["check", "--assigners", &assigner]).stdout).contains("tasks_missing");
+    let (before, callers) = (owners().await, Callers::start(proxy.address, 60));
+    for signal in [Signal::STOP, Signal::KILL] {
+        running.signal(signal);
+        until("the alarm", || is_held().then_some(()));
+        match signal {
+            Signal::STOP => running.signal(Signal::CONT),
+            _ => running = agent(&cluster, &["--tasks", &list]),
+        }
+        until("the alarm to end", || (!is_held()).then_some(()));
+        cluster.served("kv", 2, PATIENCE).await.unwrap();
+        assert_eq!(owners().await, before, "after {signal:?}");
+    }
+    let outcomes = callers.stop().await;
+    assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_a_task_while_it_is_healthy() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();

@@ -7,3 +7,4 @@ mod peers;
 mod suite;
 mod same_owners;
 mod under_load;
+mod stale_node;

@@ -1,0 +1,78 @@
+//! Two of three nodes are down. The last one gives out what it has, and says that it hears no leader.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+
+use rustix::process::Signal;
+
+use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, run_with, text, until};
+use crate::nodes::Nodes;
+
+fn proxy(nodes: &Nodes, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
+    let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
+    let (at, admin_at) = (local(listen).to_string(), local(admin).to_string());
+    let args = ["proxy", "--listen", &at, "--admin", &admin_at, "--assigners", &nodes.list];
+    let proxy = Process::start(&[&args[..], more].concat());
+    until("the proxy to route", || {
+        ask(local(listen), "PUT", "/kv/x", "1").filter(|it| it.status == 204)
+    });
+    (proxy, local(listen), local(admin))
+}
+
+/// Returns the value of the first sample of a metric.
+fn metric(at: SocketAddr, name: &str) -> Option<u64> {
+    let page = ask(at, "GET", "/metrics", "")?.body;
+    page.lines().find(|line| line.starts_with(name))?.rsplit(' ').next()?.parse().ok()
+}
+
+#[test]
+fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
+    let nodes = Nodes::start(3, &[]);
+    nodes.make_patient_job();
+    let _tasks = nodes.settled_tasks(&["kv-0"]);
+    let last = local(nodes.ports[2]);
+    until("the last node to know the task", || {
+        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "").filter(|answer| answer.status == 200)
+    });
+    nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::KILL));
+
+    let mut watch = TcpStream::connect(last).unwrap();
+    watch.set_read_timeout(Some(PATIENCE)).unwrap();
+    write!(
+        watch,
+        "GET /api/v1/jobs/kv/watch HTTP/1.1\r\nhost: {last}\r\nconnection: close\r\n\r\n"
+    )
+    .unwrap();
+    let mut events = String::new();
+    watch.read_to_string(&mut events).unwrap();
+    let names: Vec<&str> = events.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
+    assert_eq!((names.first(), names.last()), (Some(&"full"), Some(&"leaderless")), "{events}");
+    assert!(metric(last, "mandoline_assigner_leaderless_seconds") >= Some(3));
+
+    // The proxy tries the dead nodes between two streams, which takes longer than this.
+    let (_proxy, listen, admin) = proxy(&nodes, &["--max-staleness", "100ms"]);
+    until("the proxy's second stream", || {
+        let answer = ask(listen, "GET", "/kv/x", "").unwrap();
+        assert_eq!(answer.status, 200, "{answer:?}");
+        (metric(admin, "mandoline_proxy_leaderless_seconds") >= Some(8)).then_some(())
+    });
+    let check = text(&run(&["check", "--assigners", &nodes.list]).stdout);
+    assert!(
+        check.contains("the cluster has no leader") && check.contains("start the missing nodes"),
+        "{check}"
+    );
+}
+
+#[test]
+fn the_answer_for_an_exclusive_key_names_the_cause() {
+    let nodes = Nodes::start(3, &[]);
+    let spec = "name: kv\nconsistency: exclusive\n";
+    assert!(run_with(&["job", "apply", "-", "--assigners", &nodes.list], spec).status.success());
+    let task = nodes.task("kv-0");
+    let (_proxy, listen, _) = proxy(&nodes, &[]);
+    nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::KILL));
+    let answer =
+        until("the lease to end", || ask(listen, "GET", "/kv/x", "").filter(|it| it.status != 200));
+    assert!(answer.status == 503 && answer.body.contains("no assigner answers"), "{answer:?}");
+    assert!(task.stderr().contains("The lease has expired"), "{}", task.stderr());
+}

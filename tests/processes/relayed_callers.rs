@@ -1,0 +1,190 @@
+//! A follower relays a call on request. It names the caller, and the leader checks the rights.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use mandoline_core::command::NodeId;
+use mandoline_distributor::connect::{Connector, SourceChannel};
+use mandoline_distributor::dial::leader_request;
+use mandoline_proto::metadata::{CALLER, RELAYED_FOR};
+use mandoline_proto::pb;
+use mandoline_proto::pb::session_reply::Reply;
+use mandoline_proto::pb::session_request::Request as SessionMessage;
+use mandoline_proto::pb::tasks_client::TasksClient;
+use tonic::{Code, Request, Status, Streaming};
+
+use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, run_with, text, until};
+
+/// Two nodes with access files of their own. The first leads.
+struct Pair {
+    _nodes: [Process; 2],
+    /// The client port and the peer port of the leader, then of the follower.
+    addresses: Vec<String>,
+    dir: tempfile::TempDir,
+}
+
+/// Returns the token of a caller.
+fn token(name: &str) -> String {
+    format!("{name:-<32}")
+}
+
+impl Pair {
+    /// `kv` may serve its job at both nodes, `rogue` only in the follower's view, and `reader` nowhere.
+    fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let addresses: Vec<String> =
+            free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
+        let write = |name: &str, content: &str| {
+            let path = dir.path().join(name);
+            std::fs::write(&path, content).unwrap();
+            path.to_str().unwrap().to_owned()
+        };
+        let node = |place: usize, rogue: &str, how: &[&str]| {
+            let rights = [
+                ("nodes", "peer"),
+                ("ann", "admin"),
+                ("kv", "serve kv"),
+                ("reader", "call kv"),
+                ("rogue", rogue),
+            ];
+            let caller = |(name, may)| {
+                format!("  {name}: {{tokens: {}, may: {may}}}\n", digest(&token(name)))
+            };
+            let access = write(
+                &format!("access-{place}"),
+                &format!("callers:\n{}", rights.map(caller).concat()),
+            );
+            let (own, data) = (write("nodes", &token("nodes")), dir.path().join(place.to_string()));
+            let (listen, peer) = (&addresses[2 * place], &addresses[2 * place + 1]);
+            let args = [
+                "assigner",
+                "--listen",
+                listen,
+                "--peer-listen",
+                peer,
+                "--data-dir",
+                data.to_str().unwrap(),
+            ];
+            let node = Process::start(
+                &[&args[..], &["--access-file", &access, "--token-file", &own], how].concat(),
+            );
+            until("a node", || {
+                ask(listen.parse().unwrap(), "GET", "/readyz", "").filter(|it| it.status == 200)
+            });
+            node
+        };
+        let nodes =
+            [node(0, "call kv", &["--init"]), node(1, "serve kv", &["--join", &addresses[1]])];
+        let args = [
+            "job",
+            "apply",
+            "-",
+            "--token-file",
+            &write("ann", &token("ann")),
+            "--assigners",
+            &addresses[2],
+        ];
+        let applied = run_with(&args, "name: kv\n");
+        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        Self { _nodes: nodes, addresses, dir }
+    }
+
+    async fn tasks(&self, port: usize, caller: &str) -> TasksClient<SourceChannel> {
+        let connector = Connector::default().with_token(&token(caller)).unwrap();
+        TasksClient::new(
+            connector.share(&self.addresses[port].parse().unwrap()).await.unwrap().channel,
+        )
+    }
+
+    /// Registers a task. Returns the first reply, and the stream.
+    async fn register(
+        &self,
+        (port, caller): (usize, &str),
+        unreached: Option<NodeId>,
+        claims: Option<(&'static str, &'static str)>,
+    ) -> Result<(Reply, Streaming<pb::SessionReply>), Status> {
+        let info = pb::TaskInfo {
+            name: "t".into(),
+            incarnation: 5,
+            address: "t:1".into(),
+            ..<_>::default()
+        };
+        let register = pb::Register { job: "kv".into(), info: Some(info), ..<_>::default() };
+        let first = pb::SessionRequest { request: Some(SessionMessage::Register(register)) };
+        let mut request: Request<_> =
+            leader_request(stream::iter([first]).chain(stream::pending()), unreached);
+        if let Some((header, name)) = claims {
+            request.metadata_mut().insert(header, name.parse().unwrap());
+        }
+        let mut replies = self.tasks(port, caller).await.session(request).await?.into_inner();
+        Ok((replies.message().await?.unwrap().reply.unwrap(), replies))
+    }
+}
+
+fn digest(token: &str) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+const LEADER: usize = 0;
+const LEADERS_PEER_PORT: usize = 1;
+const FOLLOWER: usize = 2;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_needs_a_request_and_gives_no_rights() {
+    let (pair, cut) = (Pair::start(), Some(NodeId(1)));
+    for unreached in [None, Some(NodeId(7))] {
+        let (reply, _) = pair.register((FOLLOWER, "kv"), unreached, None).await.unwrap();
+        assert!(matches!(reply, Reply::Redirect(pb::Redirect { node: 1, .. })), "{reply:?}");
+    }
+    // On a busy machine the follower may not have heard the leader lately. It then redirects.
+    let relayed = async |caller| loop {
+        match pair.register((FOLLOWER, caller), cut, None).await {
+            Ok((Reply::Redirect(_), _)) => tokio::time::sleep(Duration::from_millis(20)).await,
+            other => break other,
+        }
+    };
+    for caller in ["reader", "rogue"] {
+        let refused = relayed(caller).await.unwrap_err();
+        assert!(refused.message().starts_with(&format!("{caller} may not")), "{refused}");
+    }
+    for (at, header) in [
+        ((LEADER, "reader"), RELAYED_FOR),
+        ((LEADER, "nodes"), CALLER),
+        ((LEADERS_PEER_PORT, "reader"), RELAYED_FOR),
+    ] {
+        let refused = pair.register(at, None, Some((header, "kv"))).await.unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied, "{at:?} with {header}: {refused}");
+    }
+    let (reply, replies) = relayed("kv").await.unwrap();
+    assert!(
+        matches!(reply, Reply::Attached(pb::Attached { leader: 1, relay: 2, .. })),
+        "{reply:?}"
+    );
+
+    let offer = pb::Offer { job: "kv".into(), caller: 1, window_ms: 1_000, ..<_>::default() };
+    let taken = async {
+        let mut caller = pair.tasks(FOLLOWER, "reader").await;
+        while !matches!(
+            caller.offer(leader_request(offer.clone(), cut)).await.unwrap().into_inner().reply,
+            Some(pb::offer_reply::Reply::Taken(_))
+        ) {}
+    };
+    tokio::time::timeout(PATIENCE, taken).await.unwrap();
+
+    drop(replies);
+    let ann = pair.dir.path().join("ann");
+    let list = [
+        "task",
+        "list",
+        "-o",
+        "json",
+        "--token-file",
+        ann.to_str().unwrap(),
+        "--assigners",
+        &pair.addresses[LEADER],
+    ];
+    until("the leader to learn of the end", || {
+        text(&run(&list).stdout).contains("\"connected\": false").then_some(())
+    });
+}
