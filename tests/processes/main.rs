@@ -72,6 +72,7 @@ mod broken_links;
 mod relayed_callers;
 mod no_majority;
 mod one_cluster;
+mod history;
 mod control_port;
 mod hot_keys;
 mod task_loss;

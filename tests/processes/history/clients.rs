@@ -1,0 +1,101 @@
+//! Clients that count through the proxy, and record what they see.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rand::{RngExt as _, SeedableRng as _};
+use rand_xoshiro::SplitMix64;
+use tokio::time::Instant;
+
+use crate::harness::ask;
+use crate::history::checker::{Operation, check};
+
+const COUNTERS: usize = 12;
+/// Each counter has clients of its own, so that a lost task does not stop the others.
+const CLIENTS_PER_COUNTER: usize = 2;
+/// The longest pause between two requests of a client.
+const PAUSE_MAX_MS: u64 = 100;
+
+/// Running clients.
+pub(super) struct Clients {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+struct Shared {
+    proxy: SocketAddr,
+    began: Instant,
+    stop: AtomicBool,
+    histories: [Mutex<Vec<Operation>>; COUNTERS],
+}
+
+impl Clients {
+    pub(super) fn start(proxy: SocketAddr, seed: u64) -> Self {
+        let (began, stop) = (Instant::now(), AtomicBool::new(false));
+        let shared = Arc::new(Shared { proxy, began, stop, histories: Default::default() });
+        let mut seeds = SplitMix64::seed_from_u64(seed);
+        let client = |number| {
+            let (shared, mut prng) =
+                (Arc::clone(&shared), SplitMix64::seed_from_u64(seeds.random()));
+            thread::spawn(move || {
+                while !shared.stop.load(Ordering::Relaxed) {
+                    shared.call(number % COUNTERS, prng.random_bool(0.8));
+                    thread::park_timeout(Duration::from_millis(prng.random_range(0..PAUSE_MAX_MS)));
+                }
+            })
+        };
+        let threads = (0..COUNTERS * CLIENTS_PER_COUNTER).map(client).collect();
+        Self { shared, threads }
+    }
+
+    /// Returns the number of answers for each counter.
+    pub(super) fn answers(&self) -> [usize; COUNTERS] {
+        let answers = |history: &Mutex<Vec<Operation>>| {
+            history.lock().unwrap().iter().filter(|it| it.answer.is_some()).count()
+        };
+        self.shared.histories.each_ref().map(answers)
+    }
+
+    /// Checks the histories so far. Returns the number of increments without an answer.
+    pub(super) fn check(&self) -> Result<usize, String> {
+        let mut unanswered = 0;
+        for (counter, history) in self.shared.histories.iter().enumerate() {
+            let history = history.lock().unwrap();
+            check(&history).map_err(|fault| format!("counter {counter}: {fault}"))?;
+            unanswered += history.iter().filter(|it| it.increments && it.answer.is_none()).count();
+        }
+        Ok(unanswered)
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|client| drop(client.join()));
+    }
+}
+
+impl Shared {
+    fn call(&self, counter: usize, increments: bool) {
+        let history = || self.histories[counter].lock().unwrap();
+        let place = {
+            let mut history = history();
+            history.push(Operation { increments, called: self.began.elapsed(), answer: None });
+            history.len() - 1
+        };
+        let method = if increments { "POST" } else { "GET" };
+        let Some(answer) = ask(self.proxy, method, &format!("/counters/{counter}"), "") else {
+            return;
+        };
+        let answered = self.began.elapsed();
+        match answer.status {
+            200 => history()[place].answer = Some((answered, answer.body.trim().parse().unwrap())),
+            // The proxy promises that no task has acted. So the request counts as a read without a result.
+            503 => history()[place].increments = false,
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Counters of an exclusive job in PostgreSQL, under faults that a seed draws. Each history must be linearizable.
+//!
+//! `MANDOLINE_HISTORY_SEED` and `MANDOLINE_HISTORY_MINUTES` choose a run. The seed fixes the faults, but not their timing.
+
+mod checker;
+mod database;
+mod clients;
+
+use std::path::Path;
+use std::process::Command;
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use rand::{RngExt as _, SeedableRng as _};
+use rand_xoshiro::SplitMix64;
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use crate::harness::{Process, until};
+use crate::history::clients::Clients;
+use crate::history::database::Database;
+use crate::hosted_cluster::{CALLERS, HostedCluster};
+use crate::hosts::port_of;
+
+const NODES: [usize; 3] = [1, 2, 3];
+const TASKS: [usize; 3] = [4, 5, 6];
+const DATABASE: usize = 7;
+const ALL: [usize; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
+/// The shortest lease, so that many faults outlast it.
+const SPEC: &str = "name: counters\nconsistency: exclusive\nlease: 2s\nheartbeat: 500ms\n\
+                    report_every: 1s\nbalance_every: 2s\nconfine_after: 0\n";
+
+/// A fault, with its hosts.
+#[derive(Clone, Debug)]
+enum Fault {
+    Kill(usize),
+    Pause(usize),
+    LoseDisk(usize),
+    Cut(Vec<usize>, Vec<usize>),
+}
+
+/// All processes of a run. They end in this order.
+struct Scene {
+    clients: Clients,
+    _proxy: Process,
+    tasks: Vec<Option<Process>>,
+    database: Database,
+    cluster: HostedCluster,
+}
+
+impl Scene {
+    fn start(seed: u64) -> Self {
+        let cluster = HostedCluster::start(NODES.len(), TASKS.len() + 1);
+        let database = Database::start(&cluster.hosts, DATABASE);
+        cluster.apply(SPEC);
+        let tasks = TASKS.map(|host| Some(start_task(&cluster, &database, host))).into();
+        let (proxy, address) = cluster.proxy("counters", 8080);
+        let clients = cluster.hosts.within(CALLERS, || Clients::start(address, seed));
+        let scene = Self { clients, _proxy: proxy, tasks, database, cluster };
+        scene.until_served();
+        scene
+    }
+
+    /// Has some faults last for a while. Returns once all counters are served again.
+    fn suffer(&mut self, faults: &[Fault], lasts: Duration) {
+        println!("{faults:?} for {lasts:?}");
+        for fault in faults {
+            match fault {
+                Fault::Kill(host) | Fault::LoseDisk(host) => *self.process(*host) = None,
+                Fault::Pause(host) => self.signal(*host, Signal::STOP),
+                Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
+            }
+        }
+        park_timeout(lasts);
+        for fault in faults.iter().rev() {
+            match *fault {
+                Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
+                Fault::Kill(host) => {
+                    *self.process(host) = Some(start_task(&self.cluster, &self.database, host))
+                }
+                Fault::LoseDisk(host) => self.cluster.lose_disk(host),
+                Fault::Pause(host) => self.signal(host, Signal::CONT),
+                Fault::Cut(ref these, ref those) => self.cluster.hosts.mend(these, those),
+            }
+        }
+        self.cluster.until_whole();
+        self.until_served();
+    }
+
+    fn until_served(&self) {
+        let before = self.clients.answers();
+        until("each counter to be served", || {
+            self.clients
+                .answers()
+                .iter()
+                .zip(before)
+                .all(|(now, before)| *now > before)
+                .then_some(())
+        });
+    }
+
+    fn process(&mut self, host: usize) -> &mut Option<Process> {
+        match host.checked_sub(TASKS[0]) {
+            Some(task) => &mut self.tasks[task],
+            None => &mut self.cluster.nodes[host - NODES[0]],
+        }
+    }
+
+    fn signal(&mut self, host: usize, signal: Signal) {
+        self.process(host).as_ref().expect("a process has one fault at a time").signal(signal);
+    }
+}
+
+fn start_task(cluster: &HostedCluster, database: &Database, host: usize) -> Process {
+    let program =
+        Path::new(env!("CARGO_BIN_EXE_mandoline")).with_file_name("examples/fenced_counter");
+    assert!(program.exists(), "run `cargo build --workspace --examples` first");
+    let mut task = Command::new(program);
+    task.args([&format!("counters-{host}"), &port_of(host, 9000).to_string(), &database.settings]);
+    task.env("MANDOLINE_ASSIGNERS", &cluster.list);
+    cluster.hosts.within(host, || Process::spawn(task))
+}
+
+/// Draws faults for one node, one task and the network. Each may have none.
+fn draw(prng: &mut SplitMix64, leader: usize) -> Vec<Fault> {
+    let node = if prng.random() { leader } else { NODES[prng.random_range(0..NODES.len())] };
+    let task = TASKS[prng.random_range(0..TASKS.len())];
+    let (these, those) = ALL.iter().partition(|_| prng.random());
+    let of_node = [Fault::Kill(node), Fault::Pause(node), Fault::LoseDisk(node)];
+    let of_task = [Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
+    let of_network = [
+        Fault::Cut(vec![leader], TASKS.into()),
+        Fault::Cut(vec![task], ALL.into()),
+        Fault::Cut(vec![task], NODES.into()),
+        Fault::Cut(these, those),
+    ];
+    let kinds = [&of_node[..], &of_task, &of_network].into_iter();
+    kinds.filter_map(|faults| faults.get(prng.random_range(0..faults.len() + 2)).cloned()).collect()
+}
+
+fn setting(variable: &str, default: u64) -> u64 {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{variable} is no number"));
+    std::env::var(variable).map_or(default, parse)
+}
+
+#[test]
+#[ignore = "needs PostgreSQL, and the right to create network namespaces"]
+fn no_increment_is_lost_or_doubled() {
+    let (seed, minutes) =
+        (setting("MANDOLINE_HISTORY_SEED", 1), setting("MANDOLINE_HISTORY_MINUTES", 1));
+    let (mut scene, mut prng) = (Scene::start(seed), SplitMix64::seed_from_u64(seed));
+    let (end, mut rounds) = (Instant::now() + Duration::from_secs(60 * minutes), 0);
+    while Instant::now() < end {
+        let faults = draw(&mut prng, scene.cluster.leader());
+        scene.suffer(&faults, Duration::from_millis(prng.random_range(500..6_000)));
+        rounds += 1;
+    }
+    let unanswered = scene.clients.check().unwrap_or_else(|fault| panic!("seed {seed}: {fault}"));
+    let answers: usize = scene.clients.answers().iter().sum();
+    println!(
+        "seed {seed}: {rounds} rounds of faults, {answers} answers, {unanswered} increments without one"
+    );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL, and the right to create network namespaces"]
+fn without_the_fence_the_checker_finds_a_fault() {
+    let mut scene = Scene::start(1);
+    scene.database.remove_fence();
+    let mut tasks = TASKS.into_iter().cycle();
+    let fault = until("a late write", || {
+        // The task reads its counters, and is paused before the answers come.
+        let task = tasks.next().unwrap();
+        scene.database.while_reads_wait(|| {
+            scene.tasks[task - TASKS[0]].as_ref().unwrap().signal(Signal::STOP)
+        });
+        scene.suffer(&[Fault::Pause(task)], Duration::from_secs(4));
+        scene.clients.check().err()
+    });
+    println!("{fault}");
+}
