@@ -39,7 +39,7 @@ impl Session {
             && self.clusters.is_due()
             && let Some(connector) = self.setup.transport.connector()
         {
-            let check = ClusterCheck::run(connector.clone(), self.setup.assigners.clone());
+            let check = self.clusters.clone().run(connector.clone(), self.setup.assigners.clone());
             self.link = LeaderLink::Dialing(Box::pin(check.map(LinkEvent::Checked)));
             return;
         }
@@ -54,7 +54,7 @@ impl Session {
 
     pub(super) fn checked(&mut self, clusters: ClusterCheck) {
         if let Some((one, other)) =
-            clusters.conflict.as_ref().filter(|_| self.clusters.conflict.is_none())
+            clusters.conflict().filter(|_| self.clusters.conflict().is_none())
         {
             tracing::warn!(
                 %one, %other,
@@ -70,7 +70,7 @@ impl Session {
         let process = (&self.setup.info, &self.setup.secret);
         let mut first = self.registration.request(&self.setup.job, process, known);
         if let Request::Register(register) = &mut first {
-            register.has_two_clusters = self.clusters.conflict.is_some();
+            register.has_two_clusters = self.clusters.conflict().is_some();
         }
         // A new leader ends a session that does not come back within three heartbeats, and a node that is just starting may
         // accept the connection without an answer. So there must be time to ask the next one.

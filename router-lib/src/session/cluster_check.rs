@@ -3,6 +3,7 @@
 //! Tasks with a list of two clusters would spread over both, and each cluster would give the same key an owner. The task
 //! does not know yet whether its job is exclusive. So it tells the leader, which then refuses it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,31 +15,66 @@ use tokio::time::{Instant, timeout};
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a result counts. A registration takes a few attempts.
 const VALID_FOR: Duration = Duration::from_secs(5);
+/// How long an answer counts. A node names no cluster during an election or a restart.
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
-/// The result of the latest check.
+/// What the assigners have said about their clusters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterCheck {
     at: Option<Instant>,
-    /// Two assigners of different clusters.
-    pub(super) conflict: Option<(Address, Address)>,
+    /// The latest answer of each assigner, and its time.
+    answers: BTreeMap<Address, (String, Instant)>,
 }
 
 impl ClusterCheck {
-    /// Asks all assigners for their cluster. Only those with a leader count, since no other can give out keys.
-    pub(super) async fn run(connector: Connector, assigners: Vec<Address>) -> Self {
+    /// Asks all assigners for their cluster. Only those with a leader answer, since no other can give out keys.
+    pub(super) async fn run(mut self, connector: Connector, assigners: Vec<Address>) -> Self {
         let ask = async |address: &Address| {
             let cluster = async { connector.share(address).await.ok()?.cluster().await };
             Some((address.clone(), timeout(ANSWER_TIMEOUT, cluster).await.ok()??))
         };
-        let mut answers = join_all(assigners.iter().map(ask)).await.into_iter().flatten();
-        let conflict = answers.next().and_then(|(first, cluster)| {
-            answers.find(|(_, other)| *other != cluster).map(|(second, _)| (first, second))
-        });
-        Self { at: Some(Instant::now()), conflict }
+        let answers = join_all(assigners.iter().map(ask)).await;
+        self.note(Instant::now(), answers.into_iter().flatten());
+        self
+    }
+
+    fn note(&mut self, now: Instant, answers: impl Iterator<Item = (Address, String)>) {
+        self.at = Some(now);
+        self.answers.retain(|_, (_, at)| now.duration_since(*at) < REMEMBERED_FOR);
+        self.answers.extend(answers.map(|(address, cluster)| (address, (cluster, now))));
+    }
+
+    /// Returns two assigners of different clusters.
+    pub(super) fn conflict(&self) -> Option<(&Address, &Address)> {
+        let (first, (cluster, _)) = self.answers.first_key_value()?;
+        let (second, _) = self.answers.iter().find(|(_, (other, _))| other != cluster)?;
+        Some((first, second))
     }
 
     /// Returns true if a registration needs a new check.
     pub(super) fn is_due(&self) -> bool {
         self.at.is_none_or(|at| at.elapsed() >= VALID_FOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conflict_outlasts_an_election_and_ends_with_another_answer_or_a_long_silence() {
+        let (start, mut check) = (Instant::now(), ClusterCheck::default());
+        for (seconds, clusters, conflicts) in [
+            (0, &["x", "y"][..], true),
+            (5, &["x"], true),
+            (10, &["x", "x"], false),
+            (15, &["x", "y"], true),
+            (75, &["x"], false),
+        ] {
+            let answers = ["a:1", "b:1"].iter().zip(clusters);
+            let answers = answers.map(|(at, cluster)| (at.parse().unwrap(), (*cluster).to_owned()));
+            check.note(start + Duration::from_secs(seconds), answers);
+            assert_eq!(check.conflict().is_some(), conflicts, "after {seconds} s");
+        }
     }
 }
