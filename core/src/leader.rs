@@ -111,7 +111,7 @@ impl Leader {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
             }
             LeaderEvent::AddressClaimed { job, address } => {
-                self.claim_address(state, &job, &address)
+                self.claim_address(now, state, &job, &address)
             }
             LeaderEvent::RenewalRequested { job, session, request } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));
@@ -302,7 +302,7 @@ impl Leader {
     }
 
     /// Gives an address to a new task of a job, if the brake of another job holds a task there.
-    fn claim_address(&mut self, state: &ClusterState, job: &JobName, address: &Address) {
+    fn claim_address(&mut self, now: Time, state: &ClusterState, job: &JobName, address: &Address) {
         let Ok(claiming) = state.job(job) else { return };
         // One server may serve several jobs. When it comes back to one of them, it is not new.
         if claiming.assignment.tasks.values().any(|task| task.info.address.is_same(address)) {
@@ -310,7 +310,7 @@ impl Leader {
         }
         for (name, lead) in &mut self.jobs {
             if let Ok(other) = state.job(name) {
-                lead.failures.yield_address(&other.assignment, address);
+                lead.failures.yield_address(now, &other.assignment, address);
             }
         }
     }

@@ -18,13 +18,19 @@ use crate::state::Job;
 use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
+/// How long a held task may take to attach after its address has registered for another job. One process may serve both, and
+/// each of its sessions comes back by itself.
+const YIELD_AFTER: Duration = Duration::from_secs(3);
+
 /// The evidence for and against the loss of each session.
 #[derive(Clone, Debug)]
 pub(super) struct FailureDetector {
     /// Which sessions are connected, away or missing.
     pub(super) liveness: Liveness,
-    /// Sessions under whose name or address another process wants to register.
+    /// Sessions under whose name another process wants to register.
     contested: BTreeSet<SessionId>,
+    /// Held sessions whose address a task of another job has, each with the time of that task's registration.
+    yielding: BTreeMap<SessionId, Time>,
     /// When to ask the callers' reports about missing tasks again.
     next_caller_check: Time,
     /// Owners whose session could not be ended, each with the time to propose that again.
@@ -39,6 +45,7 @@ impl FailureDetector {
         Self {
             liveness,
             contested: BTreeSet::new(),
+            yielding: BTreeMap::new(),
             next_caller_check: now,
             unfinished_ends: BTreeMap::new(),
         }
@@ -48,6 +55,7 @@ impl FailureDetector {
     pub(super) fn sync(&mut self, now: Time, assignment: &Assignment, margin: Margin) {
         self.liveness.sync(now, leases(assignment, margin));
         self.contested.retain(|session| assignment.tasks.contains_key(session));
+        self.yielding.retain(|session, _| assignment.tasks.contains_key(session));
         self.unfinished_ends.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
@@ -56,13 +64,15 @@ impl FailureDetector {
         self.contested.insert(session);
     }
 
-    /// Records that a new task of another job has this address. A held task there is gone, and requests for its keys would
-    /// reach the wrong job.
-    pub(super) fn yield_address(&mut self, assignment: &Assignment, address: &Address) {
+    /// Records that a new task of another job has this address. A held task there is gone unless it attaches soon, and
+    /// requests for its keys would reach the wrong job.
+    pub(super) fn yield_address(&mut self, now: Time, assignment: &Assignment, address: &Address) {
         let Some(hold) = self.liveness.hold() else { return };
         let held = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
         let there = held.filter(|task| task.info.address.is_same(address));
-        self.contested.extend(there.map(|task| task.session));
+        for task in there {
+            self.yielding.entry(task.session).or_insert(now);
+        }
     }
 
     /// Returns newly lost sessions, once each.
@@ -82,10 +92,13 @@ impl FailureDetector {
         }
         // A process that still wants the name asks again.
         self.contested.retain(|session| !self.liveness.is_connected(*session));
+        self.yielding.retain(|session, _| !self.liveness.is_connected(*session));
+        let yielded = self.yielding.iter().filter(|(_, at)| now.since(**at) >= YIELD_AFTER);
         let tasks = job.assignment.tasks.values();
         let leaving =
             tasks.filter(|task| task.phase == TaskPhase::Draining && task.lease.is_none());
         let believed = job.declared_lost.union(&self.contested).copied();
+        let believed = believed.chain(yielded.map(|(session, _)| *session));
         let believed = believed.chain(leaving.map(|task| task.session)).collect();
         self.liveness.tick(now, &believed)
     }

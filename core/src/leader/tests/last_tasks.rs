@@ -82,6 +82,17 @@ fn a_held_address_yields_to_a_new_task_of_another_job() {
         let (job, address) = (other.clone(), address.parse().unwrap());
         scene.happen(LeaderEvent::AddressClaimed { job, address });
     }
-    scene.pass(2, &tasks, even);
+    scene.pass(4, &tasks, even);
     assert_eq!(sessions(&scene), tasks[1..]);
+}
+
+#[test]
+fn a_process_that_returns_to_another_job_first_keeps_its_keys() {
+    let (mut scene, tasks) = silent_job(JobSpec::new(kv()), 2);
+    let job: JobName = "other".parse().unwrap();
+    scene.propose(Command::ApplyJob { spec: JobSpec::new(job.clone()), if_version: None });
+    scene.happen(LeaderEvent::AddressClaimed { job, address: "h:1".parse().unwrap() });
+    scene.pass(2, &tasks, even);
+    scene.pass(10, &[], even);
+    assert_eq!(sessions(&scene), tasks);
 }
