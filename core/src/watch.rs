@@ -379,7 +379,7 @@ impl Watcher {
         let pause = self.sources.advance(&mut self.prng);
         self.phase = StreamPhase::Waiting { until: now + jitter(&mut self.prng, pause) };
         if !(may_go_back && matches!(self.state, WatchState::Live { .. })) {
-            self.not_live(now, why);
+            self.not_live(self.contact.ended_at.unwrap_or(now), why);
         }
         out.push(WatchAction::Close);
     }
@@ -393,10 +393,10 @@ impl Watcher {
         self.state = WatchState::Live { since, source };
     }
 
-    fn not_live(&mut self, now: Time, why: impl Into<WatchProblem>) {
+    fn not_live(&mut self, since: Time, why: impl Into<WatchProblem>) {
         let why = why.into();
         self.state = match self.state {
-            WatchState::Live { .. } => WatchState::Stale { since: now, why },
+            WatchState::Live { .. } => WatchState::Stale { since, why },
             WatchState::Stale { since, .. } => WatchState::Stale { since, why },
             WatchState::Empty { since, .. } => WatchState::Empty { since, why },
         };

@@ -8,6 +8,8 @@ use crate::watch::StreamId;
 pub(super) struct LeaderContact {
     /// Since when no source with a leader is connected.
     pub(super) lost_at: Option<Time>,
+    /// Since when no source at all is connected.
+    pub(super) ended_at: Option<Time>,
     /// The latest stream whose source has said that it hears no leader, and that source.
     leaderless: Option<(StreamId, usize)>,
 }
@@ -15,7 +17,7 @@ pub(super) struct LeaderContact {
 impl LeaderContact {
     /// Starts without contact.
     pub(super) const fn new(now: Time) -> Self {
-        Self { lost_at: Some(now), leaderless: None }
+        Self { lost_at: Some(now), ended_at: None, leaderless: None }
     }
 
     /// Records that the source of a stream hears no leader.
@@ -26,6 +28,7 @@ impl LeaderContact {
 
     /// Records that a stream works.
     pub(super) fn note_answer(&mut self, stream: StreamId) {
+        self.ended_at = None;
         if self.leaderless.is_none_or(|(leaderless, _)| leaderless != stream) {
             (self.lost_at, self.leaderless) = (None, None);
         }
@@ -34,6 +37,7 @@ impl LeaderContact {
     /// Records the end of a stream. Returns true if a source without a leader is left to go back to.
     pub(super) fn note_end(&mut self, now: Time, stream: StreamId, source: usize) -> bool {
         self.lost_at.get_or_insert(now);
+        self.ended_at.get_or_insert(now);
         self.leaderless.take_if(|(earlier, same)| *same == source && *earlier != stream);
         self.leaderless.is_some()
     }
