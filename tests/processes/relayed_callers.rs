@@ -84,7 +84,7 @@ impl Pair {
             "--assigners",
             &addresses[2],
         ];
-        let applied = run_with(&args, "name: kv\n");
+        let applied = run_with(&args, "{name: kv, heartbeat: 10s, lease: 60s}");
         assert!(applied.status.success(), "{}", text(&applied.stderr));
         Self { _nodes: nodes, addresses, dir }
     }
@@ -119,6 +119,17 @@ impl Pair {
         let mut replies = self.tasks(port, caller).await.session(request).await?.into_inner();
         Ok((replies.message().await?.unwrap().reply.unwrap(), replies))
     }
+
+    /// Registers a task through the follower.
+    async fn relayed(&self, caller: &str) -> Result<(Reply, Streaming<pb::SessionReply>), Status> {
+        // On a busy machine the follower may not have heard the leader lately. It then redirects.
+        loop {
+            match self.register((FOLLOWER, caller), Some(NodeId(1)), None).await {
+                Ok((Reply::Redirect(_), _)) => tokio::time::sleep(Duration::from_millis(20)).await,
+                other => break other,
+            }
+        }
+    }
 }
 
 fn digest(token: &str) -> String {
@@ -137,15 +148,8 @@ async fn a_relay_needs_a_request_and_gives_no_rights() {
         let (reply, _) = pair.register((FOLLOWER, "kv"), unreached, None).await.unwrap();
         assert!(matches!(reply, Reply::Redirect(pb::Redirect { node: 1, .. })), "{reply:?}");
     }
-    // On a busy machine the follower may not have heard the leader lately. It then redirects.
-    let relayed = async |caller| loop {
-        match pair.register((FOLLOWER, caller), cut, None).await {
-            Ok((Reply::Redirect(_), _)) => tokio::time::sleep(Duration::from_millis(20)).await,
-            other => break other,
-        }
-    };
     for caller in ["reader", "rogue"] {
-        let refused = relayed(caller).await.unwrap_err();
+        let refused = pair.relayed(caller).await.unwrap_err();
         assert!(refused.message().starts_with(&format!("{caller} may not")), "{refused}");
     }
     for (at, header) in [
@@ -156,7 +160,7 @@ async fn a_relay_needs_a_request_and_gives_no_rights() {
         let refused = pair.register(at, None, Some((header, "kv"))).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{at:?} with {header}: {refused}");
     }
-    let (reply, replies) = relayed("kv").await.unwrap();
+    let (reply, replies) = pair.relayed("kv").await.unwrap();
     assert!(
         matches!(reply, Reply::Attached(pb::Attached { leader: 1, relay: 2, .. })),
         "{reply:?}"
@@ -187,4 +191,23 @@ async fn a_relay_needs_a_request_and_gives_no_rights() {
     until("the leader to learn of the end", || {
         text(&run(&list).stdout).contains("\"connected\": false").then_some(())
     });
+}
+
+/// The end of a certificate takes the same way: the relay's port ends all responses to a caller that it no longer admits.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_ends_the_session_of_a_caller_that_it_no_longer_knows() {
+    let pair = Pair::start();
+    let (_, mut replies) = pair.relayed("kv").await.unwrap();
+    let file = pair.dir.path().join("access-1");
+    let access = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, access.replace(&digest(&token("kv")), &digest("another"))).unwrap();
+    let ended = async {
+        loop {
+            if let Err(status) = replies.message().await {
+                break status;
+            }
+        }
+    };
+    let status = tokio::time::timeout(PATIENCE, ended).await.unwrap();
+    assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 }

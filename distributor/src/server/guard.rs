@@ -116,10 +116,11 @@ impl AccessGuard {
     /// Returns the caller that another node has verified, with the rights that this node gives it.
     fn relayed_caller(&self, relay: &Caller, name: &str) -> Result<Caller, Status> {
         let counts = Arc::clone(&self.counts);
-        let has_shared_token = self.token.is_some() || self.operators.is_some();
         let caller = match &self.file {
             None => Some(Caller::unnamed(false, counts)),
-            Some(_) if name.is_empty() => has_shared_token.then(|| Caller::unnamed(false, counts)),
+            Some(_) if name.is_empty() => {
+                self.token.is_some().then(|| Caller::unnamed(false, counts))
+            }
             Some(file) => file.active().callers.named(name).map(|it| Caller::named(it, counts)),
         };
         caller.map(Caller::relayed).ok_or_else(|| {
