@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::alarms::raised;
 use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// The addresses of a node.
@@ -38,21 +39,45 @@ impl Seat {
     }
 }
 
-#[test]
-fn a_member_that_founds_a_cluster_on_an_empty_disk_stops_for_good() {
-    let data = tempfile::tempdir().unwrap();
-    let (seats, dir) = ([(); 3].map(|()| Seat::new()), |name: &str| data.path().join(name));
-    let first = seats[0].found(&dir("0"));
+/// Starts three voters, and kills the founder. Returns the two others.
+fn lose_founder(seats: &[Seat; 3], data: &Path) -> [Process; 2] {
+    let _first = seats[0].found(&data.join("0"));
     let join = ["--join", &seats[0].peer];
-    let _others = [1, 2].map(|place| seats[place].start(&dir(&place.to_string()), &join));
+    let others = [1, 2].map(|place| seats[place].start(&data.join(place.to_string()), &join));
     seats[1].until_answers("/readyz");
     until("three voters", || {
         let status = json(&["cluster", "status", "-o", "json", "--assigners", &seats[1].client]);
         let voters = status["nodes"].as_array()?.iter().filter(|node| node["voter"] == true);
         (voters.count() == 3 && status["nodes"][2]["change"].is_null()).then_some(())
     });
-    drop(first);
+    others
+}
 
+#[test]
+fn a_restored_cluster_beside_nodes_of_the_old_one_goes_on_and_raises_an_alarm() {
+    let data = tempfile::tempdir().unwrap();
+    let seats = [(); 3].map(|()| Seat::new());
+    let _others = lose_founder(&seats, data.path());
+    let (file, dir) = (data.path().join("backup"), data.path().join("restored"));
+    let file = file.to_str().unwrap();
+    until("a snapshot", || {
+        run(&["snapshot", "save", file, "--assigners", &seats[1].client])
+            .status
+            .success()
+            .then_some(())
+    });
+    assert!(
+        run(&["snapshot", "restore", file, "--data-dir", dir.to_str().unwrap()]).status.success()
+    );
+    let _restored = seats[0].start(&dir, &["--init"]);
+    assert_eq!(raised(&seats[0].client, "foreign_cluster")["node"], 1);
+}
+
+#[test]
+fn a_member_that_founds_a_cluster_on_an_empty_disk_stops_for_good() {
+    let data = tempfile::tempdir().unwrap();
+    let (seats, dir) = ([(); 3].map(|()| Seat::new()), |name: &str| data.path().join(name));
+    let _others = lose_founder(&seats, data.path());
     for _ in 0..2 {
         let mut again = seats[0].start(&dir("empty"), &["--init"]);
         assert_eq!(again.ended(), Some(2));

@@ -4,6 +4,7 @@
 //! address. Tasks of both clusters would own the same keys. So such a node stops as soon as its old leader calls, and marks
 //! its data directory.
 
+use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,19 @@ use crate::raft::data_dir;
 const MISTAKE_WITHIN: Duration = Duration::from_secs(60);
 /// The file that marks a data directory. It has the id of the other cluster, only for the error.
 const MARK: &str = "second-cluster";
+/// The empty file whose age is that of a cluster that this node founded alone.
+const FOUNDED: &str = "founded-alone";
+
+/// How a node begins.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Beginning {
+    /// It founds a cluster alone and without a snapshot.
+    FoundsAlone,
+    /// It has an empty disk, and joins, restores or founds with others.
+    Empty,
+    /// It has the data of an earlier run.
+    Restart,
+}
 
 /// A call from a node of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +51,8 @@ pub struct ForeignCall {
 #[derive(Debug)]
 pub(crate) struct ForeignCalls {
     latest: watch::Sender<Option<ForeignCall>>,
-    /// When this process founded a cluster alone and without a snapshot.
-    founded_alone: Option<Instant>,
+    /// Until when a call may show that the founding was a mistake.
+    doubted_until: Option<Instant>,
     dir: Option<PathBuf>,
 }
 
@@ -55,10 +69,25 @@ pub struct SecondCluster {
 }
 
 impl ForeignCalls {
-    /// Starts without calls. `founds_alone` says that the node is about to found a cluster alone and without a snapshot.
-    pub(crate) fn new(founds_alone: bool, dir: Option<PathBuf>) -> Self {
-        let founded_alone = founds_alone.then(Instant::now);
-        Self { latest: watch::Sender::new(None), founded_alone, dir }
+    /// Starts without calls.
+    pub(crate) fn new(beginning: Beginning, dir: Option<PathBuf>) -> Self {
+        // Without the file, only a restart within the first minute goes unnoticed.
+        let file = dir.as_ref().map(|dir| dir.join(FOUNDED));
+        let age = match beginning {
+            Beginning::FoundsAlone => {
+                drop(file.map(File::create));
+                Some(Duration::ZERO)
+            }
+            Beginning::Empty => {
+                drop(file.map(std::fs::remove_file));
+                None
+            }
+            Beginning::Restart => {
+                file.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok())
+            }
+        };
+        let doubted_until = age.map(|age| Instant::now() + MISTAKE_WITHIN.saturating_sub(age));
+        Self { latest: watch::Sender::new(None), doubted_until, dir }
     }
 
     /// Records a call.
@@ -74,8 +103,7 @@ impl ForeignCalls {
     /// Waits for a call that shows this cluster to be a second one, and marks the data directory. Usually waits forever.
     pub(crate) async fn until_second_cluster(&self, is_alone: impl Fn() -> bool) -> SecondCluster {
         let is_fatal = |call: &ForeignCall| {
-            let is_young = |founded| call.at.duration_since(founded) < MISTAKE_WITHIN;
-            call.claims_member && self.founded_alone.is_some_and(is_young) && is_alone()
+            call.claims_member && self.doubted_until.is_some_and(|end| call.at < end) && is_alone()
         };
         let mut latest = self.latest.subscribe();
         let call = latest.wait_for(|call| call.as_ref().is_some_and(is_fatal)).await;
@@ -109,15 +137,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_young_and_lone_founder_stops_for_a_leader_that_claims_it() {
-        for (founds_alone, seconds, is_alone, claims_member, stops) in [
-            (true, 59, true, true, true),
-            (false, 1, true, true, false),
-            (true, 61, true, true, false),
-            (true, 1, false, true, false),
-            (true, 1, true, false, false),
+        use Beginning::{Empty, FoundsAlone, Restart};
+        for (runs, seconds, is_alone, claims_member, stops) in [
+            (&[FoundsAlone][..], 59, true, true, true),
+            (&[FoundsAlone, Restart], 1, true, true, true),
+            (&[FoundsAlone, Restart], 61, true, true, false),
+            (&[FoundsAlone, Empty, Restart], 1, true, true, false),
+            (&[Empty], 1, true, true, false),
+            (&[FoundsAlone], 61, true, true, false),
+            (&[FoundsAlone], 1, false, true, false),
+            (&[FoundsAlone], 1, true, false, false),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let calls = ForeignCalls::new(founds_alone, Some(dir.path().to_owned()));
+            let run =
+                |beginning: &Beginning| ForeignCalls::new(*beginning, Some(dir.path().to_owned()));
+            let calls = runs.iter().map(run).collect::<Vec<_>>().pop().unwrap();
             let at = Instant::now() + Duration::from_secs(seconds);
             calls.note(ForeignCall { cluster: "c0ffee".to_owned(), from: None, at, claims_member });
             let ended = calls.until_second_cluster(|| is_alone).now_or_never();

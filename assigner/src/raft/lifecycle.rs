@@ -16,7 +16,7 @@ use crate::raft::config::{Bootstrap, RaftConfig};
 use crate::raft::disk::{self, RaftDisk, Storage};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::failure::{FailureReporter, NodeFailure};
-use crate::raft::foreign_calls::{ForeignCalls, check_unmarked};
+use crate::raft::foreign_calls::{Beginning, ForeignCalls, check_unmarked};
 use crate::raft::leadership::step_down;
 use crate::raft::log::RaftLog;
 use crate::raft::log_compaction::compact_log;
@@ -148,8 +148,11 @@ async fn open_node(
     if let Some(file) = &backup {
         check_restore(file, &bootstrap, founder)?;
     }
-    let founds_alone =
-        bootstrap == Bootstrap::Alone && loaded.identity.is_none() && backup.is_none();
+    let beginning = match (&loaded.identity, &bootstrap, &backup) {
+        (Some(_), ..) => Beginning::Restart,
+        (None, Bootstrap::Alone, None) => Beginning::FoundsAlone,
+        (None, ..) => Beginning::Empty,
+    };
     let disk = Arc::new(disk);
     let (writer, thread) = DiskWriter::start(disk.clone())?;
     let identity = OwnIdentity::default();
@@ -184,7 +187,7 @@ async fn open_node(
         dialer,
         relay_dialer,
         peer_reports,
-        foreign_calls: ForeignCalls::new(founds_alone, dir),
+        foreign_calls: ForeignCalls::new(beginning, dir),
         state,
         writer,
         log,
