@@ -67,20 +67,22 @@ impl Processes<'_> {
     }
 
     /// Returns the slices that need not be served. Returns `None` if none need to be: after a restore, and while the
-    /// brake holds an exclusive job or a dead task. Simulated clerks send no reports that would end such a hold.
+    /// brake holds an exclusive job.
     fn exempt_slices(&self, leader: usize) -> Option<Vec<Slice>> {
         let (node, job) = (&self.assigners[leader], &self.job);
         let known = node.state().job(job).ok().filter(|_| !node.state().hold_off)?;
-        if let Some(hold) = node.leader()?.brake_hold(job) {
-            let held =
-                hold.missing.keys().filter_map(|session| known.assignment.tasks.get(session));
-            let mut places = held.filter_map(|held| task::place(held.info.address.as_str()));
-            if known.assignment.is_exclusive() || places.any(|place| !self.is_up(place)) {
-                return None;
-            }
+        let (assignment, hold) = (&known.assignment, node.leader()?.brake_hold(job));
+        if hold.is_some() && assignment.is_exclusive() {
+            return None;
         }
+        // Simulated clerks send no reports that would end the hold of a dead task.
+        let held = hold.into_iter().flat_map(|hold| hold.missing.keys());
+        let dead = held.filter_map(|session| assignment.tasks.get(session)).filter(|held| {
+            task::place(held.info.address.as_str()).is_some_and(|place| !self.is_up(place))
+        });
+        let of_dead = dead.flat_map(|dead| assignment.of(dead.session).map(|(slice, _)| slice));
         let quarantined = known.quarantines.iter().map(|quarantine| quarantine.slice);
-        Some(quarantined.chain(known.reserved_slices()).collect())
+        Some(of_dead.chain(quarantined).chain(known.reserved_slices()).collect())
     }
 
     /// Returns the slices for which an assignment names a task that accepts their requests.
