@@ -64,14 +64,15 @@ async fn count(
     method: Method,
     Path(key): Path<String>,
 ) -> Result<String, (StatusCode, String)> {
-    let counted = counters.add(&guard, &key, (method == Method::POST).into()).await;
+    // If the caller leaves, the work still ends, and holds the guard until then.
+    let work = async move { counters.add(&guard, &key, (method == Method::POST).into()).await };
+    let counted = tokio::spawn(work).await.expect("the work does not panic");
     counted
         .map(|value| format!("{value}\n"))
         .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
 }
 
 struct Counters {
-    /// One connection keeps the statements in order, even those of a request that was cancelled.
     database: Client,
     /// For each key, the token to which this task has advanced the fence. Its lock lets one request count at a time.
     fenced: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Generation>>>>,

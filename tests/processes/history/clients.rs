@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ const COUNTERS: usize = 12;
 const CLIENTS_PER_COUNTER: usize = 2;
 /// The longest pause between two requests of a client.
 const PAUSE_MAX_MS: u64 = 100;
+/// How long a client waits for an answer before its next request. So a new owner counts while the former one is stuck.
+const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Running clients.
 pub(super) struct Clients {
@@ -42,7 +44,13 @@ impl Clients {
                 (Arc::clone(&shared), SplitMix64::seed_from_u64(seeds.random()));
             thread::spawn(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
-                    shared.call(number % COUNTERS, prng.random_bool(0.8));
+                    let (shared, increments) = (Arc::clone(&shared), prng.random_bool(0.8));
+                    let (done, ended) = mpsc::channel();
+                    thread::spawn(move || {
+                        shared.call(number % COUNTERS, increments);
+                        done.send(())
+                    });
+                    let _may_end_later = ended.recv_timeout(WAIT_MAX);
                     thread::park_timeout(Duration::from_millis(prng.random_range(0..PAUSE_MAX_MS)));
                 }
             })
