@@ -1,16 +1,16 @@
-//! The disk of a follower is slow for a while. `check` names it, and afterwards the cluster can lose the other
-//! follower.
+//! The disk of a node is slow or hangs, and `check` names it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mandoline_proto::pb;
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::alarms::raised;
 use crate::callers::{PATIENCE, program};
 use crate::disk_full::job;
-use crate::harness::ask;
+use crate::harness::{ask, json, until};
 use crate::processes::{Cluster, Process};
 
 /// Builds the library that slows down the syncs of a process.
@@ -23,8 +23,8 @@ fn slow_syncs(dir: &Path) -> PathBuf {
     library
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_disk_was_slow_can_replace_another_one() {
+/// Starts three nodes. Also returns the file with the delay of each one's syncs.
+fn start() -> (Cluster, [PathBuf; 3]) {
     let mut cluster = Cluster::describe(program(), 3).unwrap();
     let library = slow_syncs(cluster.dir());
     let delay = |node: usize| cluster.nodes[node].data.with_extension("delay");
@@ -35,6 +35,27 @@ async fn a_node_whose_disk_was_slow_can_replace_another_one() {
         let node = Process::spawn(node, &format!("node-{}", index + 1), cluster.dir()).unwrap();
         cluster.nodes[index].process = Some(node);
     }
+    (cluster, delays)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_write_never_ends_hands_over() {
+    let (cluster, delays) = start();
+    let hung = cluster.settled(PATIENCE).await.unwrap().index;
+    std::fs::write(&delays[hung], "600000").unwrap();
+    cluster.apply(&job(1), PATIENCE).await.unwrap();
+    assert_eq!(raised(&cluster.nodes[hung].client.to_string(), "disk_slow")["node"], hung + 1);
+    let other = cluster.nodes[(hung + 1) % 3].client.to_string();
+    until("another leader", || {
+        let status = json(&["cluster", "status", "-o", "json", "--assigners", &other]);
+        let leads = |node: &&Value| node["leader"] == true;
+        (status["nodes"].as_array()?.iter().find(leads)?["node"] != hung + 1).then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_disk_was_slow_can_replace_another_one() {
+    let (mut cluster, delays) = start();
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
     let (slow, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let change = |number| pb::JobSpec { name: "kv".to_owned(), ..job(number) };

@@ -479,6 +479,24 @@ fn teams_are_apart() {
     }
     assert_eq!(audit(), before, "nothing has changed");
 
+    // These calls do not name the other team's job, so their answers must not either.
+    for path in ["Admin/EndPause", "Admin/ApplyPlan"] {
+        let heard = runtime.block_on(call(&ports[0], path, message_for(path, pause, plan), carts));
+        assert!(!heard.contains("sessions"), "{path}: {heard}");
+    }
+    let shown = |command: &str, caller: &str| {
+        text(&run(&[&[command, "--token-file", &token(caller)][..], &at].concat()).stdout)
+    };
+    assert!(shown("status", "operators").contains("paused"));
+    assert!(!shown("status", "carts").contains("paused"));
+    let proxies = fs::read_to_string(token("proxies")).unwrap();
+    until("the alarm about the other team's document", || {
+        let rejects = message_for("Proxies/Stand", pause, plan);
+        runtime.block_on(call(&ports[0], "Proxies/Stand", rejects, proxies.trim()));
+        shown("check", "operators").contains("routes/sessions").then_some(())
+    });
+    assert!(!shown("check", "carts").contains("routes/sessions"));
+
     // The team does what it may.
     let own = |args: &[&str], input: &str| {
         run_with(&[args, &at, &["--token-file", &token("carts")]].concat(), input)

@@ -202,6 +202,19 @@ fn by_proxies_a_local_key_is_served_near_and_a_remote_one_where_it_lives() {
     regions.one_comes_back(1 - used);
 }
 
+#[test]
+fn a_home_without_a_task_is_an_alarm() {
+    let land = Land::start();
+    let task =
+        ["demo", "task", "--name", "eu-0", "--label", "region=eu", "--listen", "127.0.0.1:0"];
+    let _task = Process::start(&[&task[..], &["--assigners", &land.list]].concat());
+    until("the alarm", || {
+        let check = text(&run(&["check", "--assigners", &land.list]).stdout);
+        assert!(!check.contains("region eu has no task"), "{check}");
+        check.contains("region us has no task").then_some(())
+    });
+}
+
 /// A task in each region, with one proxy in eu and two in us, which are the gateways of us.
 struct TwoRegions {
     near: Proxy,
