@@ -51,7 +51,7 @@ impl Clients {
                         done.send(())
                     });
                     let _may_end_later = ended.recv_timeout(WAIT_MAX);
-                    thread::park_timeout(Duration::from_millis(prng.random_range(0..PAUSE_MAX_MS)));
+                    thread::sleep(Duration::from_millis(prng.random_range(0..PAUSE_MAX_MS)));
                 }
             })
         };

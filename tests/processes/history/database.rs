@@ -59,7 +59,7 @@ impl Database {
     pub(super) fn while_reads_wait(&self, what: impl FnOnce()) {
         std::thread::scope(|scope| {
             scope.spawn(|| self.run("LOCK item; SELECT pg_sleep(0.5)"));
-            std::thread::park_timeout(Duration::from_millis(300));
+            std::thread::sleep(Duration::from_millis(300));
             what();
         });
     }

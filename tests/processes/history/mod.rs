@@ -8,7 +8,7 @@ mod clients;
 
 use std::path::Path;
 use std::process::Command;
-use std::thread::park_timeout;
+use std::thread::sleep;
 use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _};
@@ -71,7 +71,7 @@ impl Scene {
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
             }
         }
-        park_timeout(lasts);
+        sleep(lasts);
         for fault in faults.iter().rev() {
             match *fault {
                 Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
