@@ -493,9 +493,9 @@ fn teams_are_apart() {
     until("the alarm about the other team's document", || {
         let rejects = message_for("Proxies/Stand", pause, plan);
         runtime.block_on(call(&ports[0], "Proxies/Stand", rejects, proxies.trim()));
-        shown("check", "operators").contains("routes/sessions").then_some(())
+        shown("check", "operators").contains("documents_rejected").then_some(())
     });
-    assert!(!shown("check", "carts").contains("routes/sessions"));
+    assert!(!shown("check", "carts").contains("documents_rejected"));
 
     // The team does what it may.
     let own = |args: &[&str], input: &str| {
