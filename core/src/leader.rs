@@ -111,7 +111,7 @@ impl Leader {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
             }
             LeaderEvent::AddressClaimed { job, address } => {
-                self.claim_address(now, state, &job, &address)
+                self.claim_address(now, state, &job, &address);
             }
             LeaderEvent::RenewalRequested { job, session, request } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));

@@ -135,7 +135,7 @@ impl Builder {
                         hub.publish(Arc::clone(assignment), delta);
                     }
                     (FollowerEvent::Leaderless(since), Some((feed, _))) => {
-                        feed.set_leaderless(since)
+                        feed.set_leaderless(since);
                     }
                     (FollowerEvent::StateChanged(_), _) | (_, None) => {}
                 }

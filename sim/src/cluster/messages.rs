@@ -26,9 +26,9 @@ pub(crate) enum StreamMessage {
     /// A task attaches its session to this stream. It holds the assignment `known`.
     Attach { session: SessionId, incarnation: u64, known: Option<Generation> },
     /// The first message of a task that cannot reach this leader. A node that hears the leader relays the session.
-    Unreached(usize, Box<StreamMessage>),
+    Unreached(usize, Box<Self>),
     /// The first message of a session, from the node that relays it.
-    Relayed(Box<StreamMessage>),
+    Relayed(Box<Self>),
     /// The relay says that the task's stream has ended.
     Disconnected,
     /// A task asks to renew its lease, by the heartbeat with this number.
