@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::task::SessionId;
+use mandoline_core::task::{SessionId, TaskPhase};
 use mandoline_core::time::Time;
 
 use crate::check::{CheckResult, Observation, ServiceView};
@@ -42,8 +42,13 @@ impl KeptTasks {
         Ok(())
     }
 
-    fn check(&self, view: &ServiceView) -> CheckResult {
+    fn check(&mut self, view: &ServiceView) -> CheckResult {
         let Some(assignment) = &view.affinity_assignment else { return Ok(()) };
+        // The leader may learn of a drain just before the links break. A draining task is not held.
+        let drains = |session: &SessionId| {
+            assignment.tasks.get(session).is_some_and(|task| task.phase == TaskPhase::Draining)
+        };
+        self.sessions.retain(|session| !drains(session));
         match self.sessions.iter().find(|session| !assignment.tasks.contains_key(session)) {
             Some(ended) => {
                 Err((format!("all tasks live and are cut off, but {ended} was ended"), None))

@@ -51,7 +51,10 @@ impl Processes<'_> {
         let live = || self.task_places().filter(|task| self.is_up(*task));
         let has_way =
             |from| self.nodes().any(|via| self.reaches(from, via) && self.reaches(via, leader));
-        let has_taker = live().any(|task| !self.tasks[task - self.assigners.len()].is_draining());
+        // A draining task takes no keys, and neither does a process that waits for its name.
+        let tasks = || live().map(|place| &self.tasks[place - self.assigners.len()]);
+        let drains = |name| tasks().any(|task| task.name() == name && task.is_draining());
+        let has_taker = tasks().any(|task| !drains(task.name()));
         let Some(exempt) = self.exempt_slices(leader).filter(|_| has_taker) else {
             return Vec::new();
         };

@@ -113,6 +113,11 @@ impl SimulatedTask {
         self.link.has_ended()
     }
 
+    /// Returns the name under which the task registers.
+    pub(crate) const fn name(&self) -> &TaskName {
+        &self.info.name
+    }
+
     /// Returns true if the task wants to stop, and takes no new slices.
     pub(crate) fn is_draining(&self) -> bool {
         self.leaving != DrainStage::No
