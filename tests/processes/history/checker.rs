@@ -36,7 +36,9 @@ pub(super) fn check(history: &[Operation]) -> Result<(), String> {
         };
         for _ in counter..before {
             let called = unanswered.pop();
-            now = now.max(called.ok_or(format!("an increment was doubled before {operation:?}"))?);
+            now = now.max(
+                called.ok_or_else(|| format!("an increment was doubled before {operation:?}"))?,
+            );
         }
         (now, counter) = (now.max(operation.called), value);
         if now > at {

@@ -76,7 +76,7 @@ impl Scene {
             match *fault {
                 Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
                 Fault::Kill(host) => {
-                    *self.process(host) = Some(start_task(&self.cluster, &self.database, host))
+                    *self.process(host) = Some(start_task(&self.cluster, &self.database, host));
                 }
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
@@ -172,7 +172,7 @@ fn without_the_fence_the_checker_finds_a_fault() {
         // The task reads its counters, and is paused before the answers come.
         let task = tasks.next().unwrap();
         scene.database.while_reads_wait(|| {
-            scene.tasks[task - TASKS[0]].as_ref().unwrap().signal(Signal::STOP)
+            scene.tasks[task - TASKS[0]].as_ref().unwrap().signal(Signal::STOP);
         });
         scene.suffer(&[Fault::Pause(task)], Duration::from_secs(4));
         scene.clients.check().err()
