@@ -58,6 +58,7 @@ impl Flaw {
             Self::NoHoldOff => FaultScenario::Restore,
             Self::NoRelay | Self::KeepsWatchers | Self::EndsLastTasks => FaultScenario::Links,
             Self::NoMargin => FaultScenario::Pauses,
+            Self::LeaderDoesNotWait | Self::StaleAcknowledgement => FaultScenario::Mixed,
             Self::AcknowledgesEarly
             | Self::NoAdvance
             | Self::DeltaOverGap
