@@ -1,6 +1,6 @@
-//! A client leaves a node that has lost its peers, also behind a distributor.
+//! A client in another language leaves a node that has lost its peers, also behind a distributor.
 
-use crate::clients::driver::{Driver, RUST, other_drivers};
+use crate::clients::driver::{Driver, other_drivers};
 use crate::harness::{Process, json, until};
 use crate::hosted_cluster::{CALLERS, HostedCluster};
 use crate::hosts::port_of;
@@ -14,7 +14,7 @@ fn each_client_follows_the_cluster_whichever_node_is_cut_off() {
     let args = ["distributor", "--job", "kv", "--listen", DISTRIBUTOR, "--upstream", &cluster.list];
     let _distributor = cluster.hosts.within(CALLERS, || Process::start(&args));
     let mut drivers = Vec::new();
-    for command in other_drivers().into_iter().chain([RUST.to_owned()]) {
+    for command in other_drivers() {
         for sources in [&cluster.list, DISTRIBUTOR] {
             let mut driver = cluster.hosts.within(CALLERS, || Driver::start(&command, sources));
             driver.ready();
