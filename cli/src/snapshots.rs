@@ -129,7 +129,8 @@ fn write(file: &Path, content: &[u8]) -> Result<(), UserError> {
 
 fn decode(content: &[u8]) -> Result<Backup, BackupError> {
     let backup = Backup::decode(content)?;
-    if backup.state.cluster.is_some() { Ok(backup) } else { Err(BackupError::NoCluster) }
+    let is_empty = backup.state.cluster.is_none() && backup.state.jobs.is_empty();
+    if is_empty { Err(BackupError::NoCluster) } else { Ok(backup) }
 }
 
 async fn fetch(client: &AssignerClient) -> Result<Vec<u8>, UserError> {
