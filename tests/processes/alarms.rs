@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use mandoline_core::spec::JobSpec;
+use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use rustix::process::Signal;
@@ -109,7 +109,9 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
 async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let assigner = cluster.nodes[0].client.to_string();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    // The brake would keep the last task.
+    let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new("kv".parse().unwrap()) };
+    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
     let task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, PATIENCE).await.unwrap();
     drop(task);

@@ -42,7 +42,7 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
     let flags = vec!["--hold-wait".to_owned(), "1s".to_owned()];
     let hasty = ProxyOptions { flags, ..ProxyOptions::default() };
     let hasty = cluster.start_proxy("hasty", hasty).await.unwrap();
-    let is_refused = || ask(task.address, "GET", KEY, "").filter(|answer| answer.status == 421);
+    let is_refused = || ask(task.address, "GET", KEY, "").filter(|answer| answer.status == 503);
 
     let node = cluster.nodes[0].process.as_ref().unwrap();
     node.signal(Signal::STOP).unwrap();

@@ -13,7 +13,7 @@ use self::scripted_task::{Raw, attach, info, register};
 use mandoline::slicelet::{Builder, NotReady, SessionProblem, Shutdown, Slicelet, State};
 use mandoline_core::command::Command;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_core::task::SessionId;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
@@ -123,9 +123,17 @@ async fn a_bad_message_is_answered_and_costs_no_session() {
     }
 }
 
+/// Starts a node with a job that does not keep its last task.
+async fn without_brake() -> Cluster {
+    let cluster = Cluster::start(1).await;
+    let spec = JobSpec { brake: Ratio::percent(100), ..quick() };
+    cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
+    cluster
+}
+
 #[tokio::test]
 async fn a_silent_task_is_lost_and_told_so_if_it_still_listens() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = without_brake().await;
     let address = &cluster.nodes[0].address;
     let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     let session = task.session().await;
@@ -136,7 +144,7 @@ async fn a_silent_task_is_lost_and_told_so_if_it_still_listens() {
 
 #[tokio::test]
 async fn a_broken_connection_ends_the_session_unless_the_task_comes_back() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = without_brake().await;
     let address = &cluster.nodes[0].address;
     let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     let session = task.session().await;
