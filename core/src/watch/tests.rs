@@ -342,6 +342,16 @@ fn a_watcher_stays_live_while_it_looks_for_a_source_with_a_leader() {
 }
 
 #[test]
+fn a_search_that_finds_no_source_counts_as_stale_time() {
+    let mut play = Play::new(3, 0, Some(1), 1);
+    contact_after(&mut play, "wait, open, leaderless, fail");
+    let ended = play.now;
+    contact_after(&mut play, "wait, fail, wait, fail, wait, fail");
+    let state = play.watcher.state();
+    assert!(matches!(state, WatchState::Stale { since, .. } if *since == ended), "{state:?}");
+}
+
+#[test]
 fn pauses_begin_short_grow_and_differ() {
     let mut firsts = std::collections::BTreeSet::new();
     for seed in 0..50 {
