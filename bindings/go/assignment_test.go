@@ -27,7 +27,7 @@ func randomFull(random *rand.Rand, count, replicas int, edge func() uint64) *upd
 	for i, first := range firsts[:len(firsts)-1] {
 		s := sliceUpdate{Range: fmt.Sprintf("%016x..%016x", first, firsts[i+1]-1)}
 		for _, session := range random.Perm(100)[:replicas] {
-			s.Replicas = append(s.Replicas, replica{uint64(session)})
+			s.Replicas = append(s.Replicas, replica{Session: uint64(session)})
 		}
 		u.Slices = append(u.Slices, s)
 	}
@@ -109,6 +109,8 @@ func TestALookUpAllocatesNothing(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	clerk := clerkOf(randomFull(random, 100, 2, random.Uint64))
 	ownership := &Ownership{clerk: clerk, task: "task:1"}
+	ownership.holdings.Store(noHoldings())
+	clerk.attach(ownership)
 	for _, key := range []string{"user-17", strings.Repeat("long", 1000)} {
 		equal(t, testing.AllocsPerRun(100, func() { clerk.Route(key); ownership.Owns(key) }), 0)
 	}

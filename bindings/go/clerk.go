@@ -19,6 +19,9 @@ type Clerk struct {
 	watcher *watcher
 	logger  *slog.Logger
 
+	mu         sync.Mutex // an ownership that joins must miss no assignment
+	ownerships []*Ownership
+
 	stop    context.CancelFunc
 	closed  <-chan struct{}
 	running sync.WaitGroup
@@ -122,8 +125,27 @@ func (c *Clerk) explain(err error) error {
 	return err
 }
 
+// attach gives the current assignment and all later ones to an ownership.
+func (c *Clerk) attach(o *Ownership) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	o.advance(c.current.Load())
+	c.ownerships = append(c.ownerships, o)
+}
+
+// install updates the ownerships first, so that they are never behind the clerk. It runs their callbacks last, so that
+// a callback can look up the new owner of a key.
 func (c *Clerk) install(source string, next *assignment) {
+	c.mu.Lock()
+	ownerships := c.ownerships
+	for _, o := range ownerships {
+		o.advance(next)
+	}
 	previous := c.current.Swap(next)
+	c.mu.Unlock()
 	c.health.setLive(source)
 	close(previous.replaced)
+	for _, o := range ownerships {
+		o.announceRemoved()
+	}
 }

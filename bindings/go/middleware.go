@@ -4,6 +4,7 @@ package mandoline
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"net"
 	"net/http"
@@ -14,7 +15,7 @@ import (
 //
 //   - 421 if another task owns the key. A [Transport] or a proxy then finds the owner.
 //   - 400 if the request has no usable key, or 431 if the key is too long.
-//   - 503 before the first assignment.
+//   - 503 before the first assignment, or if the key is back and [Ownership.OnRemoved] still runs for it.
 //   - 500 if the job is exclusive.
 //
 // If the job spills, it also accepts the requests that a caller has spilled to this task. Keep the health check outside
@@ -22,7 +23,8 @@ import (
 func (o *Ownership) Middleware(keyOf KeyFunc, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key, err := keyOf(r)
-		current := o.clerk.current.Load()
+		current := o.holdings.Load()
+		since, owns := current.since(key)
 		owners := current.ownersOf(key)
 		_, isSpilled := r.Header[headerSpill]
 		switch {
@@ -33,16 +35,34 @@ func (o *Ownership) Middleware(keyOf KeyFunc, next http.Handler) http.Handler {
 		case current.exclusive:
 			http.Error(w, ErrExclusive.Error(), http.StatusInternalServerError)
 		case current.generation.IsZero():
-			w.Header().Set(headerGeneration, current.generation.String())
-			w.Header().Set("Retry-After", "1")
-			http.Error(w, "this task has no assignment yet: retry in a moment", http.StatusServiceUnavailable)
-		case slices.ContainsFunc(owners, o.isSelf), isSpilled && current.spills:
+			askForRetry(w, current.generation, "this task has no assignment yet")
+		case owns:
+			o.CountAt(key)
+			next.ServeHTTP(acceptedWriter{w}, r.WithContext(context.WithValue(r.Context(), sinceKey{}, since)))
+		case slices.ContainsFunc(owners, o.isSelf):
+			askForRetry(w, current.generation, "this task is dropping its old state of the key")
+		case isSpilled && current.spills:
 			o.CountAt(key)
 			next.ServeHTTP(acceptedWriter{w}, r)
 		default:
 			refuse(w, current.generation, owners)
 		}
 	})
+}
+
+// SinceFromContext returns [Ownership.Since] for the key of a request, as of the moment when [Ownership.Middleware]
+// accepted the request. It returns false for a spilled request, whose key belongs to another task.
+func SinceFromContext(ctx context.Context) (Generation, bool) {
+	since, owns := ctx.Value(sinceKey{}).(Generation)
+	return since, owns
+}
+
+type sinceKey struct{}
+
+func askForRetry(w http.ResponseWriter, generation Generation, cause string) {
+	w.Header().Set(headerGeneration, generation.String())
+	w.Header().Set("Retry-After", "1")
+	http.Error(w, cause+": retry in a moment", http.StatusServiceUnavailable)
 }
 
 func refuse(w http.ResponseWriter, generation Generation, owners []*Task) {

@@ -29,7 +29,7 @@ func WithTLS(config *tls.Config) Option {
 	return func(o *options) { o.tls = config.Clone() }
 }
 
-// WithLogger replaces [slog.Default]. The package logs only problems that last, once each.
+// WithLogger replaces [slog.Default]. The package logs only panics of callbacks, and problems that last, once each.
 func WithLogger(logger *slog.Logger) Option {
 	return func(o *options) { o.logger = logger }
 }

@@ -7,8 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"runtime/debug"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -26,6 +28,10 @@ type Ownership struct {
 	load    loadSample
 	stop    context.CancelFunc
 	running sync.WaitGroup
+
+	holdings  atomic.Pointer[holdings]
+	mu        sync.Mutex // guards callbacks
+	callbacks []func(RemovedKeys)
 }
 
 // NewOwnership follows the keys of one task, and returns at once. The task is given by its address (HOST:PORT) or its
@@ -33,6 +39,8 @@ type Ownership struct {
 func NewOwnership(clerk *Clerk, task string) *Ownership {
 	ctx, stop := context.WithCancel(context.Background())
 	o := &Ownership{clerk: clerk, task: task, stop: stop}
+	o.holdings.Store(noHoldings())
+	clerk.attach(o)
 	o.running.Go(func() { (&reporter{clerk: clerk, sample: &o.load}).run(ctx) })
 	o.running.Go(func() { o.checkSetup(ctx) })
 	return o
@@ -57,8 +65,35 @@ func (o *Ownership) Owns(key string) bool {
 
 // OwnsAt is [Ownership.Owns] for a slice key.
 func (o *Ownership) OwnsAt(key SliceKey) bool {
-	current := o.clerk.current.Load()
-	return !current.exclusive && slices.ContainsFunc(current.ownersOf(key), o.isSelf)
+	_, owns := o.SinceAt(key)
+	return owns
+}
+
+// Since returns the generation since which this task has had the key, or false if it does not have the key. The value
+// grows whenever the key has left in between, as [Ownership.OnRemoved] describes. So state that was made under another
+// value is stale. Behind the middleware, use [SinceFromContext].
+func (o *Ownership) Since(key string) (Generation, bool) {
+	return o.SinceAt(Hash(key))
+}
+
+// SinceAt is [Ownership.Since] for a slice key.
+func (o *Ownership) SinceAt(key SliceKey) (Generation, bool) {
+	return o.holdings.Load().since(key)
+}
+
+// OnRemoved adds a callback for the keys that leave this task. Add it before the server accepts requests. Keys also
+// count as removed if they may have left and come back unseen: while the watch was broken, when the agent registers
+// anew, or when the cluster is restored. A split or merge of slices removes no key.
+//
+// The task refuses the removed keys from before the call until the callback returns, even if they are back. Requests
+// that it accepted earlier may still run.
+//
+// Callbacks run one at a time, on the goroutine of the clerk's watch. The clerk gets no updates meanwhile, so return
+// soon, and do not call [Clerk.Close]. A panic is logged, and the watch goes on.
+func (o *Ownership) OnRemoved(callback func(RemovedKeys)) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.callbacks = append(o.callbacks, callback)
 }
 
 // Count adds one request to the load of a key. [Ownership.Middleware] does this for the requests that it accepts.
@@ -71,11 +106,43 @@ func (o *Ownership) CountAt(key SliceKey) {
 	o.load.add(key)
 }
 
-// Close ends the load reports, and leaves the clerk open. Close may be called twice, and always returns nil.
+// Close ends the load reports, and leaves the clerk open. Look-ups and callbacks follow the clerk until it closes.
+// Close may be called twice, and always returns nil.
 func (o *Ownership) Close() error {
 	o.stop()
 	o.running.Wait()
 	return nil
+}
+
+// advance takes the next assignment. The task refuses the removed keys until announceRemoved returns.
+func (o *Ownership) advance(next *assignment) {
+	o.holdings.Store(o.holdings.Load().next(next, o.isSelf))
+}
+
+// announceRemoved runs the callbacks, and then admits the keys that are back.
+func (o *Ownership) announceRemoved() {
+	current := *o.holdings.Load()
+	if !current.removing {
+		return
+	}
+	o.mu.Lock()
+	callbacks := o.callbacks
+	o.mu.Unlock()
+	for _, callback := range callbacks {
+		o.runCallback(callback, RemovedKeys{current.runs})
+	}
+	current.removing = false
+	o.holdings.Store(&current)
+}
+
+func (o *Ownership) runCallback(callback func(RemovedKeys), removed RemovedKeys) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			o.clerk.logger.Error("An OnRemoved callback panicked, so this server may keep stale state",
+				"panic", cause, "stack", string(debug.Stack()))
+		}
+	}()
+	callback(removed)
 }
 
 func (o *Ownership) isSelf(task *Task) bool {

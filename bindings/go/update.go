@@ -39,7 +39,8 @@ type sliceUpdate struct {
 }
 
 type replica struct {
-	Session uint64 `json:"session"`
+	Session uint64     `json:"session"`
+	Since   Generation `json:"since"`
 }
 
 // slice is a range of slice keys with its replicas. It includes both ends.
