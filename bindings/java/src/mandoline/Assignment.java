@@ -9,6 +9,7 @@ import java.util.NavigableMap;
 import java.util.Optional;
 import java.util.TreeMap;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Predicate;
 
 final class Assignment {
     private static final long LAST_KEY = -1;
@@ -26,7 +27,14 @@ final class Assignment {
     /** The replicas of each slice, in the order of {@link #index}. */
     private final Replicas[] replicas;
 
-    private record Holders(List<Long> sessions, boolean isReleasing) {}
+    /** A task's hold on a slice, unbroken since a generation. */
+    record Replica(long session, Generation since) {}
+
+    private record Holders(List<Replica> replicas, boolean isReleasing) {
+        List<Long> sessions() {
+            return replicas.stream().map(Replica::session).toList();
+        }
+    }
 
     /** The results of look-ups are wrapped ahead of time. {@code sole} is null if there are several to choose from. */
     private record Replicas(List<Task> tasks, Optional<Task> sole, List<Optional<Task>> results) {}
@@ -55,7 +63,7 @@ final class Assignment {
         // Slices of the same tasks share one object, which keeps look-ups in the cache.
         var shared = new HashMap<List<Long>, Replicas>();
         replicas = slices.values().stream()
-                .map(holders -> shared.computeIfAbsent(holders.sessions, this::resolve))
+                .map(holders -> shared.computeIfAbsent(holders.sessions(), this::resolve))
                 .toArray(Replicas[]::new);
     }
 
@@ -116,6 +124,14 @@ final class Assignment {
         return replicas[index.find(key)].tasks;
     }
 
+    /** Returns the replica that a task has of each slice, by the slice's first key. */
+    NavigableMap<Long, Optional<Replica>> replicasOf(Predicate<Task> isTask) {
+        var found = new TreeMap<Long, Optional<Replica>>(Long::compareUnsigned);
+        slices.forEach((first, holders) -> found.put(first,
+                holders.replicas.stream().filter(replica -> isTask.test(tasks.get(replica.session))).findFirst()));
+        return found;
+    }
+
     /** Returns true while the key's owner refuses requests, because it hands the slice off. */
     boolean isReleasing(long key) {
         return slices.floorEntry(key).getValue().isReleasing;
@@ -149,10 +165,15 @@ final class Assignment {
     }
 
     private static Holders holders(Json slice) {
-        List<Long> sessions =
-                slice.field("replicas").items().stream().map(replica -> replica.field("session").unsigned()).toList();
+        List<Replica> replicas = slice.field("replicas").items().stream().map(Assignment::replica).toList();
         Json transit = slice.field("transit");
-        return new Holders(sessions, !transit.isNull() && transit.field("step").text().equals("releasing"));
+        return new Holders(replicas, !transit.isNull() && transit.field("step").text().equals("releasing"));
+    }
+
+    private static Replica replica(Json replica) {
+        Json since = replica.field("since");
+        return new Replica(
+                replica.field("session").unsigned(), since.isNull() ? Generation.ZERO : Generation.parse(since.text()));
     }
 
     private static Map<Long, Task> tasksOf(Json event) {

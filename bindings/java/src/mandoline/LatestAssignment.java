@@ -2,6 +2,8 @@
 package mandoline;
 
 import java.io.IOException;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReentrantLock;
@@ -11,6 +13,8 @@ final class LatestAssignment {
     // Not a monitor: up to Java 23, a virtual thread that waits on one blocks its carrier.
     private final Lock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
+    /** Guarded by the lock, so that an ownership that joins misses no assignment. */
+    private final List<Ownership> ownerships = new ArrayList<>();
     private volatile Assignment assignment = Assignment.NONE;
     private volatile boolean isClosed;
 
@@ -18,9 +22,38 @@ final class LatestAssignment {
         return assignment;
     }
 
+    /** Gives the current assignment and all later ones to an ownership. */
+    void attach(Ownership ownership) {
+        lock.lock();
+        try {
+            ownership.advance(assignment);
+            ownerships.add(ownership);
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /**
+     * Updates the ownerships first, so that they are never behind the clerk. Runs their callbacks last, so that a
+     * callback can look up the new owner of a key.
+     */
     void set(Assignment newer) {
-        assignment = newer;
-        signal();
+        List<Ownership> advanced;
+        lock.lock();
+        try {
+            advanced = List.copyOf(ownerships);
+            advanced.forEach(ownership -> ownership.advance(newer));
+            assignment = newer;
+            changed.signalAll();
+        } finally {
+            lock.unlock();
+        }
+        advanced.forEach(Ownership::announceRemoved);
+        // An interrupt ends the watch. A callback may have set one, or swallowed the one from closing.
+        Thread.interrupted();
+        if (isClosed) {
+            Thread.currentThread().interrupt();
+        }
     }
 
     /** Returns false if no assignment meets the condition in time. */

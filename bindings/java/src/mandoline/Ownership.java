@@ -11,6 +11,8 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.Consumer;
 import java.util.function.Function;
 
 /**
@@ -41,12 +43,22 @@ public final class Ownership implements AutoCloseable {
     private final String kind;
     private final Function<Task, String> idOf;
     private final String id;
+    private final List<Consumer<RemovedKeys>> callbacks = new CopyOnWriteArrayList<>();
+    private volatile Holdings holdings = Holdings.NONE;
+
+    /** The decision about a request. {@code since} is empty if the request is refused or spilled. */
+    record Admission(Optional<Refusal> refusal, Optional<Generation> since) {
+        static Admission refused(Refusal refusal) {
+            return new Admission(Optional.of(refusal), Optional.empty());
+        }
+    }
 
     private Ownership(Clerk clerk, String kind, Function<Task, String> idOf, String id) {
         this.clerk = clerk;
         this.kind = kind;
         this.idOf = idOf;
         this.id = Objects.requireNonNull(id);
+        clerk.latest.attach(this);
         thread = new Thread(this::run, "mandoline-load-" + clerk.sources.job);
         thread.setDaemon(true);
         thread.start();
@@ -109,8 +121,46 @@ public final class Ownership implements AutoCloseable {
      * @return true if this task has the key
      */
     public boolean ownsAt(long sliceKey) {
-        Assignment assignment = clerk.latest.get();
-        return !assignment.isExclusive && isAmong(assignment.replicas(sliceKey));
+        return sinceAt(sliceKey).isPresent();
+    }
+
+    /**
+     * Returns the generation since which this task has had a key. It grows whenever the key has left in between, as
+     * {@link #onRemoved} describes. So state that was made under another value is stale. Behind the filter, use
+     * {@link OwnershipFilter#since}.
+     *
+     * @param key the key, which counts as its UTF-8
+     * @return the generation; empty if this task does not have the key
+     */
+    public Optional<Generation> since(String key) {
+        return sinceAt(SliceKey.of(key));
+    }
+
+    /**
+     * Returns the generation since which this task has had a slice key.
+     *
+     * @param sliceKey a result of {@link SliceKey}
+     * @return as for {@link #since}
+     */
+    public Optional<Generation> sinceAt(long sliceKey) {
+        return holdings.since(sliceKey);
+    }
+
+    /**
+     * Adds a callback for the keys that leave this task. Add it before the server accepts requests. Keys also count as
+     * removed if they may have left and come back unseen: while the watch was broken, when the agent registers anew, or
+     * when the cluster is restored. A split or merge of slices removes no key.
+     *
+     * <p>The task refuses the removed keys from before the call until the callback returns, even if they are back.
+     * Requests that it accepted earlier may still run.
+     *
+     * <p>Callbacks run one at a time, on the thread of the clerk's watch. The clerk gets no updates meanwhile, so
+     * return soon. An exception is logged, and the watch goes on.
+     *
+     * @param callback drops the state of the removed keys
+     */
+    public void onRemoved(Consumer<RemovedKeys> callback) {
+        callbacks.add(Objects.requireNonNull(callback));
     }
 
     /**
@@ -142,14 +192,7 @@ public final class Ownership implements AutoCloseable {
      * @return as for {@link #check(String, boolean)}
      */
     public Optional<Refusal> check(byte[] key, boolean isSpilled) {
-        if (key == null || key.length == 0) {
-            return Optional.of(Refusal.of(400, key == null ? "the request has no key" : "the key is empty"));
-        }
-        if (key.length > KEY_MAX_BYTES) {
-            String text = "the key is " + key.length + " bytes long: at most " + KEY_MAX_BYTES + " are allowed";
-            return Optional.of(Refusal.of(431, text));
-        }
-        return checkAt(SliceKey.of(key), isSpilled);
+        return admit(key, isSpilled).refusal;
     }
 
     /**
@@ -160,19 +203,64 @@ public final class Ownership implements AutoCloseable {
      * @return as for {@link #check(String, boolean)}
      */
     public Optional<Refusal> checkAt(long sliceKey, boolean isSpilled) {
-        Assignment assignment = clerk.latest.get();
+        return admitAt(sliceKey, isSpilled).refusal;
+    }
+
+    /** Stops the load reports. The clerk stays open. Look-ups and callbacks follow the clerk until it closes. */
+    @Override
+    public void close() {
+        thread.interrupt();
+    }
+
+    Admission admit(byte[] key, boolean isSpilled) {
+        if (key == null || key.length == 0) {
+            return Admission.refused(Refusal.of(400, key == null ? "the request has no key" : "the key is empty"));
+        }
+        if (key.length > KEY_MAX_BYTES) {
+            String text = "the key is " + key.length + " bytes long: at most " + KEY_MAX_BYTES + " are allowed";
+            return Admission.refused(Refusal.of(431, text));
+        }
+        return admitAt(SliceKey.of(key), isSpilled);
+    }
+
+    /** Takes the next assignment. The task refuses the removed keys until {@link #announceRemoved} returns. */
+    void advance(Assignment newer) {
+        holdings = holdings.next(newer, this::isSelf);
+    }
+
+    /** Runs the callbacks, and then admits the keys that are back. */
+    void announceRemoved() {
+        if (!holdings.isRemoving) {
+            return;
+        }
+        for (Consumer<RemovedKeys> callback : callbacks) {
+            try {
+                callback.accept(new RemovedKeys(holdings));
+            } catch (Throwable failure) {
+                System.getLogger("mandoline")
+                        .log(ERROR, "An onRemoved callback failed, so this server may keep stale state", failure);
+            }
+        }
+        holdings = holdings.finishRemoving();
+    }
+
+    private Admission admitAt(long sliceKey, boolean isSpilled) {
+        Holdings current = holdings;
+        Assignment assignment = current.assignment;
         if (assignment.isExclusive) {
-            return Optional.of(Refusal.of(500, describeExclusive()));
+            return Admission.refused(Refusal.of(500, describeExclusive()));
         }
         if (assignment == Assignment.NONE) {
-            return Optional.of(Refusal.of(503, "this task has no assignment yet: retry in a moment")
-                    .with(Refusal.GENERATION, assignment.generation.toString())
-                    .with("retry-after", "1"));
+            return askForRetry(assignment, "this task has no assignment yet");
         }
+        Optional<Generation> since = current.since(sliceKey);
         List<Task> owners = assignment.replicas(sliceKey);
-        if (isAmong(owners) || (isSpilled && assignment.spills && isAmong(assignment.tasks()))) {
+        if (since.isEmpty() && isAmong(owners)) {
+            return askForRetry(assignment, "this task is dropping its old state of the key");
+        }
+        if (since.isPresent() || (isSpilled && assignment.spills && isAmong(assignment.tasks()))) {
             load.add(sliceKey);
-            return Optional.empty();
+            return new Admission(Optional.empty(), since);
         }
         String text = "this task does not own the key";
         Refusal refusal = Refusal.of(421, text);
@@ -180,18 +268,22 @@ public final class Ownership implements AutoCloseable {
             String owner = owners.get(0).address();
             refusal = Refusal.of(421, text + "; as far as it knows, " + owner + " does").with(Refusal.OWNER, owner);
         }
-        return Optional.of(refusal.with(Refusal.GENERATION, assignment.generation.toString()));
+        return Admission.refused(refusal.with(Refusal.GENERATION, assignment.generation.toString()));
     }
 
-    /** Stops the load reports. The clerk stays open. */
-    @Override
-    public void close() {
-        thread.interrupt();
+    private static Admission askForRetry(Assignment assignment, String cause) {
+        return Admission.refused(Refusal.of(503, cause + ": retry in a moment")
+                .with(Refusal.GENERATION, assignment.generation.toString())
+                .with("retry-after", "1"));
+    }
+
+    private boolean isSelf(Task task) {
+        return id.equals(idOf.apply(task));
     }
 
     private boolean isAmong(Iterable<Task> tasks) {
         for (Task task : tasks) {
-            if (id.equals(idOf.apply(task))) {
+            if (isSelf(task)) {
                 return true;
             }
         }

@@ -21,6 +21,9 @@ import java.util.function.Function;
  * Otherwise Nagle's algorithm delays each response with a body by about 40 ms.
  */
 public final class OwnershipFilter extends Filter {
+    /** Not an attribute of the exchange, because the JDK shares those among all exchanges of a context. */
+    private static final ThreadLocal<Generation> SINCE = new ThreadLocal<>();
+
     private final Ownership ownership;
     private final Function<HttpExchange, byte[]> key;
 
@@ -51,14 +54,29 @@ public final class OwnershipFilter extends Filter {
         return new OwnershipFilter(ownership, key);
     }
 
+    /**
+     * Returns {@link Ownership#since} for the key of the current request, as of the moment when the filter accepted the
+     * request. Call it in the handler, before you pass work to another thread.
+     *
+     * @return the generation; empty for a spilled request, whose key belongs to another task, and outside of a handler
+     */
+    public static Optional<Generation> since() {
+        return Optional.ofNullable(SINCE.get());
+    }
+
     @Override
     public void doFilter(HttpExchange exchange, Chain chain) throws IOException {
         boolean isSpilled = exchange.getRequestHeaders().containsKey(Ownership.SPILL_HEADER);
-        Optional<Refusal> refusal = ownership.check(key.apply(exchange), isSpilled);
-        if (refusal.isPresent()) {
-            refuse(exchange, refusal.get());
-        } else {
+        Ownership.Admission admission = ownership.admit(key.apply(exchange), isSpilled);
+        if (admission.refusal().isPresent()) {
+            refuse(exchange, admission.refusal().get());
+            return;
+        }
+        SINCE.set(admission.since().orElse(null));
+        try {
             chain.doFilter(exchange);
+        } finally {
+            SINCE.remove();
         }
     }
 
