@@ -9,10 +9,14 @@ import java.time.Duration;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
 import mandoline.Clerk;
+import mandoline.Generation;
 import mandoline.Ownership;
 import mandoline.OwnershipFilter;
 
 class CounterServer {
+    /** A request can still run after its key has left. With since, its count is not found when the key comes back. */
+    record Counter(String key, Generation since) {}
+
     public static void main(String[] args) throws Exception {
         int port = Integer.parseInt(args[0]);
         String address = "127.0.0.1:" + port;
@@ -22,12 +26,16 @@ class CounterServer {
 
         System.setProperty("sun.net.httpserver.nodelay", "true"); // or each response waits 40 ms
         HttpServer server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 1024);
-        var counts = new ConcurrentHashMap<String, Long>();
+        var counts = new ConcurrentHashMap<Counter, Long>();
+        ownership.onRemoved(removed -> counts.keySet().removeIf(counter -> removed.contains(counter.key())));
         server.createContext("/count/", exchange -> {
-            long count = counts.merge(key(exchange), 1L, Long::sum);
+            Generation since = OwnershipFilter.since().orElseThrow(); // The job does not spill.
+            long count = counts.merge(new Counter(key(exchange), since), 1L, Long::sum);
             respond(exchange, count + " at " + address);
         }).getFilters().add(OwnershipFilter.of(ownership, CounterServer::key));
         server.setExecutor(Executors.newCachedThreadPool());
+        // On SIGTERM, requests under way get 5 s to finish. The agent sends SIGKILL after 10 s.
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> server.stop(5)));
         server.start();
     }
 
