@@ -16,6 +16,9 @@ use crate::processes::{free_port, memory_kib};
 /// After this time something hangs. Nothing here takes that long, even if all tests share two slow cores.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
+/// A failed test shows this much of each process's log.
+const LAST_LINES: usize = 25;
+
 /// A process of the binary. Dropping it kills it.
 pub(crate) struct Process {
     child: Child,
@@ -142,6 +145,12 @@ impl Drop for Process {
         // The process may have ended already.
         self.child.kill().ok();
         self.child.wait().ok();
+        if std::thread::panicking() {
+            let log = self.stderr();
+            let lines: Vec<&str> = log.lines().collect();
+            let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
+            eprintln!("--- the last lines of process {}:\n{}", self.id(), last.join("\n"));
+        }
     }
 }
 
