@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each other.
-const EDGES: [(&str, &[&str]); 20] = [
+const EDGES: [(&str, &[&str]); 21] = [
     ("core", &[]),
     ("proxy/http1", &[]),
     ("proxy/http2", &["proxy/http1"]),
@@ -40,6 +40,10 @@ const EDGES: [(&str, &[&str]); 20] = [
     ),
     ("sim", &["core"]),
     ("cli/terminal", &["core", "proto", "proto/input", "distributor"]),
+    (
+        "agent",
+        &["core", "proto", "proto/input", "distributor", "router-lib", "proxy", "cli/terminal"],
+    ),
     ("lab/lookups", &["core", "router-lib", "cli/terminal"]),
     (
         "lab",
@@ -68,6 +72,7 @@ const EDGES: [(&str, &[&str]); 20] = [
             "proxy",
             "sim",
             "cli/terminal",
+            "agent",
             "lab",
             "proxy/identity",
             "proxy/shield",

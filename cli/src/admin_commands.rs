@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use mandoline_core::closest::{closest, suggestion};
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::node_address::NodeAddress;
@@ -15,10 +14,9 @@ use mandoline_input::units::HumanDuration;
 use mandoline_proto::pb;
 use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs};
-use mandoline_terminal::status_output::{self, OutputArgs, job_name};
+use mandoline_terminal::status_output::{self, OutputArgs, job_name, similar_job};
 use serde_json::json;
 use tokio::time::Instant;
-use tonic::{Code, Response};
 
 /// The output format, and the assigners to ask.
 #[derive(Debug, Args)]
@@ -42,7 +40,7 @@ impl AdminArgs {
         job: &JobName,
     ) -> Result<Option<(AssignerClient, pb::JobStatus)>, UserError> {
         let client = self.client()?;
-        let found = job_status(&client, job).await?;
+        let found = client.job_status(job).await?;
         if found.is_none() {
             no_such_job(&client, job).await;
         }
@@ -242,7 +240,7 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
 async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
     let jobs = match &job {
-        Some(job) => match job_status(&client, job).await? {
+        Some(job) => match client.job_status(job).await? {
             Some(status) => vec![status],
             None => return Ok(no_such_job(&client, job).await),
         },
@@ -335,21 +333,6 @@ pub(crate) async fn cluster(command: ClusterCommand) -> Result<ExitCode, UserErr
 /// The command that shows whether a change of the cluster took effect.
 const SHOW_NODES: &str = "mandoline cluster status";
 
-/// Returns a job's status, or `None` if the job does not exist.
-pub(crate) async fn job_status(
-    client: &AssignerClient,
-    job: &JobName,
-) -> Result<Option<pb::JobStatus>, UserError> {
-    // A list would leave out a job that the caller may not read, and not say so.
-    let request = pb::GetJobRequest { name: job.to_string() };
-    let call = async |admin: &mut AdminStub, request| match admin.get_job(request).await {
-        Ok(reply) => Ok(reply.map(Some)),
-        Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
-        Err(status) => Err(status),
-    };
-    client.ask(request, call).await
-}
-
 /// Drains a task, or cancels its drain. Returns the task's job.
 async fn set_phase(
     client: &AssignerClient,
@@ -382,11 +365,6 @@ async fn wait_drained(
         // A person at a terminal notices no shorter delay.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-}
-
-/// Returns the end of a message about an unknown job: the name that was probably meant.
-pub(crate) fn similar_job(job: &str, jobs: &[pb::JobStatus]) -> String {
-    suggestion(closest(job, &jobs.iter().map(job_name).collect::<Vec<_>>()))
 }
 
 /// Prints that the job does not exist, and returns the exit code.

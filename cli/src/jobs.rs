@@ -15,7 +15,7 @@ use mandoline_terminal::text_table::TextTable;
 use mandoline_terminal::{job_file, job_text, status_output};
 use serde_json::{Value, json};
 
-use crate::admin_commands::{AdminArgs, job_status, read, time};
+use crate::admin_commands::{AdminArgs, read, time};
 use crate::planning::{apply_plan, show_plan};
 
 /// Jobs: one for each sharded service
@@ -244,7 +244,7 @@ async fn delete(name: &JobName, force: bool, ask: &AdminArgs) -> Result<ExitCode
     let look = format!("mandoline job get {name}");
     if !client.change(request, &look, AdminStub::delete_job).await?.gone {
         eprintln!("waiting until the leases of its tasks are over");
-        while job_status(&client, name).await?.is_some_and(|status| status.deleting) {
+        while client.job_status(name).await?.is_some_and(|status| status.deleting) {
             tokio::time::sleep(DELETION_POLL).await;
         }
     }

@@ -21,7 +21,6 @@ mod debug_bundle;
 mod top;
 mod hot_keys;
 mod assigner_node;
-mod agent;
 mod distributor;
 mod picker;
 
@@ -94,7 +93,7 @@ enum CliCommand {
     Snapshot(snapshots::SnapshotCommand),
     Assigner(Box<assigner_node::AssignerArgs>),
     Proxy(Box<proxy::ProxyCommand>),
-    Agent(Box<agent::AgentArgs>),
+    Agent(Box<mandoline_agent::AgentArgs>),
     Distributor(Box<distributor::DistributorArgs>),
     Picker(Box<picker::PickerArgs>),
     #[command(subcommand)]
@@ -238,7 +237,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Cluster(command) => Box::pin(admin_commands::cluster(command)).await,
             CliCommand::Assigner(args) => Box::pin(assigner_node::run(*args)).await,
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
-            CliCommand::Agent(args) => Box::pin(agent::run(*args)).await,
+            CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
             CliCommand::Distributor(args) => Box::pin(distributor::run(*args)).await,
             CliCommand::Picker(args) => Box::pin(picker::run(*args)).await,
             CliCommand::Demo(DemoCommand::Task(args)) => mandoline_lab::demo_task::run(*args).await,

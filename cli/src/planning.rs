@@ -17,7 +17,7 @@ use mandoline_terminal::status_output::{
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
-use crate::admin_commands::{AdminArgs, JobArg, job_status, no_such_job, time};
+use crate::admin_commands::{AdminArgs, JobArg, no_such_job, time};
 use crate::moves::move_json;
 
 /// How many moves people see. JSON has up to 1,000.
@@ -86,7 +86,7 @@ pub(crate) async fn show_plan(
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
-    let status = job_status(&client, job).await?;
+    let status = client.job_status(job).await?;
     let is_chance =
         status.as_ref().is_some_and(|it| imbalance(it).is_some() && has_too_few_requests(it));
     let changes = match (status, &change) {

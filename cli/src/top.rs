@@ -11,10 +11,8 @@ use mandoline_input::text::printable;
 use mandoline_proto::pb;
 use mandoline_terminal::assigner_client::{AssignerClient, ClientArgs};
 use mandoline_terminal::shutdown_signal;
-use mandoline_terminal::status_output::{job_name, units};
+use mandoline_terminal::status_output::{job_name, similar_job, units};
 use rustix::termios::tcgetwinsize;
-
-use crate::admin_commands::{job_status, similar_job};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// Switches to the other screen of the terminal, and back to the one before.
@@ -92,7 +90,7 @@ async fn page(client: &AssignerClient, job: Option<&JobName>) -> Result<TopPage,
     let page = TopPage::new(&client.status().await?, job.map(JobName::as_str));
     if let (Err(_), Some(job)) = (&page, job) {
         // This fails with the missing right, if that is why the status lacks the job.
-        job_status(client, job).await?;
+        client.job_status(job).await?;
     }
     page
 }

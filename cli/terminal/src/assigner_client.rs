@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds, read_page};
@@ -89,6 +90,18 @@ impl AssignerClient {
     /// Returns the status of the cluster.
     pub async fn status(&self) -> Result<pb::StatusReply, UserError> {
         self.ask(pb::StatusRequest {}, AdminStub::status).await
+    }
+
+    /// Returns a job's status, or `None` if the job does not exist.
+    pub async fn job_status(&self, job: &JobName) -> Result<Option<pb::JobStatus>, UserError> {
+        // A list would leave out a job that the caller may not read, and not say so.
+        let request = pb::GetJobRequest { name: job.to_string() };
+        let call = async |admin: &mut AdminStub, request| match admin.get_job(request).await {
+            Ok(reply) => Ok(reply.map(Some)),
+            Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
+            Err(status) => Err(status),
+        };
+        self.ask(request, call).await
     }
 
     /// Sends a read request to each assigner in turn until one answers. A refusal is an answer.

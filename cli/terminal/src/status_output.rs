@@ -4,6 +4,7 @@
 //! units per second. Commands and files accept the same forms.
 
 use clap::{Args, ValueEnum};
+use mandoline_core::closest::{closest, suggestion};
 use mandoline_core::load::Load;
 use mandoline_core::pause_flags::PauseId;
 use mandoline_core::slice::Slice;
@@ -484,6 +485,11 @@ fn yes(value: bool) -> String {
 /// Returns the name of a job.
 pub fn job_name(job: &pb::JobStatus) -> &str {
     job.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+/// Returns the end of a message about an unknown job: the name that was probably meant.
+pub fn similar_job(job: &str, jobs: &[pb::JobStatus]) -> String {
+    suggestion(closest(job, &jobs.iter().map(job_name).collect::<Vec<_>>()))
 }
 
 /// Returns a load in units per second.

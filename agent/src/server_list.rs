@@ -16,10 +16,10 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 
-use crate::agent::ip_family::FamilyChooser;
-use crate::agent::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
-use crate::agent::problems::unchanged;
-use crate::agent::server_entry::{ServerEntry, name_from_address};
+use crate::ip_family::FamilyChooser;
+use crate::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
+use crate::problems::unchanged;
+use crate::server_entry::{ServerEntry, name_from_address};
 
 /// The servers. Exactly one of these options is required.
 #[derive(Debug, Args)]

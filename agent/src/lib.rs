@@ -33,12 +33,12 @@ use rustix::process::{Signal, kill_process};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::child::{AgentSignal, Child, find_process, signals};
-use crate::agent::kubernetes::KubernetesArgs;
-use crate::agent::last_answers::wait_for_answers;
-use crate::agent::managed_servers::register_all;
-use crate::agent::registrar::{AgentContext, HealthArgs, MIN_INTERVAL, TaskInfoArgs};
-use crate::agent::server_list::{ServerArgs, ServerSource};
+use crate::child::{AgentSignal, Child, find_process, signals};
+use crate::kubernetes::KubernetesArgs;
+use crate::last_answers::wait_for_answers;
+use crate::managed_servers::register_all;
+use crate::registrar::{AgentContext, HealthArgs, MIN_INTERVAL, TaskInfoArgs};
+use crate::server_list::{ServerArgs, ServerSource};
 
 /// Registers servers that do not use the library as tasks: any HTTP or gRPC server with a health check
 ///
@@ -64,7 +64,7 @@ use crate::agent::server_list::{ServerArgs, ServerSource};
 /// lost.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-pub(crate) struct AgentArgs {
+pub struct AgentArgs {
     /// The job of the servers
     #[arg(long, env = "MANDOLINE_JOB")]
     job: JobName,
@@ -135,7 +135,7 @@ impl AgentArgs {
 }
 
 /// Runs until a signal stops the process, or until the command has ended.
-pub(crate) async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
+pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     args.check_combination()?;
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());

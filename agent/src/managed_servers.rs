@@ -10,16 +10,16 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_terminal::assigner_client::AssignerClient;
+use mandoline_terminal::status_output::similar_job;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin_commands::{job_status, similar_job};
-use crate::agent::problems::{print_once, unchanged};
-use crate::agent::registrar::{AgentContext, exclusive_job_error, keep_registered};
-use crate::agent::server_entry::ServerEntry;
-use crate::agent::server_list::ServerSource;
+use crate::problems::{print_once, unchanged};
+use crate::registrar::{AgentContext, exclusive_job_error, keep_registered};
+use crate::server_entry::ServerEntry;
+use crate::server_list::ServerSource;
 
 /// Registers the servers until `stop` is cancelled or one fails, then drains all. Pods of Kubernetes keep their slices.
 /// Begins with `entries`, and reads the list again at the interval `every`.
@@ -96,7 +96,7 @@ async fn consistency(
     job: &JobName,
     client: &AssignerClient,
 ) -> Result<Option<pb::Consistency>, UserError> {
-    let status = job_status(client, job).await?;
+    let status = client.job_status(job).await?;
     Ok(status.map(|status| status.spec.unwrap_or_default().consistency()))
 }
 
@@ -204,8 +204,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::registrar::LastCheck;
-    use crate::agent::tests::context;
+    use crate::registrar::LastCheck;
+    use crate::tests::context;
 
     #[tokio::test]
     async fn a_server_that_dns_leaves_out_stays_while_it_is_healthy() {

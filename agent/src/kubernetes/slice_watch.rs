@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tower::ServiceExt as _;
 
-use crate::agent::kubernetes::endpoint_slice::EndpointSlice;
+use crate::kubernetes::endpoint_slice::EndpointSlice;
 
 /// The way to the EndpointSlices of a service.
 #[derive(Debug)]

@@ -22,8 +22,8 @@ use mandoline_terminal::server_defaults::{GRACE, Label};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::problems::print_once;
-use crate::agent::server_entry::ServerEntry;
+use crate::problems::print_once;
+use crate::server_entry::ServerEntry;
 
 /// The settings and counters that all servers of an agent share.
 #[derive(Debug)]

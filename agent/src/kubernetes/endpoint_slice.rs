@@ -4,7 +4,7 @@ use mandoline_core::task::Address;
 use mandoline_terminal::server_defaults::Label;
 use serde::Deserialize;
 
-use crate::agent::server_entry::{ServerEntry, name_from_address};
+use crate::server_entry::{ServerEntry, name_from_address};
 
 /// Some of the endpoints of a service. Go writes an empty list as null.
 #[derive(Clone, Debug, Deserialize)]

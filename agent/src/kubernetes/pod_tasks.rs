@@ -9,8 +9,8 @@ use std::time::Duration;
 use mandoline_core::name::TaskName;
 use tokio::time::Instant;
 
-use crate::agent::kubernetes::endpoint_slice::{Pod, PodPhase};
-use crate::agent::server_entry::ServerEntry;
+use crate::kubernetes::endpoint_slice::{Pod, PodPhase};
+use crate::server_entry::ServerEntry;
 
 /// The pods of a service.
 #[derive(Debug, Default)]

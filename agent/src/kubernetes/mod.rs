@@ -17,11 +17,11 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::agent::kubernetes::endpoint_slice::{EndpointSlice, address_of};
-use crate::agent::kubernetes::pod_tasks::PodTasks;
-use crate::agent::kubernetes::slice_watch::{ApiStatus, SliceChange, SliceClient, SliceWatch};
-use crate::agent::problems::{print_once, unchanged};
-use crate::agent::server_entry::ServerEntry;
+use crate::kubernetes::endpoint_slice::{EndpointSlice, address_of};
+use crate::kubernetes::pod_tasks::PodTasks;
+use crate::kubernetes::slice_watch::{ApiStatus, SliceChange, SliceClient, SliceWatch};
+use crate::problems::{print_once, unchanged};
+use crate::server_entry::ServerEntry;
 
 /// Details of `--endpoint-slices`.
 #[derive(Debug, Args)]
