@@ -104,17 +104,36 @@ impl Process {
 
     /// Waits for a line with this beginning, and returns the rest of it.
     pub(crate) fn line(&mut self, begins: &str) -> String {
+        self.wait_for(begins, |line| {
+            Some(line.trim_start().strip_prefix(begins)?.trim().to_owned())
+        })
+    }
+
+    /// Waits for an event of the log whose message has this beginning, and whose fields contain
+    /// these texts. Returns its fields.
+    pub(crate) fn event(&mut self, begins: &str, fields: &[(&str, &str)]) -> Value {
+        self.wait_for(begins, |line| {
+            let found = serde_json::from_str::<Value>(line).ok()?["fields"].take();
+            let has = |(name, text): &(&str, &str)| match &found[name] {
+                Value::String(value) => value.contains(text),
+                other => other.to_string().as_str() == *text,
+            };
+            let is_it = found["message"].as_str()?.starts_with(begins) && fields.iter().all(has);
+            is_it.then_some(found)
+        })
+    }
+
+    fn wait_for<T>(&mut self, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let all = format!("{}\n{}", self.stdout(), self.stderr());
-            let found = all.lines().find_map(|line| line.trim_start().strip_prefix(begins));
-            if let Some(rest) = found {
-                return rest.trim().to_owned();
-            }
             let ended = self.child.try_wait().expect("the child is ours");
+            let all = format!("{}\n{}", self.stdout(), self.stderr());
+            if let Some(found) = all.lines().find_map(&find) {
+                return found;
+            }
             assert!(
                 ended.is_none() && Instant::now() < deadline,
-                "no line {begins:?} ({ended:?}): {all}"
+                "no line {what:?} ({ended:?}): {all}"
             );
             pause();
         }

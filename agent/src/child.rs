@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tracing::warn;
 
 /// The running server.
 #[derive(Debug)]
@@ -69,10 +70,8 @@ impl Child {
         let status = match tokio::time::timeout(within, self.ended()).await {
             Ok(status) => status?,
             Err(_) => {
-                eprintln!(
-                    "{} did not stop within {within:?}, so the agent killed it",
-                    self.program
-                );
+                let program = &self.program;
+                warn!(program, ?within, "Server did not stop within --stop-within; killing it");
                 self.signal(Signal::KILL);
                 self.ended().await?
             }

@@ -3,26 +3,23 @@
 use std::time::Duration;
 
 use mandoline_core::task::Address;
-use mandoline_input::units::HumanDuration;
 use mandoline_proxy::llm::server_load;
 use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 
 /// Returns when the server's metrics page shows no request, or cannot be used, or after `within`.
 pub(crate) async fn wait_for_answers(server: &Address, within: Duration) {
     match timeout(within, until_idle(server)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => eprintln!(
-            "agent: cannot wait for the last answers, since http://{server}/metrics cannot be used: {error}"
-        ),
-        Err(_) => eprintln!(
-            "agent: the server still answers after {}: raise --finish-answers to wait longer",
-            HumanDuration(within)
-        ),
+        Ok(Err(error)) => {
+            warn!(%server, error, "Cannot wait for the last answers: /metrics cannot be used");
+        }
+        Err(_) => warn!(?within, "Server still answers; raise --finish-answers to wait longer"),
     }
 }
 
 async fn until_idle(server: &Address) -> Result<(), String> {
-    let (mut printed, mut failures) = (0, 0);
+    let (mut logged, mut failures) = (0, 0);
     loop {
         let load = server_load::ask(server, None).await;
         match load
@@ -31,8 +28,8 @@ async fn until_idle(server: &Address) -> Result<(), String> {
             Ok(0) => return Ok(()),
             Ok(requests) => {
                 failures = 0;
-                if std::mem::replace(&mut printed, requests) != requests {
-                    eprintln!("agent: waiting for the last answers: {requests}");
+                if std::mem::replace(&mut logged, requests) != requests {
+                    info!(requests, "Waiting for the last answers");
                 }
             }
             Err(error) if failures == RETRIES => return Err(error),

@@ -32,6 +32,7 @@ use mandoline_terminal::shutdown_signal;
 use rustix::process::{Signal, kill_process};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tracing::info;
 
 use crate::child::{AgentSignal, Child, find_process, signals};
 use crate::kubernetes::KubernetesArgs;
@@ -175,7 +176,7 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
             // An error means that it has already ended.
             kill_process(other, Signal::TERM).ok();
         }
-        eprintln!("agent: stopped");
+        info!("Agent stopped");
         return Ok(ExitCode::SUCCESS);
     }
     let told = signals()?;
@@ -210,21 +211,21 @@ async fn run_with_child(
             () = &mut last_requests, if is_drained => return child.stop(ended, within).await,
             status = child.ended(), if ended.is_none() => {
                 let status = status?;
-                eprintln!("agent: the server has ended ({status})");
+                info!(%status, "Server has ended");
                 ended = Some(status);
                 stop.cancel();
             }
             Some(told) = told.recv() => match told {
                 AgentSignal::Forward(signal) => child.signal(signal),
                 AgentSignal::Stop if is_asked => {
-                    eprintln!("agent: second signal: no longer waiting for the drain");
+                    info!("Second signal; skipping the drain");
                     return child.stop(ended, within).await;
                 }
                 AgentSignal::Stop => {
                     is_asked = true;
                     stop.cancel();
                     if ended.is_some() {
-                        eprintln!("agent: waiting for the drain; send the signal again to skip it");
+                        info!("Waiting for the drain; send the signal again to skip it");
                     }
                 }
             }

@@ -15,8 +15,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
 
-use crate::problems::{print_once, unchanged};
+use crate::problems::is_new;
 use crate::registrar::{AgentContext, exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
 use crate::server_list::ServerSource;
@@ -60,33 +61,35 @@ pub(crate) async fn register_all(
     if failure.is_none() && matches!(list, ServerSource::EndpointSlices(_)) {
         // The pods run on. If the sessions break off, the next agent gets each task with its slices. A drain would move
         // them.
-        eprintln!("agent: stopped; the next agent takes the tasks over");
+        info!("Agent stopped; the next agent takes the tasks over");
         std::process::exit(0);
     }
     managed.drain_all().await;
     failure.map_or(Ok(()), Err)
 }
 
-/// Waits until the job exists, and prints the reason once. Fails if the job is exclusive.
+/// Waits until the job exists, and logs the reason once. Fails if the job is exclusive.
 async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
     let AgentContext { job, assigners, connector, .. } = setup;
     let (addresses, connector) = (assigners.clone(), connector.clone());
     let client = AssignerClient { addresses, connector, timeout: ASK_WITHIN };
     let mut said = None;
     loop {
-        let waits_for = match consistency(job, &client).await {
+        let why = match consistency(job, &client).await {
             Ok(Some(pb::Consistency::Exclusive)) => return Err(exclusive_job_error(job)),
             Ok(Some(_)) => return Ok(()),
             Ok(None) => {
                 let jobs = client.status().await.unwrap_or_default().jobs;
                 let meant = similar_job(job.as_str(), &jobs);
                 format!(
-                    "there is no job {job} yet; the agent waits for it{meant}\n  try: echo 'name: {job}' | mandoline job apply -"
+                    "there is no job {job} yet{meant}; try: echo 'name: {job}' | mandoline job apply -"
                 )
             }
-            Err(failure) => format!("{failure}\n  the agent keeps trying"),
+            Err(failure) => failure.line(),
         };
-        print_once(&mut said, waits_for);
+        if is_new(&mut said, &why) {
+            warn!(%job, why, "Agent waits for its job");
+        }
         tokio::time::sleep(RETRY_EVERY).await;
     }
 }
@@ -109,7 +112,7 @@ struct ManagedServers {
     servers: BTreeMap<TaskName, ManagedServer>,
     /// Servers that are being drained.
     leaving: BTreeMap<TaskName, JoinHandle<()>>,
-    /// The last printed error of the list.
+    /// The last logged error of the list.
     last_error: Option<String>,
 }
 
@@ -125,7 +128,7 @@ impl ManagedServers {
     /// takes no task down.
     fn update(&mut self, read: Result<Option<Vec<ServerEntry>>, String>) {
         let checked = read.and_then(|entries| {
-            self.setup.check(entries.iter().flatten()).map_err(unchanged)?;
+            self.setup.check(entries.iter().flatten()).map_err(|failure| failure.line())?;
             Ok(entries)
         });
         match checked {
@@ -134,7 +137,10 @@ impl ManagedServers {
                 self.last_error = None;
                 self.reconcile(entries);
             }
-            Err(problem) => print_once(&mut self.last_error, problem),
+            Err(problem) if is_new(&mut self.last_error, &problem) => {
+                warn!(problem, "Cannot use the list of servers; the tasks stay as they were");
+            }
+            Err(_) => {}
         }
     }
 

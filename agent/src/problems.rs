@@ -1,16 +1,6 @@
-//! Messages about problems that the agent survives.
+//! Problems that the agent survives. They often last, so each is logged once.
 
-use mandoline_core::user_error::UserError;
-
-/// Returns the message for a list that cannot be applied.
-pub(crate) fn unchanged(failure: UserError) -> String {
-    format!("{failure}\n  the tasks stay as they were")
-}
-
-/// Prints a problem, unless it is the last one that was printed.
-pub(crate) fn print_once(last: &mut Option<String>, problem: String) {
-    if last.as_ref() != Some(&problem) {
-        eprintln!("{problem}");
-        *last = Some(problem);
-    }
+/// Remembers a problem, and returns true unless it is the last one that was logged.
+pub(crate) fn is_new(last: &mut Option<String>, problem: &str) -> bool {
+    last.replace(problem.to_owned()).as_deref() != Some(problem)
 }

@@ -21,8 +21,8 @@ use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 use mandoline_terminal::server_defaults::{GRACE, Label};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
 
-use crate::problems::print_once;
 use crate::server_entry::ServerEntry;
 
 /// The settings and counters that all servers of an agent share.
@@ -114,7 +114,7 @@ impl AgentContext {
     fn start(&self, entry: &ServerEntry) -> Result<Slicelet, UserError> {
         let address = self.advertise.as_ref().unwrap_or(&entry.address);
         let capacity = entry.capacity().unwrap_or_else(|error| {
-            eprintln!("agent: task {} gets the agent's --capacity, since {error}", entry.name);
+            warn!(task = %entry.name, error, "Task gets the agent's --capacity");
             None
         });
         let mut builder =
@@ -195,7 +195,7 @@ pub(crate) async fn keep_registered(
             outcome = checked => keeper.handle_check(outcome).await?,
         }
     }
-    keeper.drain("leaving").await;
+    keeper.drain("it is stopped or no longer listed").await;
     Ok(())
 }
 
@@ -207,9 +207,9 @@ struct Registrar {
     slicelet: Option<Slicelet>,
     /// The server stays registered although it is not healthy.
     is_kept_unhealthy: bool,
-    /// The last printed messages, so that the agent prints each only once.
+    /// The last logged results, so that the agent logs each only once.
     last_health: Option<String>,
-    last_session: Option<String>,
+    last_session: Option<Result<(), String>>,
     began: Instant,
     was_healthy: bool,
 }
@@ -220,11 +220,10 @@ impl Registrar {
         let healthy = self.health.record(outcome.is_ok());
         let problem = outcome.as_ref().err();
         if let Some(why) = problem.filter(|why| self.last_health.as_ref() != Some(*why)) {
-            let then = match self.slicelet {
-                Some(_) => "may lose its slices",
-                None => "gets no slices yet",
-            };
-            eprintln!("task {task} is not healthy and {then}: {why}");
+            match self.slicelet {
+                Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
+                None => info!(%task, why, "Health check failed; the task gets no slices yet"),
+            }
         }
         self.last_health = problem.cloned();
         self.was_healthy |= healthy;
@@ -234,17 +233,15 @@ impl Registrar {
             (true, false) => {
                 self.slicelet = Some(self.setup.start(&self.entry)?);
                 self.setup.serving().insert(task.clone(), last);
-                eprintln!("task {task} is healthy: registering {address}");
+                info!(%task, %address, "Server is healthy; registering it");
             }
             // A server that passes its checks again is about to be healthy.
             (false, true) if outcome.is_err() && self.setup.may_leave() => {
-                self.drain("not healthy").await;
+                self.drain("it is not healthy").await;
             }
             (false, true) if !self.is_kept_unhealthy => {
                 self.is_kept_unhealthy = true;
-                eprintln!(
-                    "task {task} stays registered though it is not healthy: no other server is healthy"
-                );
+                warn!(%task, "Task stays registered, because no other server is healthy");
             }
             _ => {}
         }
@@ -270,7 +267,7 @@ impl Registrar {
         Ok(())
     }
 
-    /// Prints a change of the registration once. If the job has become exclusive, it fails, and the agent ends.
+    /// Logs a change of the registration once. If the job has become exclusive, it fails, and the agent ends.
     fn check_session(&mut self) -> Result<(), UserError> {
         let Some(slicelet) = &self.slicelet else {
             self.last_session = None;
@@ -279,8 +276,14 @@ impl Registrar {
         if slicelet.assignment().is_exclusive() {
             return Err(exclusive_job_error(&self.setup.job));
         }
-        if let Some(state) = describe_session(&slicelet.state(), Instant::now()) {
-            print_once(&mut self.last_session, format!("task {} {state}", self.entry.name));
+        let task = &self.entry.name;
+        if let Some(status) = session_status(&slicelet.state(), Instant::now())
+            && self.last_session.replace(status.clone()).as_ref() != Some(&status)
+        {
+            match status {
+                Ok(()) => info!(%task, "Task is registered"),
+                Err(why) => warn!(%task, why, "Task is not registered, and keeps trying"),
+            }
         }
         Ok(())
     }
@@ -289,14 +292,14 @@ impl Registrar {
         let Some(slicelet) = self.slicelet.take() else { return };
         let task = &self.entry.name;
         self.setup.serving().remove(task);
-        eprintln!("task {task} is {why}: moving its slices to other tasks");
+        info!(%task, why, "Task is leaving; moving its slices to other tasks");
         match slicelet.shutdown().await {
-            Shutdown::Drained => eprintln!("task {task} is drained"),
-            Shutdown::GraceOver { slices } => {
-                eprintln!(
-                    "task {task} left {slices} slices: there is no other task, or none took them over within --grace"
-                );
-            }
+            Shutdown::Drained => info!(%task, "Task is drained"),
+            Shutdown::GraceOver { slices } => warn!(
+                %task,
+                slices,
+                "Task left slices behind: there is no other task, or none took them within --grace"
+            ),
         }
         self.last_session = None;
     }
@@ -307,13 +310,13 @@ pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a task may be without an assigner before the agent says so. Most starts and elections are over by then.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
-/// Says whether a task is registered, unless that may change in a moment.
-fn describe_session(state: &State, now: Instant) -> Option<String> {
+/// Returns whether a task is registered, or why not. `None` if that may change in a moment.
+fn session_status(state: &State, now: Instant) -> Option<Result<(), String>> {
     match state {
         State::Alone { since, why } if now.duration_since(*since) >= WARN_AFTER => {
-            Some(format!("is not registered, and keeps trying: {why}"))
+            Some(Err(why.to_string()))
         }
-        State::Attached { .. } => Some("is registered".to_owned()),
+        State::Attached { .. } => Some(Ok(())),
         State::Alone { .. } | State::Stopped => None,
     }
 }
@@ -339,8 +342,8 @@ mod tests {
     fn a_task_that_has_just_started_is_not_reported_as_a_problem() {
         let since = Instant::now();
         let state = State::Alone { since, why: SessionProblem::Starting };
-        assert_eq!(describe_session(&state, since + WARN_AFTER / 2), None);
-        let line = describe_session(&state, since + WARN_AFTER).unwrap();
-        assert_eq!(line, "is not registered, and keeps trying: no assigner has answered yet");
+        assert_eq!(session_status(&state, since + WARN_AFTER / 2), None);
+        let status = session_status(&state, since + WARN_AFTER).unwrap();
+        assert_eq!(status.unwrap_err(), "no assigner has answered yet");
     }
 }

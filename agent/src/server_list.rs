@@ -18,7 +18,6 @@ use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 
 use crate::ip_family::FamilyChooser;
 use crate::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
-use crate::problems::unchanged;
 use crate::server_entry::{ServerEntry, name_from_address};
 
 /// The servers. Exactly one of these options is required.
@@ -164,7 +163,7 @@ impl ServerSource {
     pub(crate) async fn poll(&mut self) -> Result<Option<Vec<ServerEntry>>, String> {
         match self {
             Self::Fixed => std::future::pending().await,
-            Self::File(watched) => watched.poll().map_err(unchanged),
+            Self::File(watched) => watched.poll().map_err(|failure| failure.line()),
             Self::Dns(resolved) => resolved.poll().await.map(Some),
             Self::EndpointSlices(pods) => Ok(Some(pods.poll().await)),
         }
@@ -217,7 +216,7 @@ impl DnsServers {
             Ok(_) => "the name has no address".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(format!("cannot resolve {}, trying again: {why}", self.name))
+        Err(format!("cannot resolve {}: {why}", self.name))
     }
 
     fn update(&mut self, found: &[SocketAddr]) -> Vec<SocketAddr> {

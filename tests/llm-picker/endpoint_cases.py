@@ -152,7 +152,7 @@ def m3(c: Cluster) -> str:
     # The last line is never healthy. It shows that the agent has read the file.
     unused = f"unused=127.0.0.1:{c.free_port()}"
     c.write_list("chat", [*reversed(lines[1:]), "# a comment", f"{lines[0]} rack=1 zone=a", unused])
-    until("the agent has read the file", lambda: "task unused is not healthy" in c.log("agent-chat"))
+    until("the agent has read the file", lambda: '"task":"unused"' in c.log("agent-chat"))
     assert (c.gateways["a"].places(), c.log("agent-chat").count("is leaving")) == (before, left)
     return "lines and labels in another order move no session; a new zone registers its server again, and no request fails"
 

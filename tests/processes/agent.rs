@@ -87,6 +87,8 @@ impl Drop for Plain {
     }
 }
 
+const UNUSABLE_LIST: &str = "Cannot use the list of servers; the tasks stay as they were";
+
 /// The path whose requests cost fifty times as much as others.
 pub(crate) const COSTLY: &str = "/kv/costly";
 
@@ -179,13 +181,13 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     let callers = Callers::start(proxy.address, 60);
     a.well.store(false, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["b"]).await;
-    agent.line("task a is drained");
+    agent.event("Task is drained", &[("task", "a")]);
     let outcomes = callers.stop().await;
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
     // The last server stays even if it reports a problem. A wrong health check is likelier than a failure of all
     // servers.
     b.well.store(false, Ordering::Relaxed);
-    agent.line("task b stays registered though it is not healthy");
+    agent.event("Task stays registered", &[("task", "b")]);
     a.well.store(true, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["a"]).await;
     b.well.store(true, Ordering::Relaxed);
@@ -195,7 +197,7 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     [&a, &b].iter().for_each(|server| server.well.store(false, Ordering::Relaxed));
     until("both to be kept", || {
         let said = agent.stderr();
-        (said.matches("stays registered though it is not healthy").count() == 3).then_some(())
+        (said.matches("Task stays registered").count() == 3).then_some(())
     });
     answered_by(&cluster, &proxy, &["a", "b"]).await;
     [&a, &b].iter().for_each(|server| server.well.store(true, Ordering::Relaxed));
@@ -212,7 +214,7 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
     let left = cluster.status(0).await.unwrap().jobs.remove(0);
     assert_eq!(left.tasks.len(), 0, "both have left before it ended: {left:?}");
-    assert!(agent.stderr().contains("agent: stopped"), "{}", agent.stderr());
+    assert!(agent.stderr().contains("Agent stopped"), "{}", agent.stderr());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,17 +235,14 @@ async fn a_file_of_tasks_is_followed() {
     answered_by(&cluster, &proxy, &["a", "c"]).await;
     // An invalid file changes nothing, and the log names the line.
     write(format!("{a}\n{c}\nd 10.0.0.1:9\n"));
-    let line = agent.line(&format!("error: {}:3:", path.display()));
-    assert!(line.contains("expected NAME=HOST:PORT"), "{line}");
-    agent.line("the tasks stay as they were");
+    let place = format!("{}:3:", path.display());
+    agent.event(UNUSABLE_LIST, &[("problem", &place), ("problem", "expected NAME=HOST:PORT")]);
     answered_by(&cluster, &proxy, &["a", "c"]).await;
     // The same holds for a valid line that cannot be a task.
     write(format!("{a}\n{c}\n{b} zone={}\n", "x".repeat(200)));
-    agent.line("error: task b cannot be registered");
-    agent.line("the tasks stay as they were");
+    agent.event(UNUSABLE_LIST, &[("problem", "task b cannot be registered")]);
     answered_by(&cluster, &proxy, &["a", "c"]).await;
     write(format!("{a}\n{c}\nd 10.0.0.1:9\n"));
-    agent.line("the tasks stay as they were");
 
     let bad = run(&["agent", "--job", "kv", "--file", path.to_str().unwrap()]);
     assert_eq!(bad.status.code(), Some(2), "{}", text(&bad.stderr));
@@ -283,14 +282,14 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
     assert_eq!(first.ended(), Some(0), "{}", first.stderr());
     let said = first.stderr();
     let at = |line: &str| said.find(line).unwrap_or_else(|| panic!("no {line:?}: {said}"));
-    assert!(at("task first is drained") < at("distributor: stopped"), "{said}");
+    assert!(at("Task is drained") < at("distributor: stopped"), "{said}");
     cluster.served("kv", 1, PATIENCE).await.unwrap();
 
     let server = std::fs::read_to_string(&pid).unwrap().trim().parse().unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(server).unwrap(), Signal::KILL)
         .unwrap();
     assert_eq!(second.ended(), Some(128 + 9), "{}", second.stderr());
-    assert!(second.stderr().contains("the server has ended"), "{}", second.stderr());
+    assert!(second.stderr().contains("Server has ended"), "{}", second.stderr());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -308,18 +307,18 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
         std::fs::read_to_string(&pid).ok()?.strip_suffix('\n')?.parse().ok()
     });
     // An agent that has not heard of its slices has nothing to drain. It follows the job longer than a new proxy does.
-    agent.line("task a is registered");
+    agent.event("Task is registered", &[("task", "a")]);
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a"]).await;
     cluster.kill_nodes();
     rustix::process::kill_process(rustix::process::Pid::from_raw(child).unwrap(), Signal::KILL)
         .unwrap();
-    agent.line("agent: the server has ended");
+    agent.event("Server has ended", &[]);
     // Without another task for its slices, the drain would last for the whole grace period.
     agent.signal(Signal::TERM);
-    agent.line("agent: waiting for the drain; send the signal again");
+    agent.event("Waiting for the drain; send the signal again", &[]);
     agent.signal(Signal::TERM);
-    agent.line("agent: second signal");
+    agent.event("Second signal", &[]);
     assert_eq!(agent.ended(), Some(128 + 9), "{}", agent.stderr());
 }
 
@@ -400,7 +399,7 @@ async fn what_cannot_be_is_said() {
     let url = format!("http://{}", server.address);
     // The job does not exist yet.
     let mut early = agent(&cluster, &["--for", &url, "--name", "a"]);
-    early.line("there is no job kv yet; the agent waits for it");
+    early.event("Agent waits for its job", &[("why", "there is no job kv yet")]);
     cluster.apply(&kv(), PATIENCE).await.unwrap();
     cluster.served("kv", 1, PATIENCE).await.unwrap();
 
@@ -408,8 +407,7 @@ async fn what_cannot_be_is_said() {
     let other = Plain::start("b", ANY).await;
     let url_b = format!("http://{}", other.address);
     let mut second = agent(&cluster, &["--for", &url_b, "--name", "a"]);
-    let line = second.line("task a is not registered, and keeps trying:");
-    assert!(!line.is_empty());
+    second.event("Task is not registered, and keeps trying", &[("why", "task a is running")]);
 
     // The health check never succeeds.
     let args = ["--for", &url_b, "--health", "/livez", "--healthy-within", "500ms"];
@@ -421,7 +419,7 @@ async fn what_cannot_be_is_said() {
 
     // The name does not resolve.
     let mut nowhere = agent(&cluster, &["--dns", "nobody.invalid:9000"]);
-    nowhere.line("cannot resolve nobody.invalid:9000, trying again:");
+    nowhere.event(UNUSABLE_LIST, &[("problem", "cannot resolve nobody.invalid:9000")]);
     nowhere.signal(Signal::TERM);
     assert_eq!(nowhere.ended(), Some(0), "{}", nowhere.stderr());
 
@@ -457,7 +455,7 @@ async fn a_dns_name_is_a_task_for_each_address() {
     let server = Plain::start("a", ANY).await;
     let name = format!("localhost:{}", server.address.port());
     let mut agent = agent(&cluster, &["--dns", &name]);
-    agent.line(&format!("task 127.0.0.1-{} is registered", server.address.port()));
+    agent.event("Task is registered", &[("task", &format!("127.0.0.1-{}", server.address.port()))]);
     cluster.served("kv", 1, PATIENCE).await.unwrap();
 }
 

@@ -102,24 +102,23 @@ async fn the_pods_of_a_service_are_tasks() {
     std::fs::write(account.join("token"), kubernetes.kubectl(&["create", "token", "agent"], ""))
         .unwrap();
     let mut agent = kubernetes.agent(&cluster, "default/kv", &health);
-    agent.line("error: service default/kv: the API server answers 403 Forbidden: endpointslices.discovery.k8s.io");
-    let advice = agent.line("try: in the service's namespace, bind a role with this rule to the agent's service account:");
+    let forbidden = "the API server answers 403 Forbidden: endpointslices.discovery.k8s.io";
+    let event = agent.event("Cannot follow the service", &[("problem", forbidden)]);
+    let (_, advice) = event["problem"].as_str().unwrap().split_once("service account: ").unwrap();
     let role = format!(
         "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {{name: agent}}\nrules:\n- {advice}"
     );
     kubernetes.kubectl(&["apply", "-f", "-"], &role);
     let bind = ["create", "rolebinding", "agent", "--role=agent", "--serviceaccount=default:agent"];
     kubernetes.kubectl(&bind, "");
-    agent.line(
-        "service default/kv: it does not exist, or has no EndpointSlices; the agent waits for them",
-    );
+    agent.event("Not all pods", &[("problem", "it does not exist, or has no EndpointSlices")]);
 
     kubernetes.set_pods(&[("kv-0", false), ("kv-1", false), ("kv-2", false)]);
     cluster.served("kv", 3, PATIENCE).await.unwrap();
     // A new label changes nothing. The agent sees it before the pod that terminates.
     kubernetes.kubectl(&["label", "endpointslice", "kv-1", "colour=blue"], "");
     kubernetes.set_pods(&[("kv-0", true), ("kv-1", false), ("kv-2", false)]);
-    agent.line("task kv-0 is drained");
+    agent.event("Task is drained", &[("task", "kv-0")]);
     assert_eq!(agent.stderr().matches("is leaving").count(), 1, "{}", agent.stderr());
 
     // Another agent takes over, and each pod keeps its keys.
@@ -132,13 +131,11 @@ async fn the_pods_of_a_service_are_tasks() {
     let before = owners();
     assert!(before.values().all(|owner| owner != "kv-0"), "{before:?}");
     let mut next = kubernetes.agent(&cluster, "default/kv", &health);
-    next.line(
-        "task kv-1 is not registered, and keeps trying: task kv-1 is running at 192.0.2.2:9000",
-    );
+    next.event("Task is not registered", &[("why", "task kv-1 is running at 192.0.2.2:9000")]);
     agent.signal(Signal::TERM);
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
-    next.line("task kv-1 is registered");
-    next.line("task kv-2 is registered");
+    next.event("Task is registered", &[("task", "kv-1")]);
+    next.event("Task is registered", &[("task", "kv-2")]);
     // A new session gets its slices one generation after it registers.
     let is_taken_over = |known: &Option<Arc<Assignment>>| {
         let Some(known) = known else { return false };

@@ -16,11 +16,12 @@ use clap::Args;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use tokio::time::{Instant, sleep, sleep_until};
+use tracing::warn;
 
 use crate::kubernetes::endpoint_slice::{EndpointSlice, address_of};
 use crate::kubernetes::pod_tasks::PodTasks;
 use crate::kubernetes::slice_watch::{ApiStatus, SliceChange, SliceClient, SliceWatch};
-use crate::problems::{print_once, unchanged};
+use crate::problems::is_new;
 use crate::server_entry::ServerEntry;
 
 /// Details of `--endpoint-slices`.
@@ -110,9 +111,10 @@ impl ServicePods {
         let tasks = self.tasks.update(Instant::now(), pods, problems.is_empty());
         let problem = problems.into_iter().find_map(Result::err);
         match problem.or_else(|| self.reason_to_wait(tasks.is_empty())) {
-            Some(notice) => {
-                print_once(&mut self.last_notice, format!("service {}: {notice}", self.service));
+            Some(problem) if is_new(&mut self.last_notice, &problem) => {
+                warn!(service = %self.service, problem, "Not all pods of the service can be tasks");
             }
+            Some(_) => {}
             None => self.last_notice = None,
         }
         tasks
@@ -156,7 +158,7 @@ impl ServicePods {
         let ServiceName { namespace, .. } = &self.service;
         match (self.slices.is_empty(), is_idle) {
             (true, _) => Some(format!(
-                "it does not exist, or has no EndpointSlices; the agent waits for them\n  try: kubectl get services --namespace {namespace}"
+                "it does not exist, or has no EndpointSlices; the agent waits for them; try: kubectl get services --namespace {namespace}"
             )),
             (false, true) => Some("no pod is ready; the agent waits for one".to_owned()),
             (false, false) => None,
@@ -202,15 +204,15 @@ impl Retries {
         self.began = Instant::now();
     }
 
-    /// Prints why a connection ended, once until one lasts.
+    /// Logs why a connection ended, once until one lasts.
     fn report(&mut self, problem: UserError) {
         if self.has_lasted() {
             self.last_problem = None;
         }
-        print_once(
-            &mut self.last_problem,
-            format!("{}, and the agent tries again", unchanged(problem)),
-        );
+        let problem = problem.line();
+        if is_new(&mut self.last_problem, &problem) {
+            warn!(problem, "Cannot follow the service; the tasks stay, and the agent tries again");
+        }
     }
 }
 

@@ -104,12 +104,7 @@ async fn changes_arrive_as_the_server_reports_them() {
     for expected in [&["kv-0"][..], &["kv-0", "kv-1"], &["kv-1"], &["kv-1"]] {
         assert_eq!(names(&pods.poll().await), expected);
     }
-    assert!(
-        pods.last_notice
-            .take()
-            .unwrap()
-            .contains("service default/kv: pod without a name has no address")
-    );
+    assert!(pods.last_notice.take().unwrap().contains("pod without a name has no address"));
     assert_eq!(names(&pods.poll().await), ["kv-1"]);
     assert_eq!(pods.retries.last_problem, None);
 }
@@ -130,10 +125,7 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
             Answer::Close(403, String::new()),
             "{apiGroups: [discovery.k8s.io], resources: [endpointslices]",
         ),
-        (
-            Answer::Close(401, "<html>".to_owned()),
-            "401 Unauthorized: \n  try: write a valid token to",
-        ),
+        (Answer::Close(401, "<html>".to_owned()), "401 Unauthorized: ; write a valid token to"),
     ];
     let check = async |(bad, says): (Answer, &str)| {
         let (one, two) = (slice("x", &json!([pod(0)])), slice("x", &json!([pod(0), pod(1)])));
@@ -145,8 +137,7 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
             tasks = pods.poll().await;
         }
         let said = pods.retries.last_problem.take().unwrap();
-        assert!(said.starts_with("error: service default/kv: ") && said.contains(says), "{said}");
-        assert!(said.ends_with("the tasks stay as they were, and the agent tries again"), "{said}");
+        assert!(said.starts_with("service default/kv: ") && said.contains(says), "{said}");
     };
     futures_util::future::join_all(cases.map(check)).await;
 }
@@ -162,5 +153,5 @@ async fn a_service_may_have_no_slice_or_a_thousand_pods() {
     assert_eq!(pods.poll().await.len(), 1_000);
     let (mut pods, _account) = follow([list(&[]), Answer::KeepOpen(Vec::new())]).await;
     assert!(pods.poll().await.is_empty());
-    assert!(pods.last_notice.unwrap().starts_with("service default/kv: it does not exist"));
+    assert!(pods.last_notice.unwrap().starts_with("it does not exist"));
 }

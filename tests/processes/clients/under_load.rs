@@ -23,7 +23,7 @@ impl Task {
         let checks = ["--health", "/livez", "--every", "200ms", "--assigners", &nodes.list];
         let stop = ["--then-stop", &server.id().to_string()];
         let mut agent = Process::start(&[&task[..], &checks, &stop].concat());
-        agent.line(&format!("task {name} is registered"));
+        agent.event("Task is registered", &[("task", &name)]);
         until("the task to have slices", || nodes.has_slices(&name).then_some(()));
         Self { agent, server }
     }

@@ -102,6 +102,6 @@ fn start_an_assigner_and_an_agent(version: &str, operators: &str) {
             .concat(),
     );
     for task in ["kv-0", "kv-1", "kv-2"] {
-        agent.line(&format!("task {task} is registered"));
+        agent.event("Task is registered", &[("task", task)]);
     }
 }
