@@ -34,6 +34,7 @@ pub mod identity;
 pub mod tables;
 pub mod active_config;
 mod script;
+pub mod tunnel;
 mod workers;
 pub mod stages;
 pub mod explain;
