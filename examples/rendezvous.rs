@@ -1,8 +1,7 @@
 //! A meeting point: publishers and subscribers of a topic meet in the memory of its owner, through any task.
 //!
 //! A message takes one hop to the owner and one to each listener, and no database lists the listeners. When a topic
-//! moves
-//! to another task, its listeners have to reconnect. They miss the messages in between, since no task stores any.
+//! moves to another task, its listeners have to reconnect. They miss the messages in between, since no task stores any.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
@@ -104,11 +103,11 @@ async fn join(
     upgrade.on_upgrade(move |socket| meet(socket, said, guard))
 }
 
-/// Sends messages to one listener while this task owns the topic.
+/// Sends messages to one listener until the topic leaves this task.
 async fn meet(mut socket: WebSocket, mut said: broadcast::Receiver<String>, guard: Arc<Guard>) {
     loop {
         let sent = tokio::select! {
-            () = guard.lost() => break,
+            () = guard.leaving() => break,
             said = said.recv() => match said {
                 Ok(said) => socket.send(Message::Text(said.into())).await,
                 Err(_) => break, // it was too slow

@@ -141,7 +141,8 @@ fn close_reason(word: u64) -> Option<CloseReason> {
 /// The gate of a slice, and its gates from before a split or merge while they still have guards.
 ///
 /// A guard of an older gate may belong to any of the slices after a split. A release therefore waits for all of them,
-/// and a loss revokes all of them. At worst a release takes a little longer, or a guard is revoked without need.
+/// and a loss revokes all of them. At worst a release takes a little longer, or a guard is revoked without need. A
+/// guard that looks at its key changes to the gate of its own slice.
 #[derive(Debug)]
 pub(crate) struct Gates {
     own: Arc<Gate>,

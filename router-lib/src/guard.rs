@@ -1,10 +1,12 @@
 //! Guards: the proof that this task owns a key while it works on a request.
 //!
 //! A guard does not hold the slice: when the lease ends, the slice is lost despite all guards. A regular hand-off does
-//! wait for the guards, so keep them only as long as the work takes.
+//! wait for the guards, so keep them only as long as the work takes. Work without an end, such as a socket, waits for
+//! [`Guard::leaving`] and then drops its guard.
 
 use std::fmt;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::generation::Generation;
@@ -17,6 +19,7 @@ use crate::counters::CostError;
 use crate::gate::{CloseReason, Gate};
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::OwnershipView;
+use crate::sync::lock;
 
 /// The longest timer before the next look at the clock. The clock counts suspend, and timers do not.
 const MAX_TIMER: Duration = Duration::from_millis(500);
@@ -25,12 +28,20 @@ const MAX_TIMER: Duration = Duration::from_millis(500);
 #[must_use = "the key is owned only as long as the guard is held"]
 pub struct Guard {
     owned: Arc<OwnedSlices>,
-    // None in an affinity job: nothing waits for guards there.
-    gate: Option<Arc<Gate>>,
+    hold: Mutex<GuardHold>,
     key: SliceKey,
     session: SessionId,
     since: Generation,
     token: Generation,
+}
+
+/// What ties a guard to its key. It follows the splits and merges of the key's slice.
+enum GuardHold {
+    /// In an exclusive job: the gate that counts the guard.
+    Gate(Arc<Gate>),
+    /// In an affinity job, where nothing waits for guards: the newest generation in which the key
+    /// was found to be owned. A merge raises the slice's `since`, but not beyond that generation.
+    Checked(Generation),
 }
 
 /// The reason why there is no guard.
@@ -91,7 +102,7 @@ impl Guard {
                 Ok(()) => {
                     let guard = Self {
                         owned: Arc::clone(owned),
-                        gate: Some(Arc::clone(gate)),
+                        hold: Mutex::new(GuardHold::Gate(Arc::clone(gate))),
                         key,
                         session: holdings.lease_end.session,
                         since: holding.since,
@@ -133,36 +144,81 @@ impl Guard {
         };
         view.count(view.index_of(key), key, thousandths);
         let (session, since, token) = (own.session, own.since, assigned.token);
-        Ok(Self { owned: Arc::clone(owned), gate: None, key, session, since, token })
+        let hold = Mutex::new(GuardHold::Checked(view.assignment().generation));
+        Ok(Self { owned: Arc::clone(owned), hold, key, session, since, token })
     }
 
     /// Returns true if the key is still owned, without a break since the guard was taken. Check it before you answer.
     /// After the first `false` it never returns `true` again.
     pub fn still_owned(&self) -> bool {
-        if self.gate.as_ref().is_some_and(|gate| gate.is_revoked()) {
-            return false;
-        }
+        let mut hold = lock(&self.hold);
         let view = self.owned.view();
         if view.session != Some(self.session) {
             return false;
         }
-        match (view.holding(self.key), &self.gate) {
-            (Some((lease_end, holding)), Some(_)) => {
-                holding.since == self.since && lease_end.may_serve(holding.limit())
+        match (view.holding(self.key), &mut *hold) {
+            (Some((lease_end, holding)), GuardHold::Gate(gate)) => {
+                let is_held = !gate.is_revoked() && holding.since == self.since;
+                if is_held {
+                    self.follow(gate, holding.gates.own());
+                }
+                is_held && lease_end.may_serve(holding.limit())
             }
-            (None, None) => {
+            (None, GuardHold::Checked(checked)) => {
                 let (_, assigned) = view.assignment().get(self.key);
-                assigned.replicas.of(self.session).is_some_and(|own| own.since == self.since)
+                let own = assigned.replicas.of(self.session);
+                let is_held = own.is_some_and(|own| own.since <= *checked);
+                if is_held {
+                    *checked = view.assignment().generation;
+                }
+                is_held
             }
             _ => false,
         }
     }
 
-    /// Waits until the key is no longer owned, possibly for ever.
+    /// Changes to the gate of the key's present slice. A gate from before a split delays the
+    /// release of both halves.
+    fn follow(&self, gate: &mut Arc<Gate>, present: &Arc<Gate>) {
+        if Arc::ptr_eq(gate, present) {
+            return;
+        }
+        let is_drained = match present.enter() {
+            Ok(()) => std::mem::replace(gate, Arc::clone(present)).leave(),
+            Err(refused) => refused.wake,
+        };
+        if is_drained {
+            self.owned.drained.notify_one();
+        }
+    }
+
+    /// Returns true if the key's slice is being released, or if the key is no longer owned. A release
+    /// can be aborted, so this may become false again.
+    pub fn is_leaving(&self) -> bool {
+        let is_released = |view: &OwnershipView| {
+            view.holding(self.key).is_some_and(|(_, holding)| holding.release.is_some())
+        };
+        !self.still_owned() || is_released(&self.owned.view())
+    }
+
+    /// Waits until the key is leaving, possibly for ever. Then end the work and drop the guard: no
+    /// task serves the slice while its release waits for a guard.
+    pub async fn leaving(&self) {
+        loop {
+            // The end of a lease publishes a view, too. So thousands of sockets need no timers.
+            let changed = self.owned.changed.notified();
+            if self.is_leaving() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until the key is no longer owned, possibly for ever. A release waits for the guard
+    /// before that, for up to a lease: see [`Guard::leaving`].
     pub async fn lost(&self) {
         loop {
-            let changed = self.owned.changed.notified();
-            let mut changed = std::pin::pin!(changed);
+            let mut changed = pin!(self.owned.changed.notified());
             changed.as_mut().enable();
             if !self.still_owned() {
                 return;
@@ -203,7 +259,8 @@ fn owned_elsewhere(view: &OwnershipView, key: SliceKey) -> NotOwner {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        if self.gate.as_ref().is_some_and(|gate| gate.leave()) {
+        let hold = self.hold.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if matches!(hold, GuardHold::Gate(gate) if gate.leave()) {
             self.owned.drained.notify_one();
         }
     }

@@ -7,6 +7,7 @@ use pyo3::types::PyTuple;
 use pyo3::{Bound, Py, PyAny, PyRef, PyResult, Python, pyclass, pymethods};
 use tokio::sync::watch;
 
+use crate::failure::Failure;
 use crate::generation::Generation;
 use crate::wait::{Done, wait};
 
@@ -21,7 +22,7 @@ pub(crate) struct Guard {
 
 struct Held {
     guard: Arc<Inner>,
-    /// Dropped with the guard, so that `_lost` drops its share, too. A hand-off waits until every share is dropped.
+    /// Dropped with the guard, so that each wait drops its share, too. A hand-off waits until every share is dropped.
     open: watch::Sender<()>,
 }
 
@@ -35,6 +36,23 @@ impl Guard {
     fn held<T>(&self, look: impl FnOnce(&Held) -> T) -> Option<T> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(look)
     }
+
+    /// Waits for an event of the key, or for the release of the guard.
+    fn until<F: Future<Output = ()>>(
+        &self,
+        event: fn(Arc<Inner>) -> F,
+    ) -> impl Future<Output = Result<(), Failure>> + use<F> {
+        let held = self.held(|held| (event(Arc::clone(&held.guard)), held.open.subscribe()));
+        async move {
+            if let Some((event, mut open)) = held {
+                tokio::select! {
+                    () = event => {}
+                    _ = open.changed() => {}
+                }
+            }
+            Ok(())
+        }
+    }
 }
 
 #[pymethods]
@@ -43,6 +61,12 @@ impl Guard {
     /// Once false, the result stays false. It is also false after the release.
     fn still_owned(&self) -> bool {
         self.held(|held| held.guard.still_owned()).unwrap_or(false)
+    }
+
+    /// Returns true if the key is being handed to another task, or is no longer owned. End the work then: no task
+    /// serves the key while its hand-off waits for a guard.
+    fn is_leaving(&self) -> bool {
+        self.held(|held| held.guard.is_leaving()).unwrap_or(true)
     }
 
     /// The key's fencing token. With it, a storage rejects writes of earlier owners.
@@ -65,17 +89,15 @@ impl Guard {
     /// Waits until the task no longer owns the key, or has released the guard.
     #[pyo3(signature = (timeout, done=None))]
     fn _lost(&self, py: Python<'_>, timeout: Option<f64>, done: Done) -> PyResult<Py<PyAny>> {
-        let held = self.held(|held| (Arc::clone(&held.guard), held.open.subscribe()));
-        let lost = async move {
-            if let Some((guard, mut open)) = held {
-                tokio::select! {
-                    () = guard.lost() => {}
-                    _ = open.changed() => {}
-                }
-            }
-            Ok(())
-        };
+        let lost = self.until(|guard| async move { guard.lost().await });
         wait(py, timeout, done, || "the key is still owned".to_owned(), lost)
+    }
+
+    /// Waits until the key is leaving, or the task has released the guard.
+    #[pyo3(signature = (timeout, done=None))]
+    fn _leaving(&self, py: Python<'_>, timeout: Option<f64>, done: Done) -> PyResult<Py<PyAny>> {
+        let leaving = self.until(|guard| async move { guard.leaving().await });
+        wait(py, timeout, done, || "the key is not leaving".to_owned(), leaving)
     }
 
     fn __enter__(this: PyRef<'_, Self>) -> PyRef<'_, Self> {

@@ -179,9 +179,13 @@ class Exclusive(Cases):
         key = self.key_of(a)
         with a.acquire(key) as guard:
             self.assertTrue(guard.still_owned())
+            with self.assertRaises(TimeoutError):
+                mandoline.leaving(guard, timeout=0.01)
             first = guard.fencing_token
             place = f"{slice_key(key):016x}"
             self.cluster.run("assignment", "pin", "own", f"{place}..{place}", "b")
+            mandoline.leaving(guard, timeout=60)
+            self.assertTrue(guard.is_leaving())
 
             def moving() -> Optional[mandoline.InTransit]:
                 try:

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::FutureExt as _;
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::hand_off::{HandOffPhase, Transit};
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
@@ -237,4 +238,46 @@ async fn lost_fires_when_the_slice_goes() {
     scene.know(assignment(3, &[(0, B, 3, None)]));
     // No timer of the guard is due so soon.
     timeout(Duration::from_millis(1), lost).await.expect("it fires").unwrap();
+}
+
+#[test]
+fn a_guard_hears_of_the_release_of_its_own_half_and_does_not_delay_the_other() {
+    let mut scene = Scene::serving();
+    let (stays, goes) = (scene.take(7).unwrap(), scene.take(700).unwrap());
+    let mut staying = Box::pin(stays.leaving());
+    let mut going = Box::pin(goes.leaving());
+    assert_eq!((staying.as_mut().now_or_never(), going.as_mut().now_or_never()), (None, None));
+    // The split and the release arrive in one assignment.
+    scene.know(assignment(4, &[(0, A, 2, None), (500, A, 2, Some(B))]));
+    assert_eq!((staying.as_mut().now_or_never(), going.now_or_never()), (None, Some(())));
+    assert!(goes.still_owned() && !scene.is_drained(4, 500), "its work may end");
+    drop(goes);
+    assert!(scene.is_drained(4, 500));
+    // The guard of the other half still counts there.
+    scene.know(assignment(5, &[(0, A, 2, Some(B)), (500, B, 4, None)]));
+    assert_eq!(staying.now_or_never(), Some(()));
+    assert!(!scene.is_drained(5, 0));
+    drop(stays);
+    assert!(scene.is_drained(5, 0));
+}
+
+#[test]
+fn in_an_affinity_job_a_key_leaves_by_a_move_and_not_by_a_merge() {
+    let scene = Scene::new();
+    let install = |generation, runs: &[_]| {
+        let mut made = Arc::unwrap_or_clone(assignment(generation, runs));
+        made.slices
+            .values_mut()
+            .for_each(|it| it.replicas = it.replicas.as_slice().iter().copied().collect());
+        scene.owned.install(Some(A), Arc::new(made), |_| ());
+    };
+    install(2, &[(0, A, 2, None), (500, B, 2, None)]);
+    let guard = scene.take(7).unwrap();
+    install(3, &[(0, A, 2, None), (500, A, 3, None)]);
+    assert!(!guard.is_leaving());
+    install(4, &[(0, A, 3, None)]);
+    assert!(!guard.is_leaving());
+    // The key was at another task in generation 5.
+    install(6, &[(0, A, 6, None)]);
+    assert!(guard.is_leaving());
 }

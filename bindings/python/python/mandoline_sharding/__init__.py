@@ -50,6 +50,7 @@ __all__ = [
     "Target",
     "TimedOut",
     "grouped_slice_key",
+    "leaving",
     "lost",
     "slice_key",
 ]
@@ -168,3 +169,8 @@ class Slicelet(_mandoline.Slicelet):
 def lost(guard: Guard, timeout: Optional[float] = None) -> None:
     """Waits until the task no longer owns the guard's key, or has released the guard. Raises `TimedOut`."""
     guard._lost(timeout)
+
+
+def leaving(guard: Guard, timeout: Optional[float] = None) -> None:
+    """Waits until the guard's key is leaving this task. A socket then closes, and releases its guard."""
+    guard._leaving(timeout)

@@ -14,7 +14,7 @@ from typing import Any, Callable, Optional, Union
 
 from . import ClerkState, Generation, Guard, Key, SliceletState, Target, _mandoline, slice_key
 
-__all__ = ["Clerk", "Slicelet", "lost"]
+__all__ = ["Clerk", "Slicelet", "leaving", "lost"]
 
 
 async def _wait(begin: Callable[[Callable[[Any, Optional[BaseException]], None]], Any]) -> Any:
@@ -105,3 +105,8 @@ class Slicelet(_mandoline.Slicelet):
 async def lost(guard: Guard, timeout: Optional[float] = None) -> None:
     """Waits until the task no longer owns the guard's key, or has released the guard. Raises `TimedOut`."""
     await _wait(lambda done: guard._lost(timeout, done))
+
+
+async def leaving(guard: Guard, timeout: Optional[float] = None) -> None:
+    """Waits until the guard's key is leaving this task. A socket then closes, and releases its guard."""
+    await _wait(lambda done: guard._leaving(timeout, done))
