@@ -84,6 +84,8 @@ alarm_kinds! {
     MoveStuck = "move_stuck",
     /// Callers do not read the newest assignment.
     CallersLag = "callers_lag",
+    /// Callers keep sending keys to tasks that do not own them.
+    CallersMisroute = "callers_misroute",
     /// Tasks have no secret, so other processes can speak for them.
     TasksWithoutSecret = "tasks_without_secret",
     /// The access file of a node cannot be used.

@@ -108,6 +108,7 @@ impl LeaderLoop {
         else {
             return BTreeMap::new();
         };
+        let sockets = leader.sockets(self.clock.now(), job);
         let measure = |session| {
             let (load, connected) =
                 (leader.load_of(job, session), leader.is_connected(job, session));
@@ -117,10 +118,17 @@ impl LeaderLoop {
                 offered.and_then(|all| all.outliers.get(&session)).copied().unwrap_or_default();
             let too_few_requests = leader.has_too_few_requests(job, session);
             let metrics = leader.metrics_of(job, session);
-            (
-                session,
-                TaskMeasurement { load, connected, suspect, avoided_by, too_few_requests, metrics },
-            )
+            let sockets = sockets.get(&session).copied().unwrap_or_default();
+            let measured = TaskMeasurement {
+                load,
+                connected,
+                suspect,
+                avoided_by,
+                too_few_requests,
+                metrics,
+                sockets,
+            };
+            (session, measured)
         };
         known.assignment.tasks.keys().copied().map(measure).collect()
     }

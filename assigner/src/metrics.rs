@@ -400,6 +400,7 @@ mod tests {
                 failed: Load::from_milli(125),
                 suspects: [SessionId(1)].into(),
                 outliers: [(SessionId(1), 7), (SessionId(2), 8)].into(),
+                ..CallerTotals::default()
             },
         };
         let alarm = Alarm {

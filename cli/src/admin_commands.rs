@@ -14,7 +14,7 @@ use mandoline_input::units::HumanDuration;
 use mandoline_proto::pb;
 use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs};
-use mandoline_terminal::status_output::{self, OutputArgs, job_name, similar_job};
+use mandoline_terminal::status_output::{self, OutputArgs, job_name, similar_job, task_named};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -147,7 +147,7 @@ impl TaskSelector {
         }
         let task = self.name.as_str();
         let jobs = client.status().await?.jobs;
-        let has = |job: &&pb::JobStatus| job.tasks.iter().any(|status| task_name(status) == task);
+        let has = |job: &&pb::JobStatus| task_named(job, task).is_some();
         let having: Vec<&str> = jobs.iter().filter(has).map(job_name).collect();
         match having[..] {
             [job] => Ok(job.to_owned()),
@@ -269,14 +269,36 @@ async fn drain_task(
         Some(within) => Some(wait_drained(&client, &job, &which.name, within).await?),
         None => None,
     };
-    let json = json!({ "job": job, "task": which.name.as_str(), "slices": left });
-    let text = match left {
-        Some(0) => format!("task {} is drained: you can stop it\n", which.name),
-        Some(left) => format!("task {} still has {left} slices\n", which.name),
-        None => format!("task {} is draining\n", which.name),
+    let name = &which.name;
+    let json = json!({
+        "job": job,
+        "task": name.as_str(),
+        "slices": left.as_ref().map(|left| left.slices),
+        "sockets": left.as_ref().map(|left| left.closing_sockets + left.kept_sockets),
+    });
+    let text = match &left {
+        None => format!("task {name} is draining\n"),
+        Some(pb::TaskStatus { slices: slices @ 1.., .. }) => {
+            format!("task {name} still has {slices} slices\n")
+        }
+        Some(pb::TaskStatus { closing_sockets: sockets @ 1.., .. }) => {
+            format!("task {name} still has {sockets} sockets, which are being closed\n")
+        }
+        Some(pb::TaskStatus { kept_sockets: sockets @ 1.., .. }) => format!(
+            "task {name} is drained, but {sockets} sockets stay open until you stop it: `on_move: close` in their route would close them\n"
+        ),
+        Some(_) => format!("task {name} is drained: you can stop it\n"),
     };
     ask.output.print(&json, text);
-    Ok(if left.is_some_and(|left| left > 0) { ExitCode::from(1) } else { ExitCode::SUCCESS })
+    Ok(if left.is_none_or(|left| is_drained(&left)) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(1)
+    })
+}
+
+const fn is_drained(task: &pb::TaskStatus) -> bool {
+    task.slices == 0 && task.closing_sockets == 0
 }
 
 /// Asks the restart gate.
@@ -346,20 +368,21 @@ async fn set_phase(
     Ok(job)
 }
 
-/// Waits until a task has no slices, and returns how many are left at the end. A task that is gone has none.
+/// Waits until a task is drained, and returns what it has left at the end. A task that is gone has
+/// nothing.
 async fn wait_drained(
     client: &AssignerClient,
     job: &str,
     task: &TaskName,
     within: Duration,
-) -> Result<u64, UserError> {
+) -> Result<pb::TaskStatus, UserError> {
     let end = Instant::now() + within;
     loop {
         let jobs = client.status().await?.jobs;
         let found = jobs.iter().find(|status| job_name(status) == job);
-        let mut tasks = found.into_iter().flat_map(|status| &status.tasks);
-        let left = tasks.find(|status| task_name(status) == task.as_str()).map_or(0, |t| t.slices);
-        if left == 0 || Instant::now() >= end {
+        let left =
+            found.and_then(|job| task_named(job, task.as_str())).cloned().unwrap_or_default();
+        if is_drained(&left) || Instant::now() >= end {
             return Ok(left);
         }
         // A person at a terminal notices no shorter delay.
@@ -373,11 +396,6 @@ pub(crate) async fn no_such_job(client: &AssignerClient, job: &JobName) -> ExitC
     let meant = similar_job(job.as_str(), &jobs);
     eprintln!("there is no job {job}: `mandoline job list` shows all jobs{meant}");
     ExitCode::from(1)
-}
-
-fn task_name(status: &pb::TaskStatus) -> &str {
-    let info = status.task.as_ref().and_then(|task| task.info.as_ref());
-    info.map_or("", |info| &info.name)
 }
 
 /// Writes a time in milliseconds since 1970. Zero is unknown.

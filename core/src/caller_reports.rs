@@ -22,6 +22,7 @@ mod comparison;
 pub mod key_counts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::{Add, Deref};
 use std::time::Duration;
 
@@ -32,8 +33,11 @@ use crate::caller_reports::report_sum::ReportSum;
 use crate::key_hash::{KeyText, SliceKey};
 use crate::load::Load;
 use crate::load_table::{LoadCorrections, LoadTable};
-use crate::report::{HotKey, ReportError, check_hot, check_window, merge_by_key, out_of_order};
+use crate::report::{
+    HotKey, ReportError, check_hot, check_sockets, check_window, merge_by_key, out_of_order,
+};
 use crate::slice::Slice;
+use crate::sockets::SocketCount;
 use crate::spec::Ratio;
 use crate::task::SessionId;
 use crate::time::Time;
@@ -79,6 +83,8 @@ pub struct CallerReport {
     pub avoided: Vec<SessionId>,
     /// The caller does not know which of its requests failed.
     pub lacks_outcomes: bool,
+    /// The sockets that are open through the caller.
+    pub sockets: Vec<SocketCount>,
 }
 
 /// The load offered by one caller to a slice.
@@ -127,6 +133,25 @@ pub enum CallerLimitError {
 }
 
 impl CallerReport {
+    /// Creates the report of a caller that has sent nothing.
+    pub const fn empty(caller: CallerId, window: Duration) -> Self {
+        Self {
+            caller,
+            window,
+            slices: Vec::new(),
+            hot: Vec::new(),
+            texts: Vec::new(),
+            avoided: Vec::new(),
+            lacks_outcomes: false,
+            sockets: Vec::new(),
+        }
+    }
+
+    /// Returns the number of entries that the leader has to keep.
+    const fn entries(&self) -> usize {
+        self.slices.len() + self.sockets.len()
+    }
+
     /// Checks the limits and the order of a report.
     pub fn check(&self) -> Result<(), CallerReportError> {
         check_window(self.window)?;
@@ -143,6 +168,7 @@ impl CallerReport {
         if self.avoided.len() > AVOIDED_MAX || !is_sorted {
             return Err(CallerReportError::Avoided(self.avoided.len()));
         }
+        check_sockets(&self.sockets)?;
         Ok(check_hot(&self.hot)?)
     }
 }
@@ -219,6 +245,8 @@ pub struct CallerTotals {
     pub suspects: BTreeSet<SessionId>,
     /// Tasks that callers have ejected, each with the number of such callers.
     pub outliers: BTreeMap<SessionId, usize>,
+    /// Callers that keep sending keys to the wrong task, each with one such task.
+    pub misrouting: BTreeMap<IpAddr, SessionId>,
 }
 
 impl CallerReports {
@@ -237,8 +265,7 @@ impl CallerReports {
         if self.callers.len() >= CALLERS_MAX && known.is_none() {
             return Err(CallerLimitError::Callers);
         }
-        let slices =
-            self.slices - known.map_or(0, |it| it.newest.slices.len()) + offer.slices.len();
+        let slices = self.slices - known.map_or(0, |it| it.newest.entries()) + offer.entries();
         if slices > SLICES_MAX {
             return Err(CallerLimitError::Slices);
         }
@@ -263,6 +290,9 @@ impl CallerReports {
             if assignment.tasks.contains_key(session) {
                 *totals.outliers.entry(*session).or_default() += 1;
             }
+        }
+        for report in table.newest() {
+            totals.misrouting.extend(report.misrouting.iter().map(|it| (*it, report.session)));
         }
         let mut second = LoadCorrections::default();
         if !offers.is_empty() {
@@ -304,7 +334,7 @@ impl CallerReports {
         let round = now.since(std::mem::replace(&mut self.last_round, now));
         let offers = self.callers.values_mut().filter_map(|it| it.end_round(now, round)).collect();
         self.callers.retain(|_, caller| caller.in_force(now).is_some());
-        self.slices = self.callers.values().map(|caller| caller.newest.slices.len()).sum();
+        self.slices = self.callers.values().map(|caller| caller.newest.entries()).sum();
         self.summed_slices = 0;
         offers
     }
@@ -346,6 +376,12 @@ impl CallerReports {
     /// Returns the hot keys in the callers' newest reports, in order, each with its total load.
     pub fn hot(&self) -> Vec<HotKey> {
         total_hot(self.callers.values().map(|caller| &caller.newest))
+    }
+
+    /// Returns the counts of sockets in the newest reports, without those of silent callers.
+    pub fn sockets(&self, now: Time) -> impl Iterator<Item = &SocketCount> {
+        let in_force = self.callers.values().filter_map(move |caller| caller.in_force(now));
+        in_force.flat_map(|report| &report.sockets)
     }
 
     /// Returns the texts of keys in the callers' newest reports.

@@ -26,6 +26,7 @@ mod load_monitor;
 mod crash_tracker;
 mod served_generations;
 mod drain_notices;
+mod drain_pace;
 mod round_schedule;
 mod next_round;
 mod job_leader;
@@ -46,6 +47,7 @@ use crate::name::{JobName, TaskName};
 use crate::pause_tracker::PauseTracker;
 use crate::restart::RestartDenied;
 use crate::sizes::MetricValues;
+use crate::sockets::TaskSockets;
 use crate::state::{ClusterState, CommandError, Job};
 use crate::task::{Address, SessionId, TaskInfo};
 use crate::time::Time;
@@ -106,6 +108,9 @@ impl Leader {
             }
             LeaderEvent::RelayLost { job, session } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_relay_lost(now, session));
+            }
+            LeaderEvent::DrainHurried { job, session } => {
+                self.with_job(&job, |lead| lead.drain_pace.hurry(now, session));
             }
             LeaderEvent::NameContested { job, session } => {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
@@ -273,6 +278,11 @@ impl Leader {
     /// Returns the metrics of a task, as of the job's last round.
     pub fn metrics_of(&self, job: &JobName, session: SessionId) -> MetricValues {
         self.jobs.get(job).map(|lead| lead.loads.sizes.of_task(session)).unwrap_or_default()
+    }
+
+    /// Returns the open sockets of each task of a job that has any, as of the newest reports.
+    pub fn sockets(&self, now: Time, job: &JobName) -> BTreeMap<SessionId, TaskSockets> {
+        self.jobs.get(job).map(|lead| lead.loads.sockets(now)).unwrap_or_default()
     }
 
     /// Returns the hints of each job that has any.

@@ -1,6 +1,7 @@
 //! The load reports of tasks.
 
 use std::cmp::Reverse;
+use std::net::IpAddr;
 use std::ops::{Add, Deref};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use crate::generation::Generation;
 use crate::key_hash::{KeyText, SliceKey};
 use crate::load::Load;
 use crate::slice::Slice;
+use crate::sockets::{SOCKET_COUNTS_MAX, SocketCount};
 use crate::spec::METRICS_MAX;
 use crate::task::SessionId;
 
@@ -28,6 +30,10 @@ pub struct Report {
     pub texts: Vec<(SliceKey, KeyText)>,
     /// The application's own measurements, sorted by slice, without overlap. Empty if the application reports none.
     pub sizes: Vec<Size>,
+    /// The task's open sockets, if it counts them.
+    pub sockets: Vec<SocketCount>,
+    /// Callers that keep sending keys of other tasks.
+    pub misrouting: Vec<IpAddr>,
 }
 
 /// A key with much load, or a group of keys.
@@ -111,6 +117,9 @@ pub struct Size {
 /// those.
 pub const HOT_MAX: usize = 256;
 
+/// The most misrouting callers in one report. A few are enough to find the fault.
+pub const MISROUTING_MAX: usize = 8;
+
 /// Why a report was refused. The previous report stays in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
@@ -135,6 +144,9 @@ pub enum ReportError {
     /// A size has too many metrics.
     #[error("the report's size of {0} has {1} metrics: give at most {METRICS_MAX}")]
     ManyMetrics(Slice, usize),
+    /// There are too many counts of sockets.
+    #[error("the report has {0} counts of sockets: send the {SOCKET_COUNTS_MAX} largest")]
+    ManySockets(usize),
 }
 
 impl Report {
@@ -145,8 +157,17 @@ impl Report {
         window: Duration,
         slices: Vec<(Slice, Load)>,
     ) -> Self {
-        let texts = Vec::new();
-        Self { session, generation, window, slices, hot: Vec::new(), texts, sizes: Vec::new() }
+        Self {
+            session,
+            generation,
+            window,
+            slices,
+            hot: Vec::new(),
+            texts: Vec::new(),
+            sizes: Vec::new(),
+            sockets: Vec::new(),
+            misrouting: Vec::new(),
+        }
     }
 
     /// Checks the limits and the order of a report.
@@ -156,6 +177,7 @@ impl Report {
             return Err(ReportError::Order(at));
         }
         check_hot(&self.hot)?;
+        check_sockets(&self.sockets)?;
         if let Some(hot) = self.hot.iter().find(|hot| self.load_around(hot.slice()).is_none()) {
             return Err(ReportError::HotOutside(hot.key));
         }
@@ -230,6 +252,7 @@ impl TryFrom<Report> for CheckedReport {
 
     fn try_from(mut report: Report) -> Result<Self, ReportError> {
         report.check()?;
+        report.misrouting.truncate(MISROUTING_MAX);
         let clamped_keys = report.clamp();
         Ok(Self { report, clamped_keys })
     }
@@ -256,6 +279,14 @@ pub(crate) fn check_hot(hot: &[HotKey]) -> Result<(), ReportError> {
     }
     let late = hot.windows(2).find(|pair| pair[0].place() >= pair[1].place());
     late.map_or(Ok(()), |pair| Err(ReportError::HotOrder(pair[1].key)))
+}
+
+/// Checks the number of counts of sockets.
+pub(crate) const fn check_sockets(counts: &[SocketCount]) -> Result<(), ReportError> {
+    match counts.len() {
+        0..=SOCKET_COUNTS_MAX => Ok(()),
+        many => Err(ReportError::ManySockets(many)),
+    }
 }
 
 /// Returns the first slice that overlaps or precedes the one before it.

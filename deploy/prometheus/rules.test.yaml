@@ -135,6 +135,17 @@ tests:
             exp_annotations: {summary: "Tasks reach the leader only through another node", runbook: "docs/operations.md#tasks_relayed"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="callers_misroute",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="callers_misroute",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineCallersMisroute, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineCallersMisroute
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "callers_misroute"}
+            exp_annotations: {summary: "Callers keep sending keys to the wrong task", runbook: "docs/operations.md#callers_misroute"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="home_without_task",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="home_without_task",instance="b"}', values: '0x13'}
     alert_rule_test:

@@ -87,6 +87,13 @@ groups:
         annotations:
           summary: Tasks reach the leader only through another node
           runbook: docs/operations.md#tasks_relayed
+      - alert: MandolineCallersMisroute
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="callers_misroute"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Callers keep sending keys to the wrong task
+          runbook: docs/operations.md#callers_misroute
       - alert: MandolineHomeWithoutTask
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="home_without_task"}) > 0
         for: 5m

@@ -4,6 +4,7 @@
 //! with it, so the code for most messages is a list of their fields.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ values! {
     Arc<str> as String: it => it.to_string(), it => Ok(it.into());
     Box<str> as String: it => it.to_string(), it => Ok(it.into());
     Address as String: it => it.to_string(), it => it.parse().map_err(invalid);
+    IpAddr as String: it => it.to_string(), it => it.parse().map_err(invalid);
     DocumentName as String: it => it.to_string(), it => it.parse().map_err(invalid);
     JobName as String: it => it.to_string(), it => it.parse().map_err(invalid);
     TaskName as String: it => it.to_string(), it => it.parse().map_err(invalid);

@@ -9,6 +9,7 @@ use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::report::{CheckedReport, HotKey, Report, Size};
 use mandoline_core::slice::Slice;
+use mandoline_core::sockets::SocketCount;
 use mandoline_core::task::{Capacity, PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase};
 
 use crate::error::WireError;
@@ -108,6 +109,7 @@ nested!(TaskInfo = TaskInfo);
 message!(Task = Task { session, info, phase; lease = lease_ms });
 numbered!(TaskPhase = Phase { Serving, Draining });
 message!(Size = Size { slice, metrics, move_cost });
+message!(SocketCount = SocketCount { slice, task, closes_on_move, count });
 message!(CallerLoad = SliceOffer { slice, load, failed });
 pair!((Slice, Load) = SliceLoad { slice, load });
 
@@ -121,6 +123,8 @@ impl From<&Report> for pb::Report {
             hot,
             hot_groups,
             sizes: report.sizes.to_wire(),
+            sockets: report.sockets.to_wire(),
+            misrouting: report.misrouting.to_wire(),
         }
     }
 }
@@ -176,6 +180,8 @@ pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, W
         texts: key_texts(&report.hot),
         hot: hot_from_wire(report.hot, report.hot_groups)?,
         sizes: read(report.sizes, "sizes")?,
+        sockets: read(report.sockets, "sockets")?,
+        misrouting: read(report.misrouting, "misrouting")?,
     };
     report.try_into().map_err(|error| WireError::new("report", error))
 }
@@ -192,6 +198,7 @@ pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
         hot_groups,
         avoided: offer.avoided.to_wire(),
         lacks_outcomes: offer.lacks_outcomes,
+        sockets: offer.sockets.to_wire(),
     }
 }
 
@@ -206,6 +213,7 @@ pub fn caller_report(offer: pb::Offer) -> Result<(JobName, CheckedCallerReport),
         hot: hot_from_wire(offer.hot, offer.hot_groups)?,
         avoided: offer.avoided.into_iter().map(SessionId).collect(),
         lacks_outcomes: offer.lacks_outcomes,
+        sockets: read(offer.sockets, "sockets")?,
     };
     Ok((job, offer.try_into().map_err(|error| WireError::new("offer", error))?))
 }

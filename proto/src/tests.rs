@@ -24,6 +24,7 @@ use mandoline_core::report::{CheckedReport, HotKey, Report, Size};
 use mandoline_core::reserved_slices::ReservedSlices;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
+use mandoline_core::sockets::SocketCount;
 use mandoline_core::spec::{
     Band, BandOf, Consistency, Home, JobSpec, MaxUnavailable, Metric, Pin, Ratio, ReplicaBounds,
     Spill,
@@ -264,6 +265,10 @@ fn flags() -> Flags {
     ];
     let pauses = pauses.map(|(id, order, phase)| (id, Pause { id, order, phase }));
     Flags { version: NOW, pauses: pauses.into() }
+}
+
+fn socket_count() -> SocketCount {
+    SocketCount { slice: slice(0, 9), task: SessionId(4), closes_on_move: true, count: 70 }
 }
 
 #[test]
@@ -525,7 +530,8 @@ fn reports_come_back() {
     ];
     let report = Report::new(SessionId(4), NOW, window, slices);
     let texts = vec![(SliceKey(9), KeyText::new(b"user-9"))];
-    let report = Report { hot: hot.to_vec(), texts, sizes, ..report };
+    let (sockets, misrouting) = (vec![socket_count()], vec![[10, 0, 0, 7].into()]);
+    let report = Report { hot: hot.to_vec(), texts, sizes, sockets, misrouting, ..report };
     let message = pb::Report::from(&report);
     let checked = CheckedReport::try_from(report).unwrap();
     survives(&checked, message, |message| task::report(SessionId(4), message));
@@ -598,6 +604,7 @@ fn offers_come_back() {
         ],
         texts: vec![(SliceKey(7), KeyText::new(b"user-7"))],
         avoided: vec![SessionId(3), SessionId(8)],
+        sockets: vec![socket_count()],
         lacks_outcomes: true,
     };
     let job: mandoline_core::name::JobName = "kv".parse().unwrap();
@@ -690,7 +697,7 @@ fn hot_keys_and_sizes_that_make_no_sense_are_named() {
                 .map(|&(key, load)| pb::HotKey { key, load, ..Default::default() })
                 .collect(),
             sizes: vec![pb::Size { slice: Some(slice), metrics, move_cost: None }],
-            hot_groups: vec![],
+            ..pb::Report::default()
         };
         task::report(SessionId(1), report).map_err(|error| error.to_string())
     };

@@ -36,6 +36,7 @@ use crate::key_texts;
 use crate::replica_choice::TaskHealthTable;
 use crate::runtime_thread::spawn_shared;
 use crate::snapshot::{NoTask, SendReceipt, Snapshot, Target};
+use crate::sockets::{OpenSocket, SocketTable};
 use crate::spill::{SharedSpill, SpillRoute, Utilisation};
 
 mod state;
@@ -89,6 +90,7 @@ struct ClerkInner {
     shared_spill: OnceLock<SharedSpill>,
     /// The load that callers of this clerk offer, if it is counted.
     offered: Option<Arc<OfferCounters>>,
+    sockets: SocketTable,
     /// The counts of each task, which outlive the snapshots.
     _gauges: Arc<TaskHealthTable>,
     stop: CancellationToken,
@@ -233,6 +235,15 @@ impl Clerk {
             offered.offer(key, cost);
         }
         Ok(())
+    }
+
+    /// Records a socket to a task, such as a WebSocket. With [`Builder::report_offered`] it counts as
+    /// load of its key. With `closes_on_move`, close it when [`OpenSocket::moved`] returns.
+    pub fn open_socket(&self, key: SliceKey, task: Arc<Task>, closes_on_move: bool) -> OpenSocket {
+        let offered = self.inner.offered.clone();
+        self.inner.sockets.open(key, Some(task), closes_on_move, move |rest| {
+            offered.iter().for_each(|offered| offered.offer(key, rest));
+        })
     }
 
     /// Records the text of an offered key. If the key is hot, `mandoline hot` shows its first 64 bytes, so leave out
@@ -384,7 +395,9 @@ impl ClerkInner {
         let (seen, sightings) = watch::channel(None);
         let (contacts, leaderless) = watch::channel(None);
         let clock = TokioClock::start();
+        let sockets = SocketTable::default();
         let publisher = ClerkPublisher {
+            sockets: sockets.clone(),
             snapshot: Arc::clone(&snapshot),
             offered: None,
             gauges: Arc::clone(&gauges),
@@ -405,6 +418,7 @@ impl ClerkInner {
             leaderless,
             shared_spill: OnceLock::new(),
             offered: None,
+            sockets,
             _gauges: gauges,
             stop: CancellationToken::new(),
             updates: None,

@@ -24,7 +24,7 @@ use mandoline_core::slice::Slice;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use crate::counters::{lane, lanes, per_second};
+use crate::counters::{ONE_UNIT, lane, lanes, per_second};
 use crate::key_texts::KeyTexts;
 use crate::sync::lock;
 
@@ -129,6 +129,16 @@ impl HotKeyFinder {
             });
             next.draw(1 + samples / SAMPLES_PER_STEP);
         });
+    }
+
+    /// Counts the load that a key had over a whole period. A sample of such sums would be far off.
+    pub(crate) fn note_sum(&self, key: SliceKey, thousandths: u64) {
+        if let Some(mut lane) = self.free_lane() {
+            lane.sketches.get_or_insert_with(Sketches::new).add(key, thousandths);
+            // The sum is as sure as one sample for each of its units.
+            let units = u32::try_from(thousandths.div_ceil(ONE_UNIT)).unwrap_or(u32::MAX);
+            lane.samples = lane.samples.saturating_add(units);
+        }
     }
 
     fn free_lane(&self) -> Option<MutexGuard<'_, SketchLane>> {

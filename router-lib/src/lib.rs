@@ -76,6 +76,7 @@ mod disk_cache;
 mod counters;
 mod key_texts;
 mod hot;
+mod sockets;
 pub mod spill;
 mod runtime_thread;
 pub mod clerk;
@@ -116,4 +117,5 @@ pub use slicelet::{Claim, Slicelet};
 #[allow(deprecated)]
 pub use snapshot::Sent;
 pub use snapshot::{NoTask, SendReceipt, Target};
+pub use sockets::OpenSocket;
 pub use spill::Utilisation;

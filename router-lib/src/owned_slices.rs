@@ -20,10 +20,12 @@ use crate::owned_slices::current_view::CurrentView;
 use crate::owned_slices::holdings::Holdings;
 use crate::owned_slices::key_ranges::{difference, intersection};
 use crate::owned_slices::lease_end::LeaseEnd;
+use crate::owned_slices::misrouting::Misrouting;
 use crate::owned_slices::pending_holdings::{
     AfterSession, Announcement, PendingHoldings, StagedAction,
 };
 use crate::owned_slices::view::{OwnershipView, slice_changes};
+use crate::sockets::SocketTable;
 use crate::sync::lock;
 
 pub(crate) mod lease_end;
@@ -33,6 +35,7 @@ mod counted_slices;
 pub(crate) mod view;
 mod current_view;
 pub(crate) mod pending_holdings;
+mod misrouting;
 pub(crate) mod load_report;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -59,6 +62,8 @@ pub(crate) struct OwnedSlices {
     removed: SlicesCallback,
     /// The callback for sizes, called for each report.
     pub(crate) meter: Option<SliceMeter>,
+    pub(crate) sockets: SocketTable,
+    pub(crate) misrouting: Mutex<Misrouting>,
     /// The lost slices that the application has yet to release, in an affinity job.
     lost: Mutex<Vec<Slice>>,
     /// The next holdings, in an exclusive job.
@@ -77,6 +82,8 @@ impl OwnedSlices {
             added,
             removed,
             meter: None,
+            sockets: SocketTable::default(),
+            misrouting: Mutex::default(),
             lost: Mutex::default(),
             pending: Mutex::default(),
             changed: Notify::new(),

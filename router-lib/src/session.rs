@@ -109,7 +109,7 @@ impl Session {
 
     /// Runs until it is stopped, or until it is drained and empty.
     pub(crate) async fn run(mut self) {
-        while !self.is_drained() {
+        while !self.may_end() {
             tokio::select! {
                 biased;
                 () = self.setup.control.stop.cancelled() => break,
@@ -131,6 +131,14 @@ impl Session {
             }
         }
         self.leave().await;
+    }
+
+    fn may_end(&self) -> bool {
+        if !self.is_drained() {
+            return false;
+        }
+        self.setup.control.drained.cancel();
+        !self.setup.control.outlasts_drain.load(Ordering::Relaxed)
     }
 
     fn is_drained(&self) -> bool {
@@ -335,12 +343,17 @@ impl Session {
     fn drain(&mut self) {
         if self.drain == DrainState::No {
             self.drain = DrainState::Asked;
-            self.send(Request::Drain(pb::Drain {}));
+            self.ask_to_drain();
         }
         // A task without slices can leave silently. If it is registered, the leader will find it lost.
         if !matches!(self.link, LeaderLink::Attached(_)) && self.setup.owned.view().owned() == 0 {
             self.drain = DrainState::Done;
         }
+    }
+
+    fn ask_to_drain(&mut self) {
+        let hurry = self.setup.control.is_hurried.load(Ordering::Relaxed);
+        self.send(Request::Drain(pb::Drain { hurry }));
     }
 
     async fn leave(mut self) {

@@ -22,6 +22,7 @@
 
 use std::fmt;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,13 +33,16 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::{Address, SessionId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::counters::{ONE_UNIT, ServedTotals, thousandths};
 use crate::key_texts;
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::OwnershipView;
 use crate::session::TaskControl;
+use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
+use crate::sync::lock;
 
 mod error;
 mod task_port;
@@ -165,6 +169,14 @@ impl Slicelet {
         self.owned.view().owns(key)
     }
 
+    /// Returns true if this task is releasing a slice key and still owns it. It accepts no new work
+    /// for the key then, but may store the key's state.
+    pub fn is_releasing_at(&self, key: SliceKey) -> bool {
+        self.owned.view().holding(key).is_some_and(|(lease_end, holding)| {
+            holding.release.is_some() && lease_end.may_serve(holding.limit())
+        })
+    }
+
     /// Returns [`Claim::Mine`] if this task owns the key of a request, and counts one unit of load for its slice.
     /// Misrouted requests count too, since they also cost something.
     pub fn claim(&self, key: &[u8]) -> Claim {
@@ -265,6 +277,21 @@ impl Slicelet {
         view.claim(key, cost);
         self.add_to_totals(&view, cost);
         Ok(())
+    }
+
+    /// Records a socket for a slice key, such as a WebSocket. It counts as load, and a drain closes
+    /// many sockets at a pace. Close it when [`Guard::leaving`] returns.
+    pub fn open_socket(&self, key: SliceKey) -> OpenSocket {
+        let owned = Arc::clone(&self.owned);
+        self.owned.sockets.open(key, None, true, move |rest| {
+            owned.view().claim(key, rest);
+        })
+    }
+
+    /// Records that a caller has sent a key of another task. If the caller keeps doing so,
+    /// `mandoline check` names it. Returns true once, when that begins.
+    pub fn note_misrouted(&self, caller: IpAddr) -> bool {
+        lock(&self.owned.misrouting).note(Instant::now(), caller, self.generation())
     }
 
     /// Records the text of a slice key, for requests counted by slice key. If the key is hot, `mandoline hot` shows its
@@ -388,9 +415,29 @@ impl Slicelet {
     /// after the grace period. If a callback still blocks then, the session is abandoned, and the leader finds the task
     /// lost.
     pub async fn shutdown(&self) -> Shutdown {
+        self.drain_and_end(async {}).await
+    }
+
+    /// Shuts down as [`Slicelet::shutdown`] does, and awaits `last` between the drain and the end of
+    /// the session. The task still owns the slices that no other task has taken, so `last` can store
+    /// their state.
+    pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
+        self.control.outlasts_drain.store(true, Ordering::Relaxed);
+        self.drain_and_end(last).await
+    }
+
+    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before
+    /// the shutdown of a task that cannot serve meanwhile.
+    pub fn hurry_drain(&self) {
+        self.control.is_hurried.store(true, Ordering::Relaxed);
+    }
+
+    async fn drain_and_end(&self, last: impl Future<Output = ()>) -> Shutdown {
         self.control.drain.notify_one();
-        let drained = tokio::time::timeout(self.grace, self.stopped()).await.is_ok();
+        let ended = self.control.drained.run_until_cancelled(self.stopped());
+        let drained = tokio::time::timeout(self.grace, ended).await.is_ok();
         let slices = self.owned();
+        last.await;
         self.control.stop.cancel();
         if tokio::time::timeout(END_TIMEOUT, self.stopped()).await.is_err() {
             tracing::error!(

@@ -69,6 +69,14 @@ pub(super) fn job_findings(
         let advice = format!("read its log, and restart it or run: mandoline task drain {task}");
         add(AlarmKind::TasksFailing, task, what, advice);
     }
+    for (caller, session) in callers.iter().flat_map(|callers| &callers.misrouting) {
+        let task = task(session);
+        let what = format!("the caller at {caller} keeps sending {task} the keys of other tasks");
+        let advice = format!(
+            "let it take the key from the same place as the --key of {task}'s gate, and route by the assignment"
+        );
+        add(AlarmKind::CallersMisroute, caller.to_string(), what, advice);
+    }
     for quarantine in &job.quarantines {
         let (slice, keeper) = (quarantine.slice, &quarantine.task);
         let what = format!("keys in {slice} crash tasks, and are quarantined on {keeper}");

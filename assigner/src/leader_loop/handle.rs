@@ -15,6 +15,7 @@ use mandoline_core::pause_flags::{PauseId, PauseReport};
 use mandoline_core::pause_tracker::{PauseProgress, PauseReportError};
 use mandoline_core::restart::RestartDenied;
 use mandoline_core::sizes::MetricValues;
+use mandoline_core::sockets::TaskSockets;
 use mandoline_core::state::CommandError;
 use mandoline_core::task::{SessionId, TaskInfo};
 use mandoline_core::time::Time;
@@ -68,6 +69,8 @@ pub struct TaskMeasurement {
     pub too_few_requests: bool,
     /// Its metrics as of the last round.
     pub metrics: MetricValues,
+    /// Its open sockets as of the newest reports.
+    pub sockets: TaskSockets,
 }
 
 /// A handle to the leader's loop.

@@ -260,6 +260,7 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "connected": task.connected,
         "suspect": task.suspect,
         "avoided_by": task.avoided_by,
+        "sockets": task.closing_sockets + task.kept_sockets,
         "loses_by_drain": loses_by_drain(task),
     })
 }
@@ -485,6 +486,13 @@ fn yes(value: bool) -> String {
 /// Returns the name of a job.
 pub fn job_name(job: &pb::JobStatus) -> &str {
     job.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+/// Finds a task of a job by its name.
+pub fn task_named<'a>(job: &'a pb::JobStatus, name: &str) -> Option<&'a pb::TaskStatus> {
+    job.tasks.iter().find(|status| {
+        status.task.as_ref().and_then(|task| task.info.as_ref()).is_some_and(|it| it.name == name)
+    })
 }
 
 /// Returns the end of a message about an unknown job: the name that was probably meant.

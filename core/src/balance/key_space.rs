@@ -104,11 +104,13 @@ fn next(
     None
 }
 
-/// Lists the spare parts of a holder, by a hash. A choice by load would pick the parts that noise has raised or lowered.
+/// Lists the spare parts of a holder, those with the fewest sockets first, and then by a hash. A choice by load
+/// would pick the parts that noise has raised or lowered.
 fn spare_parts(draft: &mut Draft<'_>, holder: u32, share: u64) -> Vec<SparePart> {
     let mut parts = draft.replicas.parts_of(holder);
     parts.retain(|part| !draft.fixed.has(*part));
-    parts.sort_by_cached_key(|part| SliceKey::of(&draft.slices.of(*part).first().0.to_le_bytes()));
+    let hash = |part: u32| SliceKey::of(&draft.slices.of(part).first().0.to_le_bytes());
+    parts.sort_by_cached_key(|part| (draft.sockets(*part), hash(*part)));
     let spare = |part: u32| {
         let space = space_of(draft.slices.of(part)) / draft.replicas.of(part).len() as u64;
         SparePart { part, weight: draft.share(LOAD, part), space }

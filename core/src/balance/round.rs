@@ -67,8 +67,8 @@ pub struct FormerSlice {
 pub struct OngoingChanges {
     /// Slices that moved recently.
     pub recent_moves: Vec<RecentMove>,
-    /// The indexes of slices that may not be touched, because they are in a hand-off or reserved. A slice in a hand-off
-    /// is listed with its next task.
+    /// The indexes of slices that may not be touched, because they are in a hand-off, are reserved, or wait for their
+    /// turn in a drain. A slice in a hand-off is listed with its next task.
     pub moving: Vec<u32>,
     /// Tasks that the leader cannot reach right now. Urgent slices go to other tasks if there are any.
     pub away: BTreeSet<SessionId>,
@@ -98,6 +98,8 @@ pub struct Round {
     /// The cost of moving each slice, in a unit of the application's choice. Empty if the application reports none; the
     /// load is used instead.
     pub costs: Vec<u64>,
+    /// The sockets that a move of each slice would close. Empty if there are none.
+    pub sockets: Vec<u64>,
     /// Changes of tasks and slices that are under way.
     pub ongoing: OngoingChanges,
     /// The recent forecast error of task loads, relative to the mean. It widens an adaptive band.
@@ -129,6 +131,7 @@ impl Round {
             hot: Vec::new(),
             metrics: Vec::new(),
             costs: Vec::new(),
+            sockets: Vec::new(),
             ongoing: OngoingChanges::default(),
             forecast_error: Ratio::from_millionths(0),
             surprise: Ratio::from_millionths(0),

@@ -72,6 +72,7 @@ impl KeyCounts {
             texts: Vec::new(),
             avoided: Vec::new(),
             lacks_outcomes: true,
+            sockets: Vec::new(),
         }
     }
 }

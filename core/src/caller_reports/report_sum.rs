@@ -56,7 +56,8 @@ impl ReportSum {
         self.span.is_zero()
     }
 
-    /// Returns the caller's mean load in a round of this length. Other fields are those of `newest`, without texts.
+    /// Returns the caller's mean load in a round of this length. Other fields are those of `newest`, without texts
+    /// and sockets.
     ///
     /// The sum is divided by the time that it covers, so a report that comes twice or late changes
     /// no rate. But some callers send nothing while they are idle. So the round counts as covered,
@@ -71,6 +72,7 @@ impl ReportSum {
             hot,
             texts: Vec::new(),
             avoided: newest.avoided.clone(),
+            sockets: Vec::new(),
             ..*newest
         }
     }

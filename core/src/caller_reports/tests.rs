@@ -61,6 +61,7 @@ fn offer(caller: u64, slices: &[(Slice, u64)]) -> CallerReport {
         hot: vec![],
         avoided: vec![],
         lacks_outcomes: false,
+        sockets: Vec::new(),
     }
 }
 
@@ -339,6 +340,7 @@ fn callers_say_of_whom_they_are_served() {
             hot,
             avoided,
             lacks_outcomes: false,
+            sockets: Vec::new(),
         }
     };
     let mut offers = CallerReports::default();

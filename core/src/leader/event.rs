@@ -55,6 +55,13 @@ pub enum LeaderEvent {
         /// The hand-off.
         id: HandOffId,
     },
+    /// A task asked to drain without a pace, because its server cannot serve meanwhile.
+    DrainHurried {
+        /// The job.
+        job: JobName,
+        /// The session.
+        session: SessionId,
+    },
     /// A session's connection broke.
     Disconnected {
         /// The job.

@@ -10,6 +10,7 @@ use crate::hand_off_tracker::HandOffTracker;
 use crate::leader::RETRY_AFTER;
 use crate::leader::crash_tracker::CrashTracker;
 use crate::leader::drain_notices::DrainNotices;
+use crate::leader::drain_pace::DrainPace;
 use crate::leader::event::LeaderAction;
 use crate::leader::failure_detector::FailureDetector;
 use crate::leader::load_monitor::LoadMonitor;
@@ -41,6 +42,7 @@ pub(super) struct JobLeader {
     restarts: Restarts,
     pub(super) hand_offs: HandOffTracker,
     drain_notices: DrainNotices,
+    pub(super) drain_pace: DrainPace,
     pub(super) loads: LoadMonitor,
     served: ServedGenerations,
     pub(super) rounds: RoundSchedule,
@@ -62,6 +64,7 @@ impl JobLeader {
             restarts: Restarts::new(now, job),
             hand_offs: HandOffTracker::default(),
             drain_notices: DrainNotices::default(),
+            drain_pace: DrainPace::default(),
             loads: LoadMonitor::new(now, assignment),
             served: ServedGenerations::new(assignment.generation),
             rounds: RoundSchedule::new(now, job),
@@ -97,6 +100,9 @@ impl JobLeader {
         if self.rounds.next_round <= now {
             self.begin_round(now, job, out);
         }
+        if self.rounds.is_idle() && self.drain_pace.take_due(now) {
+            self.plan(now, job, false, out);
+        }
         out.extend(self.loads.store(now, &job.assignment).map(LeaderAction::Propose));
     }
 
@@ -105,7 +111,9 @@ impl JobLeader {
         if let Some(next) = self.next_removal {
             return next;
         }
-        let soon = [self.failures.deadline(), self.hand_offs.deadline(), self.restarts.deadline()];
+        let turn = self.drain_pace.deadline().filter(|_| self.rounds.is_idle());
+        let soon =
+            [self.failures.deadline(), self.hand_offs.deadline(), self.restarts.deadline(), turn];
         let always = self.rounds.next_round.min(self.loads.next_store);
         soon.into_iter().flatten().fold(always, Time::min)
     }
@@ -121,6 +129,7 @@ impl JobLeader {
         self.former_slices.sync(now, job);
         self.restarts.sync(now, job);
         self.loads.sync(assignment);
+        self.drain_pace.sync(now, assignment, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
         self.rounds.sync(now, job);
         for session in self.drain_notices.due(assignment) {
@@ -349,7 +358,8 @@ impl JobLeader {
         if self.hold_off || job.deleting {
             return None;
         }
-        let (assignment, moving) = after_hand_offs(job, &self.hand_offs);
+        let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
+        moving.extend(self.drain_pace.waiting(now, &assignment));
         assignment.serving_tasks().next()?;
         let liveness = &self.failures.liveness;
         let sessions = assignment.tasks.keys().copied();
@@ -371,6 +381,7 @@ impl JobLeader {
             // connected.
             fresh: measured.fresh && liveness.hold().is_none(),
             patience: self.rounds.patience,
+            sockets: self.loads.closed_by_moves(now, &assignment),
             ..measured
         })
     }

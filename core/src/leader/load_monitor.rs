@@ -1,5 +1,6 @@
 //! The load of a job: the reports of its tasks and callers, and the forecast that rounds are planned with.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::CheckedReport;
 use crate::sizes::Sizes;
+use crate::sockets::{SocketCount, TaskSockets, closed_by_moves, sockets_by_task};
 use crate::state::Job;
 use crate::task::SessionId;
 use crate::time::Time;
@@ -29,6 +31,8 @@ pub(super) struct LoadMonitor {
     table: LoadTable,
     hottest: HotKeys,
     pub(super) caller_reports: CallerReports,
+    /// The sockets in the newest report of each task.
+    task_sockets: BTreeMap<SessionId, Vec<SocketCount>>,
     forecast: Forecast,
     pub(super) sizes: Sizes,
     pub(super) hints: HintTracker,
@@ -42,6 +46,7 @@ impl LoadMonitor {
             table: LoadTable::default(),
             hottest: HotKeys::default(),
             caller_reports: CallerReports::new(now),
+            task_sockets: BTreeMap::new(),
             forecast: Forecast::new(assignment),
             sizes: Sizes::default(),
             hints: HintTracker::default(),
@@ -52,12 +57,17 @@ impl LoadMonitor {
     /// Takes a task's report.
     pub(super) fn receive(&mut self, report: CheckedReport) {
         self.hottest.note(&report);
+        match report.sockets.is_empty() {
+            true => self.task_sockets.remove(&report.session),
+            false => self.task_sockets.insert(report.session, report.sockets.clone()),
+        };
         self.table.receive(report);
     }
 
     /// Forgets tasks that are gone.
     pub(super) fn sync(&mut self, assignment: &Assignment) {
         self.hottest.sync(assignment);
+        self.task_sockets.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
     /// Returns true if all of these tasks have reported since the last round. Without any tasks, there is no report.
@@ -91,6 +101,26 @@ impl LoadMonitor {
     /// Returns true if the load of a task rests on too few requests, as of the last round.
     pub(super) fn has_too_few_requests(&self, session: SessionId) -> bool {
         self.forecast.has_too_few_requests(session)
+    }
+
+    /// Returns the sockets that a move of each slice would close, or nothing if there are none.
+    pub(super) fn closed_by_moves(&self, now: Time, assignment: &Assignment) -> Vec<u64> {
+        let mut most = closed_by_moves(assignment, self.caller_reports.sockets(now));
+        // A socket through a proxy and a gate is in the reports of both.
+        let of_tasks = closed_by_moves(assignment, self.task_sockets.values().flatten());
+        most.resize(most.len().max(of_tasks.len()), 0);
+        most.iter_mut().zip(of_tasks).for_each(|(most, own)| *most = own.max(*most));
+        most
+    }
+
+    /// Returns the open sockets of each task that has any.
+    pub(super) fn sockets(&self, now: Time) -> BTreeMap<SessionId, TaskSockets> {
+        let mut tasks = sockets_by_task(self.caller_reports.sockets(now));
+        for (session, own) in sockets_by_task(self.task_sockets.values().flatten()) {
+            let most = &mut tasks.entry(session).or_default().closing;
+            *most = own.closing.max(*most);
+        }
+        tasks
     }
 
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or callers report any, and

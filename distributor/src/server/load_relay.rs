@@ -132,6 +132,7 @@ mod tests {
                 hot: vec![],
                 avoided: vec![],
                 lacks_outcomes: true,
+                sockets: Vec::new(),
             };
             relay.submit("kv".parse().unwrap(), report)
         };

@@ -590,6 +590,26 @@ pub struct Report {
     /// limit of `hot` holds for both lists together.
     #[prost(message, repeated, tag = "6")]
     pub hot_groups: ::prost::alloc::vec::Vec<HotKey>,
+    /// The task's open sockets, at most 4096 counts.
+    #[prost(message, repeated, tag = "7")]
+    pub sockets: ::prost::alloc::vec::Vec<SocketCount>,
+    /// The IP addresses of callers that keep sending keys of other tasks. The leader reads the first 8.
+    #[prost(string, repeated, tag = "8")]
+    pub misrouting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A number of open sockets, such as WebSockets, for the keys of one slice at one task.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SocketCount {
+    #[prost(message, optional, tag = "1")]
+    pub slice: ::core::option::Option<Slice>,
+    /// The session at their other end. It may have lost the slice.
+    #[prost(uint64, tag = "2")]
+    pub task: u64,
+    /// Whether they are closed when their keys move.
+    #[prost(bool, tag = "3")]
+    pub closes_on_move: bool,
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HotKey {
@@ -662,7 +682,11 @@ pub struct Heartbeat {
     pub request: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Drain {}
+pub struct Drain {
+    /// All slices should move at once, even if that closes many sockets.
+    #[prost(bool, tag = "1")]
+    pub hurry: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Leave {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -845,6 +869,9 @@ pub struct Offer {
     /// The heaviest groups of keys, as in `Report`.
     #[prost(message, repeated, tag = "8")]
     pub hot_groups: ::prost::alloc::vec::Vec<HotKey>,
+    /// The sockets that are open through the caller, at most 4096 counts.
+    #[prost(message, repeated, tag = "9")]
+    pub sockets: ::prost::alloc::vec::Vec<SocketCount>,
 }
 /// The leader has the load report. The next one is due after this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3560,6 +3587,11 @@ pub struct TaskStatus {
     /// One value for each metric of the job's spec, in thousandths of a unit. Empty unless the leader answers.
     #[prost(uint64, repeated, tag = "9")]
     pub metrics: ::prost::alloc::vec::Vec<u64>,
+    /// Its open sockets that are closed when their keys move, and those that stay. As of the newest reports.
+    #[prost(uint64, tag = "10")]
+    pub closing_sockets: u64,
+    #[prost(uint64, tag = "11")]
+    pub kept_sockets: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}

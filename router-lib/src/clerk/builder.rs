@@ -116,7 +116,8 @@ impl Builder {
         let (mut inner, mut publisher, seen) =
             ClerkInner::new(job.clone(), known.clone(), state, self.place);
         let report = self.report_offered.then(|| {
-            let offered = Arc::new(OfferCounters::new(Arc::clone(&inner.snapshot.load())));
+            let snapshot = Arc::clone(&inner.snapshot.load());
+            let offered = Arc::new(OfferCounters::new(snapshot, inner.sockets.clone()));
             publisher.offered = Some(Arc::clone(&offered));
             inner.offered = Some(Arc::clone(&offered));
             let (sources, connector) = (upstream.sources.clone(), upstream.connector.clone());

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::counters::{SliceCounters, per_second, redistribute};
 use crate::hot::HotKeyFinder;
 use crate::snapshot::Snapshot;
+use crate::sockets::SocketTable;
 
 /// The report interval until the leader sends the job's.
 const INITIAL_PERIOD: Duration = Duration::from_secs(1);
@@ -41,6 +42,7 @@ const PERIODS_SKIPPED: u32 = 12;
 pub(crate) struct OfferCounters {
     view: ArcSwap<OfferView>,
     hot: HotKeyFinder,
+    sockets: SocketTable,
 }
 
 struct OfferView {
@@ -58,8 +60,9 @@ impl OfferView {
 
 impl OfferCounters {
     /// Makes counters at zero.
-    pub(crate) fn new(snapshot: Arc<Snapshot>) -> Self {
-        Self { view: ArcSwap::from_pointee(OfferView::new(snapshot)), hot: HotKeyFinder::new() }
+    pub(crate) fn new(snapshot: Arc<Snapshot>, sockets: SocketTable) -> Self {
+        let view = ArcSwap::from_pointee(OfferView::new(snapshot));
+        Self { view, hot: HotKeyFinder::new(), sockets }
     }
 
     /// Counts a request as it is sent.
@@ -104,6 +107,11 @@ impl OfferCounters {
     /// Returns the load of a window that ends now, and resets it.
     fn take(&self, caller: CallerId, window: Duration) -> CallerReport {
         let view = self.view.load();
+        for (key, thousandths) in self.sockets.take_loads() {
+            view.offered.add(view.snapshot.index_of(key), thousandths);
+            self.hot.note_sum(key, thousandths);
+        }
+        let sockets = self.sockets.counts(view.snapshot.assignment(), None);
         let slices = &view.snapshot.assignment().slices;
         let part = |index| {
             let load = per_second(view.offered.take(index), window);
@@ -118,7 +126,7 @@ impl OfferCounters {
         keys.sort_unstable_by_key(|hot| Reverse(hot.load));
         let texts = self.hot.key_texts.of(keys.iter().take(CALLER_TEXTS_MAX).map(|hot| hot.key));
         let avoided = view.snapshot.avoided().map(|task| task.session).take(AVOIDED_MAX).collect();
-        CallerReport { caller, window, slices, hot, texts, avoided, lacks_outcomes: false }
+        CallerReport { caller, window, slices, hot, texts, avoided, lacks_outcomes: false, sockets }
     }
 }
 
@@ -215,7 +223,7 @@ mod tests {
 
     #[test]
     fn what_is_offered_is_told_once_with_what_failed_of_it() {
-        let offered = OfferCounters::new(snapshot(&[100]));
+        let offered = OfferCounters::new(snapshot(&[100]), SocketTable::default());
         for _ in 0..6 {
             offered.offer(SliceKey(7), 1_000);
         }
@@ -233,7 +241,7 @@ mod tests {
 
     #[test]
     fn counts_outlast_splits_and_merges() {
-        let offered = OfferCounters::new(snapshot(&[100, 200]));
+        let offered = OfferCounters::new(snapshot(&[100, 200]), SocketTable::default());
         for key in [7, 7, 7, 7, 8, 100, 200] {
             offered.offer(SliceKey(key), 1_000);
         }
@@ -261,7 +269,7 @@ mod tests {
 
     #[test]
     fn counting_allocates_nothing() {
-        let offered = OfferCounters::new(snapshot(&[100]));
+        let offered = OfferCounters::new(snapshot(&[100]), SocketTable::default());
         let count = || {
             for key in 0..5_000 {
                 offered.offer(SliceKey(key), 1_000);

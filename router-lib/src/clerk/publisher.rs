@@ -14,11 +14,13 @@ use crate::clerk::offer_report::OfferCounters;
 use crate::clerk::state::LastContact;
 use crate::replica_choice::TaskHealthTable;
 use crate::snapshot::Snapshot;
+use crate::sockets::SocketTable;
 
 /// The writing side of the clerk's shared state, for its thread.
 pub(super) struct ClerkPublisher {
     pub(super) snapshot: Arc<ArcSwap<Snapshot>>,
     pub(super) offered: Option<Arc<OfferCounters>>,
+    pub(super) sockets: SocketTable,
     pub(super) gauges: Arc<TaskHealthTable>,
     pub(super) last_contact: Arc<LastContact>,
     pub(super) current: watch::Sender<Option<Arc<Assignment>>>,
@@ -35,6 +37,7 @@ impl ClerkPublisher {
                 if let Some(offered) = &self.offered {
                     offered.install(Arc::clone(&snapshot));
                 }
+                self.sockets.install(assignment);
                 // Replace the snapshot under the lock of `current`. So a caller that was routed by the new assignment
                 // also finds it in `current`, and a watcher that was woken finds it in use.
                 self.current.send_modify(|current| {

@@ -134,7 +134,7 @@ impl KeyFrom {
     }
 
     /// Returns the key's bytes from the head alone.
-    pub(crate) fn bytes(&self, head: &Parts) -> Result<Vec<u8>, KeyError> {
+    pub fn bytes(&self, head: &Parts) -> Result<Vec<u8>, KeyError> {
         self.bytes_in(&KeyInput { head, host: host(head), client: None, body: None })
     }
 

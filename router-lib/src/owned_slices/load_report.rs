@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::counters::per_second;
 use crate::owned_slices::view::OwnershipView;
 use crate::owned_slices::{OwnedSlices, SliceMeter};
+use crate::sync::lock;
 
 /// The most entries of a report (some 3 MB of the 4 MiB limit for messages). Beyond it neighbours are reported
 /// together, as if their load were even.
@@ -58,7 +59,11 @@ impl ReportPeriod {
         if window < Duration::from_millis(1) {
             return None;
         }
-        let (view, counted) = owned.view.take_counts();
+        let (view, mut counted) = owned.view.take_counts();
+        for (key, thousandths) in owned.sockets.take_loads() {
+            counted[view.index_of(key)] += thousandths;
+            view.hot.note_sum(key, thousandths);
+        }
         let found = view.hot.take();
         let generation = std::mem::replace(&mut self.generation, view.assignment().generation);
         self.began = now;
@@ -79,8 +84,11 @@ impl ReportPeriod {
         report.hot = hot;
         // Samples are estimates, and a request between the two reads is counted in only one of them.
         report.clamp();
+        report.sockets = owned.sockets.counts(view.assignment(), Some(session));
+        report.misrouting = lock(&owned.misrouting).callers(now);
         report.sizes = owned.meter.as_ref().map_or_else(Vec::new, |meter| {
-            let room = REPORT_MAX_BYTES.saturating_sub(report.slices.len() * 31);
+            let used = report.slices.len() * 31 + report.sockets.len() * 40;
+            let room = REPORT_MAX_BYTES.saturating_sub(used);
             measured_sizes(meter, &view, room)
         });
         Some(report)

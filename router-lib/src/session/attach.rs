@@ -230,7 +230,7 @@ impl Session {
             self.heartbeat_timer.hurry(Instant::now());
         }
         if self.drain == DrainState::Asked {
-            self.send(Request::Drain(pb::Drain {}));
+            self.ask_to_drain();
         }
     }
 

@@ -27,6 +27,12 @@ pub(crate) struct TaskControl {
     pub(crate) stop: CancellationToken,
     /// Asks the session to move the slices away, and then to end.
     pub(crate) drain: Notify,
+    /// True if the drain is to have no pace.
+    pub(crate) is_hurried: AtomicBool,
+    /// Cancelled when the slices have moved, or when no other task can take them.
+    pub(crate) drained: CancellationToken,
+    /// True if the session goes on after its drain, until `stop`.
+    pub(crate) outlasts_drain: AtomicBool,
     /// The number of slices left behind because no other task could take them.
     pub(crate) unclaimed_slices: AtomicUsize,
     /// True while the task serves the slices of its predecessor, because no assigner has answered yet.

@@ -28,7 +28,7 @@ async fn a_first_message_that_makes_no_sense_is_refused_by_field() {
     let cases = [
         (None, "request: is missing"),
         (
-            Some(Asked::Drain(pb::Drain {})),
+            Some(Asked::Drain(pb::Drain::default())),
             "request: must be `register` or `attach` in the first message",
         ),
         (Some(attach(0, 1)), "attach.session: is zero"),

@@ -48,6 +48,8 @@ pub(super) fn job_status(
             avoided_by: measure.map_or(0, |measure| measure.avoided_by as u64),
             too_few_requests: measure.is_some_and(|measure| measure.too_few_requests),
             key_share: Some(key_share),
+            closing_sockets: measure.map_or(0, |measure| measure.sockets.closing),
+            kept_sockets: measure.map_or(0, |measure| measure.sockets.kept),
             metrics: metrics.map(Load::milli).collect(),
         }
     };

@@ -213,7 +213,11 @@ impl SessionConnection {
                 }
                 Err(error) => self.warn(&error),
             },
-            Some(SessionMessage::Drain(pb::Drain {})) => {
+            Some(SessionMessage::Drain(pb::Drain { hurry })) => {
+                if hurry {
+                    let job = job.clone();
+                    self.context.leader.tell(LeaderEvent::DrainHurried { job, session }).await;
+                }
                 // This replaces an earlier drain that is still in flight. Two drains have the effect of one.
                 let context = Arc::clone(&self.context);
                 let drain = Command::Drain { job, session };

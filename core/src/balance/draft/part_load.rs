@@ -19,6 +19,8 @@ pub(super) struct LoadTotals {
     space_cost: u64,
     /// The cost of moving all slices, or zero if the application reports none.
     pub(super) move_costs: u64,
+    /// The sockets that moves of all slices would close.
+    sockets: u64,
 }
 
 impl LoadTotals {
@@ -36,6 +38,7 @@ impl LoadTotals {
             usual_reserve: tuning.reserve.of(sum(&round.usual)),
             space_cost: tuning.space_costs.of(load + reserve),
             move_costs: round.costs.iter().sum(),
+            sockets: round.sockets.iter().sum(),
         }
     }
 
@@ -94,6 +97,7 @@ impl Draft<'_> {
 
     /// Returns the cost of moving a replica of a part, in load. It is the moved load plus the average load of as much
     /// key space. So narrow hot slices and wide cold slices are not moved around needlessly.
+    /// A move that closes sockets costs their share of the job's load on top.
     ///
     /// If the application reports move costs, the cost is the part's share of them instead.
     #[inline]
@@ -104,7 +108,21 @@ impl Draft<'_> {
             return scale(self.totals.weight(), *cost, self.totals.move_costs);
         }
         let space = even_share(self.totals.space_cost, slice);
-        self.share(LOAD, part) + self.replicas.share(part, space)
+        let sockets = match self.totals.sockets {
+            0 => 0,
+            all => scale(self.totals.weight(), self.sockets(part), all),
+        };
+        self.share(LOAD, part) + self.replicas.share(part, space + sockets)
+    }
+
+    /// Returns the sockets that a move of a part would close. Those of a cut slice lie as its load.
+    pub(crate) fn sockets(&self, part: u32) -> u64 {
+        let origin = self.slices.origin(part) as usize;
+        let Some(sockets) = self.round.sockets.get(origin) else { return 0 };
+        match self.slices.is_whole(part) {
+            true => *sockets,
+            false => scale(*sockets, self.load(part), self.round.loads[origin].milli().max(1)),
+        }
     }
 
     /// Returns each part with its score: the relief of its move relative to the cost. Among equals the larger move wins:

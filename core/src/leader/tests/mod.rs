@@ -14,6 +14,7 @@ mod former_slices;
 mod metrics;
 mod hints;
 mod last_tasks;
+mod sockets;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -436,6 +437,7 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
                 hot: vec![],
                 avoided: vec![],
                 lacks_outcomes: false,
+                sockets: Vec::new(),
             };
             let offer = offer.try_into().unwrap();
             scene.leader.receive_caller_report(scene.now, &kv(), offer).unwrap().unwrap();
