@@ -14,12 +14,13 @@ mod lua_patterns;
 mod key_recipes;
 mod logs;
 mod model_servers;
+mod websocket;
 
 /// Checks a parser with one input. Returns true if the parser accepted some of it.
 pub type Target = fn(&[u8]) -> bool;
 
 /// The targets by name. Each has a folder of this name in `seeds`.
-pub const TARGETS: [(&str, Target); 9] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("http1", http1::check),
     ("hpack", hpack::check),
     ("http2", http2::check),
@@ -29,6 +30,7 @@ pub const TARGETS: [(&str, Target); 9] = [
     ("key-recipes", key_recipes::check),
     ("logs", logs::check),
     ("model-servers", model_servers::check),
+    ("websocket", websocket::check),
 ];
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::config::script::ScriptConfig;
 use crate::config::session_cookie::SessionCookie;
 use crate::config::timeouts::check_timeout;
 use crate::config::transport::UpstreamProtocol;
-use crate::config::upgrade::Upgrade;
+use crate::config::upgrade::{OnMove, Upgrade};
 
 /// A route: conditions, and a destination for the requests that meet them.
 #[derive(Clone, Debug)]
@@ -72,6 +72,8 @@ pub struct RouteOptions {
     pub body_bytes: Option<ByteSize>,
     /// The protocols that a client may switch to if the task agrees. The default is WebSocket.
     pub upgrades: Option<Vec<Upgrade>>,
+    /// What happens to a tunnel when its key moves. By default its task decides.
+    pub on_move: Option<OnMove>,
     /// Another path for tasks than for clients.
     pub rewrite: Option<PathRewrite>,
     /// Texts in place of the proxy's own errors.

@@ -1,12 +1,23 @@
-//! The protocols that a connection may switch to.
+//! The protocols that a connection may switch to, and what a move does to such a connection.
 
 use std::fmt;
 use std::str::FromStr;
 
 use http::header::HeaderValue;
 use mandoline_input::read_from_text;
+use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
+
+/// What happens to a tunnel when its task loses its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OnMove {
+    /// The proxy ends it, so the client reconnects to the new owner.
+    Close,
+    /// It stays open, and the task may end it.
+    Keep,
+}
 
 /// A protocol name from the `Upgrade` header, such as `websocket`. Case does not matter.
 #[derive(Clone, Debug)]

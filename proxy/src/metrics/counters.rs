@@ -117,6 +117,8 @@ counters! {
     TunnelsSilent tunnels_silent = "mandoline_proxy_tunnels_silent";
     /// Tunnels closed because the proxy stopped
     TunnelsCut tunnels_cut = "mandoline_proxy_tunnels_cut";
+    /// Tunnels closed because their key moved
+    TunnelsMoved tunnels_moved = "mandoline_proxy_tunnels_moved";
     /// Bytes through tunnels from clients to tasks
     TunnelBytesUp tunnel_bytes_up = "mandoline_proxy_tunnel_bytes_up";
     /// Bytes through tunnels from tasks to clients

@@ -111,7 +111,7 @@ async fn by_script<E: Effects>(
 /// Records the key of a request.
 fn found<E: Effects>(
     request: &mut IncomingRequest<E>,
-    Admitted { route, job, .. }: &Admitted,
+    Admitted { route, job, upgrade, .. }: &Admitted,
     key: SliceKey,
     translated: Option<Translated>,
 ) -> Keyed {
@@ -122,7 +122,7 @@ fn found<E: Effects>(
             let servers = job.llm(&setup.config, &worker.counters);
             exchange.llm = Some(Box::new(LlmRequest::new(servers, key, body.length())));
         }
-        exchange.set_key(key, job);
+        exchange.set_key(key, job, upgrade.is_some());
     }
     Keyed { key: Some(key), translated }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Exchange {
     route: Option<Rc<RouteSetup>>,
     // The job whose offered load includes the request, once it has a key.
     job: Option<Rc<WorkerJob>>,
+    // Set for an upgrade. It counts as a request at its end, unless it has become a socket.
+    is_uncounted: bool,
     /// The time at which the request's head was complete.
     pub(crate) began: Instant,
     /// The time from which the response timeout counts: the beginning, or the end of the last hold.
@@ -105,6 +107,7 @@ impl Exchange {
             setup: Rc::clone(setup),
             route: None,
             job: None,
+            is_uncounted: false,
             began,
             waits_since: began,
             attempt_began: None,
@@ -145,9 +148,10 @@ impl Exchange {
     }
 
     /// Records the request's key, and counts the request once in the job's offered load.
-    pub(crate) fn set_key(&mut self, key: SliceKey, job: &Rc<WorkerJob>) {
+    pub(crate) fn set_key(&mut self, key: SliceKey, job: &Rc<WorkerJob>, is_upgrade: bool) {
         self.record.key = Some(key);
-        if self.llm.is_none() {
+        self.is_uncounted = is_upgrade && self.llm.is_none();
+        if !is_upgrade && self.llm.is_none() {
             job.owners.count_offered(key);
         }
         self.job = Some(Rc::clone(job));
@@ -255,7 +259,8 @@ impl Exchange {
 
     /// Records that the connection switches protocols. The request lasts as long as its tunnel, but pauses do not wait
     /// for it, because it has its response.
-    pub(crate) fn begin_tunnel(&mut self) {
+    pub(crate) fn begin_tunnel(&mut self, counts_as_socket: bool) {
+        self.is_uncounted &= !counts_as_socket;
         if let Some(flight) = self.flight.take() {
             self.worker.pauses.in_flight.remove(flight);
         }
@@ -348,6 +353,9 @@ impl Drop for Exchange {
         self.record.route = self.route.as_ref().map(|route| Arc::clone(&route.counters.name));
         self.record.duration = self.began.elapsed();
         let record = &self.record;
+        if let (true, Some(key), Some(job)) = (self.is_uncounted, record.key, &self.job) {
+            job.owners.count_offered(key);
+        }
         if let Some(llm) = &mut self.llm {
             llm.has_failed = record.outcome == RequestOutcome::Failed;
             if record.outcome == RequestOutcome::Answered {

@@ -12,12 +12,15 @@ use http::response::Parts;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use mandoline::http::rejection::is_grpc;
+use mandoline::{OpenSocket, SliceKey, Task};
+use mandoline_core::sockets::{asks_to_close, has_moved};
 use mandoline_http1::head::recycle;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::config::script::ScriptStage;
 use crate::config::shield::LimitStage;
+use crate::config::upgrade::{OnMove, Upgrade};
 use crate::identity::client::ClientInfo;
 use crate::identity::header_rewrite::RequestValues;
 use crate::limits::task_queue::TaskTurn;
@@ -345,8 +348,12 @@ fn pass_on_task(
     let coding = accepted.and_then(|accepted| accepted.begin(&mut head, has_content));
     add_own_headers(&mut admitted, &worker, &mut head);
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
-        let (switch, (protocol, permit)) =
-            switch.zip(admitted.upgrade).expect("an unrequested switch was rejected earlier");
+        let (switch, (protocol, permit)) = switch
+            .zip(admitted.upgrade.take())
+            .expect("an unrequested switch was rejected earlier");
+        let is_websocket = Upgrade::WEBSOCKET.is(protocol.as_bytes());
+        let place = keyed.key.zip(checkout.upstream.task.as_ref());
+        let socket = place.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));
         if switch.is_stream() {
             // On HTTP/2 a tunnel begins with status 200, and there is no client key to confirm (RFC 8441, 5).
             head.status = StatusCode::OK;
@@ -356,9 +363,9 @@ fn pass_on_task(
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         }
         exchange.begin_response(head.status, &mut head.headers);
-        exchange.begin_tunnel();
+        exchange.begin_tunnel(socket.is_some());
         let task = checkout.into_stream().expect("a connection that has switched is not shared");
-        switch.set(Tunnel { worker, task, exchange, permit });
+        switch.set(Tunnel { worker, task, exchange, permit, socket, is_websocket });
         return Response::from_parts(head, Download::Own(None));
     }
     exchange.begin_response(head.status, &mut head.headers);
@@ -372,6 +379,26 @@ fn pass_on_task(
         stream.compress(coding);
     }
     Response::from_parts(head, Download::Task(stream))
+}
+
+/// Records a tunnel with the job's clerk, and decides whether a move of its key closes it. A route
+/// to model servers counts its load in tokens, so its tunnels are recorded only to be closed.
+fn open_socket(
+    admitted: &Admitted,
+    key: SliceKey,
+    task: &Arc<Task>,
+    is_websocket: bool,
+) -> Option<OpenSocket> {
+    let (route, clerk) = (&admitted.route, &admitted.job.owners.clerk);
+    let assignment = clerk.assignment()?;
+    // There the proxy chooses tasks that do not own the key on purpose.
+    let may_spill = route.is_llm || assignment.spill.is_some();
+    let closes = match route.options().on_move {
+        Some(OnMove::Close) => !(may_spill && has_moved(&assignment, key, task)),
+        Some(OnMove::Keep) => false,
+        None => is_websocket && asks_to_close(task) && !may_spill,
+    };
+    (closes || !route.is_llm).then(|| clerk.open_socket(key, Arc::clone(task), closes))
 }
 
 /// Answers the request with an error of the proxy.

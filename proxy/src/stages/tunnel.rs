@@ -2,10 +2,12 @@
 
 use std::cell::RefCell;
 use std::error::Error;
+use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline::OpenSocket;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +17,7 @@ use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::request_record::RequestOutcome;
 use crate::stages::observe::Exchange;
-use crate::tunnel::flow::{TunnelEnd, TunnelFlow};
+use crate::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use crate::upstreams::pool::dial::{Io, TaskSocket};
 use crate::workers::Worker;
 
@@ -33,6 +35,9 @@ pub(crate) struct Tunnel {
     pub(crate) exchange: Box<Exchange>,
     /// Counts against the limit on tunnels, from before the request is sent until the tunnel ends.
     pub(crate) permit: Permit,
+    /// Counts as load of its key, and tells when the key has moved.
+    pub(crate) socket: Option<OpenSocket>,
+    pub(crate) is_websocket: bool,
 }
 
 impl ProtocolSwitch {
@@ -68,7 +73,7 @@ impl ProtocolSwitch {
 impl TunnelEnd {
     const fn outcome(&self) -> RequestOutcome {
         match self {
-            Self::Over | Self::Silent(_) | Self::Stopped => RequestOutcome::Answered,
+            Self::Over | Self::Silent(_) | Self::Moved | Self::Stopped => RequestOutcome::Answered,
             Self::Client(_) => RequestOutcome::Abandoned,
             Self::Task(_) => RequestOutcome::Failed,
         }
@@ -87,7 +92,7 @@ impl Tunnel {
         ahead: Bytes,
         stop: &CancellationToken,
     ) {
-        let Self { worker, task, mut exchange, permit: _permit } = self;
+        let Self { worker, task, mut exchange, permit: _permit, socket, is_websocket } = self;
         let (mut task, said) = task;
         // Without keep-alive, nobody would notice a lost machine while the client keeps sending.
         if let Err(error) = TaskSocket::of(&task).keep_alive(worker.setup().config.timeouts.stall) {
@@ -95,12 +100,22 @@ impl Tunnel {
         }
         let _open = OpenTunnel::new(&worker);
         let limit = worker.setup().config.timeouts.tunnel;
-        let flow = TunnelFlow::new(ahead, said);
-        let carrying = flow.carry(&mut client, &mut task, limit, |up, down| {
+        let moved = async {
+            match &socket {
+                Some(socket) => socket.moved().await,
+                None => pending().await,
+            }
+        };
+        let count = |TunnelTraffic { up, down, messages }| {
             worker.counters.add(CounterId::TunnelBytesUp, up);
             worker.counters.add(CounterId::TunnelBytesDown, down);
             exchange.record.bytes_out += down;
-        });
+            if let (Some(socket), None) = (&socket, &exchange.llm) {
+                socket.count_traffic(messages, up + down);
+            }
+        };
+        let flow = TunnelFlow::new(ahead, said, is_websocket);
+        let carrying = flow.carry(&mut client, &mut task, limit, moved, count);
         let end = tokio::select! {
             end = carrying => end,
             () = shutdown_deadline(&worker, stop) => TunnelEnd::Stopped,
@@ -108,6 +123,7 @@ impl Tunnel {
         debug!(error = &end as &dyn Error, "Tunnel ended");
         match end {
             TunnelEnd::Silent(_) => worker.counters.count(CounterId::TunnelsSilent),
+            TunnelEnd::Moved => worker.counters.count(CounterId::TunnelsMoved),
             TunnelEnd::Stopped => worker.counters.count(CounterId::TunnelsCut),
             TunnelEnd::Over | TunnelEnd::Client(_) | TunnelEnd::Task(_) => {}
         }

@@ -18,7 +18,9 @@ use tokio::time::{sleep, timeout};
 
 use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Body, Owners, Stage, Wire, status, text, until, within};
+use super::moved_sockets::marked;
 use super::tunnels;
+use crate::tunnel::frames::CLOSE_FOR_CLIENT;
 
 /// An HTTP/2 client.
 pub(super) struct Client {
@@ -336,6 +338,24 @@ async fn a_body_without_a_length_is_cut_off_where_it_gets_too_long() {
 fn connects(protocol: &'static str) -> Request<Body> {
     let request = asked("CONNECT", "/k/a").header("sec-websocket-version", "13");
     request.extension(hyper::ext::Protocol::from_static(protocol)).body(empty()).unwrap()
+}
+
+#[tokio::test]
+async fn a_move_closes_a_websocket_on_a_stream_after_its_frame() {
+    let (backend, owners) = (tunnels::echo().await, Owners::none());
+    owners.tell(marked(1, &[(0, 1, backend.address)])).await;
+    // The frame has to end within a second of the move.
+    let (stage, _clock) = Clock::stage(owners, |_| ()).await;
+    let mut client = Client::connect(stage.proxy.local_addr()).await;
+    let mut answer = client.sender.send_request(connects("websocket")).await.unwrap();
+    let mut tunnel = TokioIo::new(hyper::upgrade::on(&mut answer).await.unwrap());
+    tunnel.write_all(b"\x81\x05he").await.unwrap();
+    within("the echo", tunnel.read_exact(&mut [0; 4])).await.unwrap();
+    stage.owners.tell(marked(2, &[(0, 2, Backend::nobody().await)])).await;
+    tunnel.write_all(b"llo\x81\x04late").await.unwrap();
+    let mut rest = Vec::new();
+    within("the end of the stream", tunnel.read_to_end(&mut rest)).await.unwrap();
+    assert_eq!(rest, [b"llo", CLOSE_FOR_CLIENT].concat());
 }
 
 #[tokio::test]

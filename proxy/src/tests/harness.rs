@@ -195,7 +195,7 @@ impl Owners {
         self.tell(Assignment { spill, ..made(number, runs) }).await;
     }
 
-    async fn tell(&self, mut assignment: Assignment) {
+    pub(super) async fn tell(&self, mut assignment: Assignment) {
         assignment.job = self.clerk.job().clone();
         let generation = assignment.generation;
         self.hub.publish(Arc::new(assignment), None);

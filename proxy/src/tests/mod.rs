@@ -47,5 +47,6 @@ mod upstream_http2;
 mod grpc;
 mod upstream_tls;
 mod tunnels;
+mod moved_sockets;
 mod llm_sessions;
 mod forwarded_chain;

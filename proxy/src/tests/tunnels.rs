@@ -18,7 +18,7 @@ use crate::explain::explain_request::ExplainRequest;
 use crate::request_record::{RequestObserver, RequestOutcome, RequestRecord};
 
 pub(super) const ASK: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: Upgrade\r\nupgrade: WebSocket\r\nsec-websocket-key: x\r\n\r\n";
-const AGREE: &str = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-accept: y\r\n\r\n";
+pub(super) const AGREE: &str = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-accept: y\r\n\r\n";
 
 /// A task that accepts every upgrade, and echoes all bytes until the tunnel ends.
 pub(super) async fn echo() -> Backend {

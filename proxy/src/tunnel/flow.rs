@@ -1,288 +1,143 @@
-//! Copies bytes in both directions, until either side closes or both are idle for too long.
-//!
-//! An idle tunnel needs no buffer. Bytes are read into a shared buffer, and copied only if the other side cannot take
-//! them at once.
+//! Copies bytes in both directions, until either side closes, both are idle for too long, or the
+//! key moves.
 
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
+
+use crate::tunnel::direction::FlowDirection;
+use crate::tunnel::frames::{CLOSE_FOR_CLIENT, CLOSE_FOR_SERVER};
 
 /// The reasons why a tunnel ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TunnelEnd {
+pub enum TunnelEnd {
+    /// Both sides closed it.
     #[error("both sides ended the tunnel")]
     Over,
+    /// Reading from the client failed.
     #[error("the client broke the connection")]
     Client(#[source] io::Error),
+    /// Reading from the task failed.
     #[error("the task broke the connection")]
     Task(#[source] io::Error),
+    /// No byte passed for this long.
     #[error("the tunnel was idle for {0:?}")]
     Silent(Duration),
+    /// Its key has left the task.
+    #[error("the key has moved to another task")]
+    Moved,
+    /// The process stops.
     #[error("the proxy is shutting down, and the tunnel did not end in time")]
     Stopped,
 }
 
+/// What has passed a tunnel.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TunnelTraffic {
+    /// The bytes to the task.
+    pub up: u64,
+    /// The bytes to the client.
+    pub down: u64,
+    /// The WebSocket messages in both directions.
+    pub messages: u64,
+}
+
 /// The longest idle time after one side has closed. The other side has nothing to wait for, and has most likely gone.
-const HALF_WAIT: Duration = Duration::from_secs(30);
+pub(super) const HALF_WAIT: Duration = Duration::from_secs(30);
+/// The time after a move in which frames may end and both sides may close. The room is split meanwhile.
+pub(super) const MOVE_WAIT: Duration = Duration::from_secs(1);
 
 /// The two directions of a tunnel: up to the task, and down to the client.
-pub(crate) struct TunnelFlow {
+pub struct TunnelFlow {
     up: FlowDirection,
     down: FlowDirection,
 }
 
-/// One direction of a tunnel.
-struct FlowDirection {
-    /// Bytes read but not yet written.
-    left: Bytes,
-    state: FlowState,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FlowState {
-    Flowing,
-    /// Written bytes must be flushed before the next wait.
-    Unflushed,
-    /// The sender has closed its side.
-    Ending,
-    /// The receiver's side is closed too, or it accepts nothing more.
-    Over,
-}
-
-/// The side that failed.
-enum CopyError {
-    Read(io::Error),
-    Write,
-}
-
-/// The size of the shared buffer.
-const PIECE_BYTES: usize = 16 << 10;
-
 impl TunnelFlow {
     /// Begins with the bytes that came right after the heads.
-    pub(crate) fn new(up: Bytes, down: Bytes) -> Self {
-        let way = |left| FlowDirection { left, state: FlowState::Unflushed };
-        Self { up: way(up), down: way(down) }
+    pub fn new(up: Bytes, down: Bytes, is_websocket: bool) -> Self {
+        let direction = |ahead| FlowDirection::new(ahead, is_websocket);
+        Self { up: direction(up), down: direction(down) }
     }
 
-    /// Copies bytes until the tunnel ends or is idle for `limit`. Calls `took` with the number of bytes up and down.
-    pub(crate) async fn carry(
+    /// Copies bytes until the tunnel ends or is idle for `limit`. Calls `took` with what has passed.
+    ///
+    /// When `moved` returns, each side of a WebSocket gets a close frame after its current frame.
+    /// Other protocols just end. The caller then drops both sides, which cuts what has not ended.
+    pub async fn carry(
         mut self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
         task: &mut (impl AsyncRead + AsyncWrite + Unpin),
         limit: Duration,
-        mut took: impl FnMut(u64, u64),
+        moved: impl Future<Output = ()>,
+        mut took: impl FnMut(TunnelTraffic),
     ) -> TunnelEnd {
-        let mut moved = Instant::now();
-        let mut quiet = pin!(sleep_until(moved + limit));
+        let (mut moved, mut has_moved) = (pin!(moved), false);
+        let mut active = Instant::now();
+        let mut timer = pin!(sleep_until(active + limit));
         poll_fn(|context| {
-            let polled = self.poll(context, client, task, |up, down| {
-                moved = Instant::now();
-                took(up, down);
-            });
+            if !has_moved && moved.as_mut().poll(context).is_ready() {
+                has_moved = true;
+                self.up.close(CLOSE_FOR_SERVER);
+                self.down.close(CLOSE_FOR_CLIENT);
+                timer.as_mut().reset(Instant::now() + MOVE_WAIT);
+            }
+            let polled = self.poll(context, client, task);
+            let traffic = self.take_traffic();
+            if traffic != TunnelTraffic::default() {
+                active = Instant::now();
+                took(traffic);
+            }
+            if has_moved {
+                let is_over = polled.is_ready() || timer.as_mut().poll(context).is_ready();
+                return if is_over { Poll::Ready(TunnelEnd::Moved) } else { Poll::Pending };
+            }
             if polled.is_ready() {
                 return polled;
             }
-            let limit = if self.is_half() { limit.min(HALF_WAIT) } else { limit };
-            if moved + limit < quiet.deadline() {
-                quiet.as_mut().reset(moved + limit);
+            let is_half = self.up.is_over() || self.down.is_over();
+            let limit = if is_half { limit.min(HALF_WAIT) } else { limit };
+            if active + limit < timer.deadline() {
+                timer.as_mut().reset(active + limit);
             }
             // The timer is set again only when it expires, so each piece costs no more than a look at the clock.
             loop {
-                ready!(quiet.as_mut().poll(context));
-                if moved + limit <= Instant::now() {
+                ready!(timer.as_mut().poll(context));
+                if active + limit <= Instant::now() {
                     return Poll::Ready(TunnelEnd::Silent(limit));
                 }
-                quiet.as_mut().reset(moved + limit);
+                timer.as_mut().reset(active + limit);
             }
         })
         .await
     }
 
-    /// Returns true if one side has closed.
-    const fn is_half(&self) -> bool {
-        matches!(self.up.state, FlowState::Over) || matches!(self.down.state, FlowState::Over)
-    }
-
-    /// Copies the available bytes, and reports their number up and down. Ready when the tunnel has ended.
+    /// Copies the available bytes. Ready when the tunnel has ended.
     fn poll(
         &mut self,
         context: &mut Context<'_>,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
         task: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        mut took: impl FnMut(u64, u64),
     ) -> Poll<TunnelEnd> {
-        let up = self.up.poll(context, client, task, |bytes| took(bytes, 0));
+        let up = self.up.poll(context, client, task);
         if let Poll::Ready(Err(error)) = up {
             return Poll::Ready(TunnelEnd::Client(error));
         }
-        let down = self.down.poll(context, task, client, |bytes| took(0, bytes));
+        let down = self.down.poll(context, task, client);
         if let Poll::Ready(Err(error)) = down {
             return Poll::Ready(TunnelEnd::Task(error));
         }
         if up.is_ready() && down.is_ready() { Poll::Ready(TunnelEnd::Over) } else { Poll::Pending }
     }
-}
 
-impl FlowDirection {
-    /// Copies the available bytes. Ready when this direction has ended. A failed write alone is no error, because that
-    /// side may still be sending. A failed read shows that it has gone.
-    fn poll(
-        &mut self,
-        context: &mut Context<'_>,
-        from: &mut (impl AsyncRead + Unpin),
-        to: &mut (impl AsyncWrite + Unpin),
-        took: impl FnMut(u64),
-    ) -> Poll<io::Result<()>> {
-        match ready!(self.poll_on(context, from, to, took)) {
-            Ok(()) | Err(CopyError::Write) => {
-                self.state = FlowState::Over;
-                Poll::Ready(Ok(()))
-            }
-            Err(CopyError::Read(error)) => Poll::Ready(Err(error)),
-        }
-    }
-
-    fn poll_on(
-        &mut self,
-        context: &mut Context<'_>,
-        from: &mut (impl AsyncRead + Unpin),
-        to: &mut (impl AsyncWrite + Unpin),
-        mut took: impl FnMut(u64),
-    ) -> Poll<Result<(), CopyError>> {
-        let mut room = [const { MaybeUninit::uninit() }; PIECE_BYTES];
-        loop {
-            while !self.left.is_empty() {
-                let taken = ready!(write(context, to, &self.left))?;
-                took(taken as u64);
-                self.left.advance(taken);
-            }
-            // An empty slice may still keep the parser's whole buffer in memory.
-            self.left = Bytes::new();
-            match self.state {
-                FlowState::Over => return Poll::Ready(Ok(())),
-                FlowState::Ending => {
-                    return Pin::new(to).poll_shutdown(context).map_err(|_| CopyError::Write);
-                }
-                FlowState::Flowing | FlowState::Unflushed => {}
-            }
-            let mut piece = ReadBuf::uninit(&mut room);
-            let read = Pin::new(&mut *from).poll_read(context, &mut piece);
-            match read.map_err(CopyError::Read)? {
-                Poll::Ready(()) if piece.filled().is_empty() => self.state = FlowState::Ending,
-                Poll::Ready(()) => {
-                    let mut rest = piece.filled();
-                    self.state = FlowState::Unflushed;
-                    if let Poll::Ready(taken) = write(context, to, rest)? {
-                        took(taken as u64);
-                        rest = &rest[taken..];
-                    }
-                    self.left = Bytes::copy_from_slice(rest);
-                }
-                Poll::Pending => {
-                    if self.state == FlowState::Unflushed {
-                        ready!(Pin::new(&mut *to).poll_flush(context))
-                            .map_err(|_| CopyError::Write)?;
-                        self.state = FlowState::Flowing;
-                    }
-                    return Poll::Pending;
-                }
-            }
-        }
-    }
-}
-
-fn write(
-    context: &mut Context<'_>,
-    to: &mut (impl AsyncWrite + Unpin),
-    bytes: &[u8],
-) -> Poll<Result<usize, CopyError>> {
-    match ready!(Pin::new(to).poll_write(context, bytes)) {
-        Ok(taken) if taken > 0 => Poll::Ready(Ok(taken)),
-        _ => Poll::Ready(Err(CopyError::Write)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
-    use tokio::task::JoinHandle;
-    use tokio::time::sleep;
-
-    use super::*;
-
-    const LIMIT: Duration = Duration::from_secs(300);
-
-    /// Returns the far ends of a tunnel with small buffers, and its result.
-    fn tunnel() -> (DuplexStream, DuplexStream, JoinHandle<(TunnelEnd, u64, u64)>) {
-        let ((client, mut near_client), (task, mut near_task)) = (duplex(8), duplex(8));
-        let carrying = tokio::spawn(async move {
-            let (mut up, mut down) = (0, 0);
-            let flow = TunnelFlow::new(Bytes::from_static(b"ahead "), Bytes::new());
-            let end = flow.carry(&mut near_client, &mut near_task, LIMIT, |more, less| {
-                (up, down) = (up + more, down + less);
-            });
-            let end = end.await;
-            (end, up, down)
-        });
-        (client, task, carrying)
-    }
-
-    async fn read(stream: &mut DuplexStream) -> String {
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await.unwrap();
-        text
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn what_came_ahead_goes_first_and_each_side_may_end_first() {
-        let (mut client, mut task, carrying) = tunnel();
-        let asking = tokio::spawn(async move {
-            client.write_all(b"this is more than there is room for").await.unwrap();
-            client.shutdown().await.unwrap();
-            read(&mut client).await
-        });
-        assert_eq!(read(&mut task).await, "ahead this is more than there is room for");
-        task.write_all(b"so is this here").await.unwrap();
-        task.shutdown().await.unwrap();
-        assert_eq!(asking.await.unwrap(), "so is this here");
-        assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Over, 41, 15)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn silence_ends_it_and_sooner_when_one_side_has_ended() {
-        let (mut client, mut task, carrying) = tunnel();
-        let began = Instant::now();
-        sleep(LIMIT - Duration::from_secs(1)).await;
-        client.write_all(b"x").await.unwrap();
-        let mut got = [0; 7];
-        task.read_exact(&mut got).await.unwrap();
-        assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Silent(LIMIT), 7, 0)));
-        let lasted = began.elapsed();
-        assert!(lasted >= 2 * LIMIT - Duration::from_secs(1) && lasted < 2 * LIMIT, "{lasted:?}");
-
-        let (client, mut task, carrying) = tunnel();
-        task.shutdown().await.unwrap();
-        let began = Instant::now();
-        assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Silent(HALF_WAIT), 6, 0)));
-        assert!(began.elapsed() < LIMIT);
-        drop((client, task));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn what_a_side_said_before_it_left_arrives() {
-        let (mut client, mut task, carrying) = tunnel();
-        task.write_all(b"goodbye").await.unwrap();
-        drop(task);
-        assert_eq!(read(&mut client).await, "goodbye");
-        // Nobody reads the client's bytes.
-        assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Over, _, 7)));
+    fn take_traffic(&mut self) -> TunnelTraffic {
+        let ((up, sent), (down, received)) = (self.up.take_traffic(), self.down.take_traffic());
+        TunnelTraffic { up, down, messages: sent + received }
     }
 }

@@ -86,7 +86,11 @@ impl ConnectionPool {
     }
 
     /// Gives a task's counters and connections.
-    pub(crate) fn upstream(&self, task: &Task, transport: &Rc<UpstreamTransport>) -> Rc<Upstream> {
+    pub(crate) fn upstream(
+        &self,
+        task: &Arc<Task>,
+        transport: &Rc<UpstreamTransport>,
+    ) -> Rc<Upstream> {
         let (session, address) = (task.session, &task.info.address);
         let mut upstreams = self.upstreams.borrow_mut();
         let is_it = |upstream: &&Rc<Upstream>| {
@@ -97,8 +101,7 @@ impl ConnectionPool {
             return Rc::clone(upstream);
         }
         let counters = self.counters.task(session, address);
-        let upstream =
-            self.fresh(task.info.name.as_str(), address.clone().into(), transport, counters);
+        let upstream = self.fresh(Some(task), address.clone().into(), transport, counters);
         upstreams.insert(session, Rc::clone(&upstream));
         upstream
     }
@@ -106,20 +109,20 @@ impl ConnectionPool {
     /// Gives a gateway's connections. What is sent there is counted by `Gateways`.
     pub(crate) fn gateway(&self, address: &Address) -> Rc<Upstream> {
         let mut gateways = self.gateways.borrow_mut();
-        let fresh = || self.fresh("", address.clone().into(), &self.plain, Arc::default());
+        let fresh = || self.fresh(None, address.clone().into(), &self.plain, Arc::default());
         Rc::clone(gateways.entry(address.clone()).or_insert_with(fresh))
     }
 
     /// Makes a place to send requests to, that has no connection yet.
     pub(crate) fn fresh(
         &self,
-        name: &str,
+        task: Option<&Arc<Task>>,
         endpoint: Endpoint,
         transport: &Rc<UpstreamTransport>,
         counters: Arc<TaskCounters>,
     ) -> Rc<Upstream> {
         let limit = self.limits.get().idle_per_task;
-        Rc::new(Upstream::new(name, endpoint, transport, limit, counters))
+        Rc::new(Upstream::new(task, endpoint, transport, limit, counters))
     }
 
     /// Takes a kept connection that is still good.

@@ -12,7 +12,7 @@ use http::{HeaderMap, Method, Response};
 use http_body::{Frame, SizeHint};
 use mandoline::http::verdict;
 use mandoline::{Call, Verdict};
-use mandoline_core::task::Address;
+use mandoline_core::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
 use tokio::sync::Mutex;
@@ -32,6 +32,8 @@ use crate::upstreams::pool::http2::{Http2Error, Http2Request, SharedConnections,
 
 /// One task, gateway or server, as one worker knows it.
 pub(crate) struct Upstream {
+    /// The task; none for a gateway.
+    pub(crate) task: Option<Arc<Task>>,
     /// The task's name; empty for a gateway.
     pub(crate) name: HeaderValue,
     pub(crate) endpoint: Endpoint,
@@ -129,13 +131,15 @@ impl ExchangeError {
 
 impl Upstream {
     pub(crate) fn new(
-        name: &str,
+        task: Option<&Arc<Task>>,
         endpoint: Endpoint,
         transport: &Rc<UpstreamTransport>,
         limit: usize,
         counters: Arc<TaskCounters>,
     ) -> Self {
+        let name = task.map_or("", |task| task.info.name.as_str());
         Self {
+            task: task.cloned(),
             name: HeaderValue::from_str(name).expect("names fit a header"),
             endpoint,
             transport: Rc::clone(transport),
