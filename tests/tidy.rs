@@ -42,7 +42,16 @@ const EDGES: [(&str, &[&str]); 21] = [
     ("cli/terminal", &["core", "proto", "proto/input", "distributor"]),
     (
         "agent",
-        &["core", "proto", "proto/input", "distributor", "router-lib", "proxy", "cli/terminal"],
+        &[
+            "core",
+            "proto",
+            "proto/input",
+            "distributor",
+            "router-lib",
+            "proxy",
+            "proxy/shield",
+            "cli/terminal",
+        ],
     ),
     ("lab/lookups", &["core", "router-lib", "cli/terminal"]),
     (

@@ -4,12 +4,18 @@
 //! The child has its own process group. So Ctrl-C reaches only the agent, and the drain comes first. The agent reaps
 //! only the child itself. If the agent is the first process of a container and the server leaves grandchildren behind,
 //! give the container an init.
+//!
+//! A server behind a gate must not outlive the agent's lease. Linux can kill a process when its parent
+//! ends, but the process has to ask for that itself. So this program starts a second time, asks, and
+//! then becomes the server.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
+use clap::Args;
+use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tokio::process::Command;
@@ -28,17 +34,30 @@ impl Child {
     /// Starts the server.
     pub(crate) fn spawn(command: &[OsString]) -> Result<Self, UserError> {
         let (program, args) = command.split_first().expect("a command has a word");
-        let shown = program.to_string_lossy().into_owned();
-        let mut command = Command::new(program);
-        command.args(args).process_group(0).kill_on_drop(true);
+        Self::start(Command::new(program).args(args), program)
+    }
+
+    /// Starts a server that ends with this process. With `listen` it gets its address in `HOST` and
+    /// `PORT`. Call this on the main thread, because Linux watches the thread.
+    pub(crate) fn spawn_tied(
+        command: &[OsString],
+        listen: Option<&Address>,
+    ) -> Result<Self, UserError> {
+        let own = std::env::current_exe()
+            .map_err(|error| UserError::new("cannot find this program's file").because(error))?;
+        let mut tied = Command::new(own);
+        tied.args([TIED_COMMAND, &std::process::id().to_string(), "--"]).args(command);
+        if let Some((host, port)) = listen.and_then(|address| address.as_str().rsplit_once(':')) {
+            tied.env("HOST", host).env("PORT", port);
+        }
+        Self::start(&mut tied, &command[0])
+    }
+
+    fn start(command: &mut Command, program: &OsString) -> Result<Self, UserError> {
         // The token gives control over the cluster, and the server does not need it.
-        command.env_remove("MANDOLINE_TOKEN");
-        let process = command.spawn().map_err(|error| {
-            UserError::new(format!("cannot start {shown}"))
-                .because(error)
-                .try_this("check the command after `--`")
-        })?;
-        Ok(Self { process, program: shown })
+        command.process_group(0).kill_on_drop(true).env_remove("MANDOLINE_TOKEN");
+        let process = command.spawn().map_err(|error| cannot_start(program, &error))?;
+        Ok(Self { process, program: program.to_string_lossy().into_owned() })
     }
 
     /// Waits until the server has ended.
@@ -79,6 +98,40 @@ impl Child {
         let by_us = status.signal() == Some(Signal::TERM.as_raw());
         Ok(if by_us { ExitCode::SUCCESS } else { exit_code(status) })
     }
+}
+
+/// The name of the hidden subcommand for [`TiedArgs`].
+pub const TIED_COMMAND: &str = "tied-to";
+
+/// Runs a command that is killed when its parent ends
+#[derive(Debug, Args)]
+pub struct TiedArgs {
+    /// The process id of the parent
+    parent: u32,
+    /// The command
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl TiedArgs {
+    /// Becomes the command. Returns only if that fails.
+    pub fn exec(self) -> UserError {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
+            return UserError::new("cannot tie the server to its agent").because(error);
+        }
+        if std::os::unix::process::parent_id() != self.parent {
+            return UserError::new("the agent has ended before its server began");
+        }
+        let (program, args) = self.command.split_first().expect("clap requires a command");
+        cannot_start(program, &std::process::Command::new(program).args(args).exec())
+    }
+}
+
+fn cannot_start(program: &OsString, error: &std::io::Error) -> UserError {
+    UserError::new(format!("cannot start {}", program.display()))
+        .because(error)
+        .try_this("check the command after `--`")
 }
 
 /// Returns the agent's exit code after the server has ended by itself: the server's own, or 128 plus the signal, as in

@@ -2,18 +2,25 @@
 //!
 //! The agent runs a slicelet for each server. It registers the server, sends its heartbeats and drains it. It measures
 //! no load, because requests do not pass through it. The balancer uses the load reports of proxies and clerks instead.
+//!
+//! With a `gate`, requests do pass through it. It then holds the lease for its server, and counts its load.
 
 mod problems;
 mod ip_family;
 mod server_entry;
 mod kubernetes;
 mod server_list;
+mod gate;
+mod context;
+mod last_sockets;
 mod registrar;
 mod managed_servers;
 mod child;
 mod last_answers;
 
 use std::ffi::OsString;
+use std::future::pending;
+use std::net::TcpListener;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -26,26 +33,34 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::server::access::connector;
 use mandoline_input::units::HumanDuration;
+use mandoline_proxy::descriptors;
 use mandoline_terminal::access_args::AccessArgs;
 use mandoline_terminal::server_defaults::{LINGER, default_assigners};
-use mandoline_terminal::shutdown_signal;
+use mandoline_terminal::{ports, shutdown_signal};
 use rustix::process::{Signal, kill_process};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::child::{AgentSignal, Child, find_process, signals};
+use crate::context::{AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, TaskInfoArgs};
+use crate::gate::Gate;
+use crate::gate::options::{GateArgs, address_of, check_server_address, free_address};
 use crate::kubernetes::KubernetesArgs;
 use crate::last_answers::wait_for_answers;
 use crate::managed_servers::register_all;
-use crate::registrar::{AgentContext, HealthArgs, MIN_INTERVAL, TaskInfoArgs};
-use crate::server_list::{ServerArgs, ServerSource};
+use crate::server_list::{ServerArgs, ServerSource, ServerUrl, default_name};
+
+pub use crate::child::{TIED_COMMAND, TiedArgs};
 
 /// Registers servers that do not use the library as tasks: any HTTP or gRPC server with a health check
 ///
 /// One server, started by you or by the agent:
 ///   mandoline agent --job kv --for http://127.0.0.1:9000 --health /livez
 ///   mandoline agent --job kv --for grpc://127.0.0.1:9000 --name kv-0 -- ./server --port 9000
+///
+/// One server that owns its keys, such as rooms or counters. Its callers use the gate:
+///   mandoline agent --job rooms --gate 127.0.0.1:9001 --key path:0 --hook /_unload -- node server.js
 ///
 /// Several servers:
 ///   mandoline agent --job kv --tasks kv-0=10.0.0.7:9000,kv-1=10.0.0.8:9000 --health /livez
@@ -61,8 +76,8 @@ use crate::server_list::{ServerArgs, ServerSource};
 /// Send requests through `mandoline proxy` or a clerk: they also report the load of each server. With `-- COMMAND` the
 /// agent starts the server, forwards signals to it, and stops it after the drain.
 ///
-/// Jobs with `consistency: exclusive` need the library: an agent cannot stop a server from serving keys that it has
-/// lost.
+/// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost. A server behind a
+/// gate listens at --for, or without it at the address in its variables HOST and PORT.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct AgentArgs {
@@ -109,6 +124,8 @@ pub struct AgentArgs {
     command: Vec<OsString>,
     #[command(flatten)]
     access: AccessArgs,
+    #[command(flatten)]
+    gate: GateArgs,
 }
 
 impl AgentArgs {
@@ -118,6 +135,10 @@ impl AgentArgs {
         if self.kubernetes.port.is_some() && self.servers.endpoint_slices.is_none() {
             return Err(UserError::new("--port goes with --endpoint-slices")
                 .try_this("write the port behind the host, such as --dns kv.internal:9000"));
+        }
+        self.gate.check()?;
+        if self.gate.gate.is_some() {
+            return self.check_gate();
         }
         let of_one = [
             ("--name", self.name.is_some()),
@@ -133,11 +154,55 @@ impl AgentArgs {
             None => Ok(()),
         }
     }
+
+    fn check_gate(&self) -> Result<(), UserError> {
+        if self.task.on_move == SocketsOnMove::Keep {
+            return Err(UserError::new("--on-move keep does not go with --gate")
+                .because("a gate closes the sockets of each key that leaves"));
+        }
+        if self.servers.server.as_ref().is_some_and(|server| server.tls) {
+            return Err(UserError::new("the gate speaks to its server without TLS")
+                .try_this("--for http://127.0.0.1:9000"));
+        }
+        match self.gate.gate.filter(|gate| gate.ip().is_unspecified() && self.advertise.is_none()) {
+            Some(gate) => Err(UserError::new(format!("callers cannot connect to {gate}"))
+                .try_this(format!("name this machine: --advertise HOST:{}", gate.port()))),
+            None => Ok(()),
+        }
+    }
+
+    /// Opens the gate's port, if there is a gate. It becomes the task's address and its default name.
+    fn open_gate(&mut self) -> Result<Option<GateSetup>, UserError> {
+        let Some(address) = self.gate.gate else { return Ok(None) };
+        let listener = ports::bind(address, "callers", "--gate")?;
+        let bound = address_of(listener.local_addr().unwrap_or(address));
+        let advertised = self.advertise.get_or_insert(bound);
+        if self.name.is_none() {
+            self.name = Some(default_name(advertised)?);
+        }
+        let chosen = self.servers.server.is_none().then(free_address).transpose()?;
+        if let Some(address) = chosen.clone() {
+            self.servers.server = Some(ServerUrl { address, grpc: false, tls: false });
+        }
+        let server = self.servers.server.as_ref().expect("it was given or chosen");
+        check_server_address(&server.address)?;
+        let gate = Gate::new(&self.gate, &server.address, server.grpc);
+        Ok(Some(GateSetup { gate, listener, chosen }))
+    }
+}
+
+/// A gate before its server starts.
+struct GateSetup {
+    gate: Gate,
+    listener: TcpListener,
+    /// The server's address, if the agent chose it.
+    chosen: Option<Address>,
 }
 
 /// Runs until a signal stops the process, or until the command has ended.
-pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
+pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     args.check_combination()?;
+    let gate = args.open_gate()?;
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
     let model_server = server.zip(args.finish_answers);
@@ -157,6 +222,8 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
         info: args.task,
         health: args.health.schedule(is_grpc),
         healthy_within: args.health.healthy_within.map(|HumanDuration(patience)| patience),
+        gate: gate.as_ref().map(|it| it.gate.clone()),
+        server_ended: CancellationToken::new(),
         listed: AtomicUsize::default(),
         serving: Mutex::default(),
     };
@@ -180,19 +247,32 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
         return Ok(ExitCode::SUCCESS);
     }
     let told = signals()?;
-    let child = Child::spawn(&args.command)?;
-    let stop = CancellationToken::new();
+    let child = match &gate {
+        Some(GateSetup { chosen, .. }) => Child::spawn_tied(&args.command, chosen.as_ref())?,
+        None => Child::spawn(&args.command)?,
+    };
+    let (stop, server_ended) = (setup.server_ended.child_token(), setup.server_ended.clone());
+    let gate = async {
+        let Some(GateSetup { gate, listener, .. }) = gate else { return pending().await };
+        // Each socket takes two. The server has started with the limit that it would have had.
+        descriptors::raise();
+        gate.run(listener, server_ended.clone()).await
+    };
     let registered = register_all(setup, servers, every, stop.clone());
-    run_with_child(registered, last_requests, stop, child, told, args.stop_within.0).await
+    let (ends, within) = ((&stop, &server_ended), args.stop_within.0);
+    tokio::select! {
+        ran = run_with_child(registered, last_requests, ends, child, told, within) => ran,
+        failure = gate => Err(failure),
+    }
 }
 
 /// Runs the agent with a child process. It drains before it stops the child, and also if the child ends by itself. The
 /// second signal cuts the drain short. If the child has ended, the first one does not: it may have gone to the whole
-/// control group and ended the child too.
+/// control group and ended the child too. `stop` begins the drain, and is a child of `server_ended`.
 async fn run_with_child(
     registered: impl Future<Output = Result<(), UserError>>,
     last_requests: impl Future<Output = ()>,
-    stop: CancellationToken,
+    (stop, server_ended): (&CancellationToken, &CancellationToken),
     mut child: Child,
     mut told: mpsc::Receiver<AgentSignal>,
     within: Duration,
@@ -213,7 +293,7 @@ async fn run_with_child(
                 let status = status?;
                 info!(%status, "Server has ended");
                 ended = Some(status);
-                stop.cancel();
+                server_ended.cancel();
             }
             Some(told) = told.recv() => match told {
                 AgentSignal::Forward(signal) => child.signal(signal),
@@ -263,6 +343,8 @@ mod tests {
             info: args.task,
             health: args.health.schedule(false),
             healthy_within: None,
+            gate: None,
+            server_ended: CancellationToken::new(),
             listed: AtomicUsize::default(),
             serving: Mutex::default(),
         }
@@ -295,6 +377,31 @@ mod tests {
         ] {
             let error = parse(line).unwrap().check_combination().unwrap_err().to_string();
             assert!(error.contains(&format!("{what} goes with one server")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_gate_that_could_not_work_is_refused() {
+        for (line, says) in [
+            ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
+            ("--gate 127.0.0.1:1 --key path:0", "<COMMAND>"),
+            ("--gate 127.0.0.1:1 --key path:0 --dns b:1 -- x", "cannot be used with"),
+            ("--gate 127.0.0.1:1 --key path:0 --hook / -- x", "give a plain path"),
+            ("--gate 127.0.0.1:1 --key path:0 --hook /a/../b -- x", "give a plain path"),
+            ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),
+            ("--gate 127.0.0.1:1 --key path:0/path:1 --hook /h -- x", "the grouped key"),
+            ("--gate 127.0.0.1:1 --key path:0 --on-move keep -- x", "does not go with --gate"),
+            ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),
+            ("--gate 127.0.0.1:0 --key path:0 --for 192.0.2.1:1 -- x", "is not on loopback"),
+            ("--gate 0.0.0.0:9001 --key path:0 -- x", "--advertise HOST:9001"),
+            ("--for a:1 --hook /h", "--key and --hook go with --gate"),
+        ] {
+            let open =
+                |mut args: AgentArgs| args.check_combination().and_then(|()| args.open_gate());
+            let opened = parse(&format!("--job kv {line}"));
+            let opened = opened.and_then(|args| open(args).map_err(|error| error.to_string()));
+            let error = opened.err().unwrap();
+            assert!(error.contains(says), "{line}: {error}");
         }
     }
 

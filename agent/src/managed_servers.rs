@@ -1,5 +1,5 @@
 //! Follows the list of servers, and keeps each of them registered with a tokio task of its own. Waits for the job first,
-//! because an agent cannot serve an exclusive job.
+//! because only an agent with a gate can serve an exclusive job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +17,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::context::AgentContext;
 use crate::problems::is_new;
-use crate::registrar::{AgentContext, exclusive_job_error, keep_registered};
+use crate::registrar::{exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
 use crate::server_list::ServerSource;
 
@@ -68,15 +69,15 @@ pub(crate) async fn register_all(
     failure.map_or(Ok(()), Err)
 }
 
-/// Waits until the job exists, and logs the reason once. Fails if the job is exclusive.
+/// Waits until the job exists, and logs the reason once. Fails if the job needs a gate.
 async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
-    let AgentContext { job, assigners, connector, .. } = setup;
-    let (addresses, connector) = (assigners.clone(), connector.clone());
-    let client = AssignerClient { addresses, connector, timeout: ASK_WITHIN };
+    let (job, client) = (&setup.job, setup.client());
     let mut said = None;
     loop {
         let why = match consistency(job, &client).await {
-            Ok(Some(pb::Consistency::Exclusive)) => return Err(exclusive_job_error(job)),
+            Ok(Some(pb::Consistency::Exclusive)) if setup.gate.is_none() => {
+                return Err(exclusive_job_error(job));
+            }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => {
                 let jobs = client.status().await.unwrap_or_default().jobs;
@@ -202,15 +203,13 @@ impl ManagedServers {
     }
 }
 
-/// Timeout for questions to assigners.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
 /// Time between two questions to the assigners: short compared to the time that a person needs to create a job.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registrar::LastCheck;
+    use crate::context::LastCheck;
     use crate::tests::context;
 
     #[tokio::test]

@@ -4,166 +4,23 @@
 //! servers all fail, a fault of the agent's own network is likelier than a failure of all servers. So they stay registered
 //! until one of them passes a check.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
 use mandoline::slicelet::{Shutdown, Slicelet, State};
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::{Address, Capacity, TaskInfo};
+use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::connect::Connector;
 use mandoline_input::units::HumanDuration;
-use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds, HealthTracker};
+use mandoline_proxy::services::health_check::HealthTracker;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
-use mandoline_terminal::server_defaults::{GRACE, Label};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::context::{AgentContext, LastCheck};
+use crate::gate::options::check_server_is_private;
+use crate::last_sockets::wait_for_sockets;
 use crate::server_entry::ServerEntry;
-
-/// The settings and counters that all servers of an agent share.
-#[derive(Debug)]
-pub(crate) struct AgentContext {
-    pub(crate) job: JobName,
-    pub(crate) assigners: Vec<Address>,
-    pub(crate) connector: Connector,
-    /// The server's address for callers, if it differs from the address for health checks.
-    pub(crate) advertise: Option<Address>,
-    pub(crate) info: TaskInfoArgs,
-    pub(crate) health: HealthCheckSchedule,
-    /// The agent fails if a server is not healthy within this time. `None` means no limit.
-    pub(crate) healthy_within: Option<Duration>,
-    /// The number of listed servers.
-    pub(crate) listed: AtomicUsize,
-    /// The servers that are registered and not leaving.
-    pub(crate) serving: Mutex<BTreeMap<TaskName, LastCheck>>,
-}
-
-/// The result of a server's last health check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastCheck {
-    Passed,
-    Failed,
-}
-
-/// What assigners learn of the tasks.
-#[derive(Debug, Args)]
-pub(crate) struct TaskInfoArgs {
-    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its own: capacity=3
-    #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
-    capacity: f64,
-    /// Labels for placement, such as zone=a,region=eu; in a file, each task can have more
-    #[arg(long, env = "MANDOLINE_LABELS", value_name = "KEY=VALUE,..", value_delimiter = ',')]
-    label: Vec<Label>,
-    /// Version of the servers' program: during a rollout, slices move to the newest
-    #[arg(long, env = "MANDOLINE_REVISION", default_value = "", hide_default_value = true)]
-    revision: String,
-    /// How long the agent waits for a server's slices to move to other tasks
-    #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
-    grace: HumanDuration,
-}
-
-/// The health checks.
-#[derive(Debug, Args)]
-pub(crate) struct HealthArgs {
-    /// Health check: tcp (the server accepts a connection), /PATH or http://HOST:PORT/PATH (it answers 2xx), grpc or
-    /// grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a grpc:// server, else tcp]
-    #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
-    health: Option<HealthCheck>,
-    /// Time between two health checks of a server
-    #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
-    every: HumanDuration,
-    /// Timeout of a health check
-    #[arg(long, env = "MANDOLINE_WITHIN", default_value = "1s", value_name = "DURATION")]
-    within: HumanDuration,
-    /// Successful checks in a row that make a server healthy
-    #[arg(long, env = "MANDOLINE_HEALTHY_AFTER", default_value_t = 1, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
-    healthy_after: u32,
-    /// Failed checks in a row that make a server unhealthy
-    #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
-    unhealthy_after: u32,
-    /// Fail if a server does not become healthy within this time [default: no limit]
-    #[arg(long, env = "MANDOLINE_HEALTHY_WITHIN", value_name = "DURATION")]
-    pub(crate) healthy_within: Option<HumanDuration>,
-}
-
-impl HealthArgs {
-    /// Returns the schedule. A gRPC server answers its own health check, if the user names no other.
-    pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
-        let usual = match is_grpc {
-            true => HealthCheck::Grpc(String::new()),
-            false => HealthCheck::Connect,
-        };
-        HealthCheckSchedule {
-            check: self.health.clone().unwrap_or(usual),
-            every: self.every.0.max(MIN_INTERVAL),
-            timeout: self.within.0.max(MIN_INTERVAL),
-            thresholds: HealthThresholds {
-                healthy_after: self.healthy_after,
-                unhealthy_after: self.unhealthy_after,
-            },
-        }
-    }
-}
-
-impl AgentContext {
-    fn start(&self, entry: &ServerEntry) -> Result<Slicelet, UserError> {
-        let address = self.advertise.as_ref().unwrap_or(&entry.address);
-        let capacity = entry.capacity().unwrap_or_else(|error| {
-            warn!(task = %entry.name, error, "Task gets the agent's --capacity");
-            None
-        });
-        let mut builder =
-            Slicelet::builder(self.job.as_str(), entry.name.as_str(), address.as_str())
-                .assigners(self.assigners.iter().map(Address::as_str))
-                .connector(self.connector.clone())
-                .capacity(capacity.unwrap_or(self.info.capacity))
-                .revision(&self.info.revision)
-                .grace(self.info.grace.0)
-                .probe(tokio::runtime::Handle::current());
-        for Label { key, value } in self.info.label.iter().chain(&entry.labels) {
-            builder = builder.label(key, value);
-        }
-        builder.start().map_err(|error| not_registered(entry, &error))
-    }
-
-    /// Checks that the servers can be tasks, before the agent contacts anyone.
-    pub(crate) fn check<'a>(
-        &self,
-        entries: impl IntoIterator<Item = &'a ServerEntry>,
-    ) -> Result<(), UserError> {
-        for entry in entries {
-            let mut info = TaskInfo::new(entry.name.clone(), 0, entry.address.clone());
-            let labels = self.info.label.iter().chain(&entry.labels);
-            info.labels = labels.map(|label| (label.key.clone(), label.value.clone())).collect();
-            info.revision.clone_from(&self.info.revision);
-            info.capacity =
-                Capacity::new(self.info.capacity).map_err(|error| not_registered(entry, &error))?;
-            info.check().map_err(|error| not_registered(entry, &error))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the servers that are registered and not leaving.
-    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, LastCheck>> {
-        self.serving.lock().expect("no holder of this lock panics")
-    }
-
-    /// Returns true if an unhealthy server may leave. The last check of the others decides, since servers that fail
-    /// together reach the threshold one after the other.
-    fn may_leave(&self) -> bool {
-        self.listed.load(Ordering::Relaxed) == 1
-            || self.serving().values().any(|check| *check == LastCheck::Passed)
-    }
-}
-
-fn not_registered(entry: &ServerEntry, error: &dyn std::error::Error) -> UserError {
-    UserError::new(format!("task {} cannot be registered", entry.name)).caused_by(error)
-}
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the server.
 pub(crate) async fn keep_registered(
@@ -187,16 +44,25 @@ pub(crate) async fn keep_registered(
     loop {
         let checked = async {
             tick.tick().await;
-            let HealthCheckSchedule { check, timeout, .. } = &keeper.setup.health;
-            check.probe(&keeper.entry.address, *timeout).await
+            keeper.check().await
         };
         tokio::select! {
             () = stop.cancelled() => break,
             outcome = checked => keeper.handle_check(outcome).await?,
         }
     }
-    keeper.drain("it is stopped or no longer listed").await;
+    let has_ended = keeper.setup.server_ended.is_cancelled();
+    keeper.drain(if has_ended { DrainCause::Ended } else { DrainCause::Stopped }).await;
     Ok(())
+}
+
+/// Why a task leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DrainCause {
+    /// The agent stops, or the server has left the list. The server serves meanwhile.
+    Stopped,
+    Unhealthy,
+    Ended,
 }
 
 struct Registrar {
@@ -204,7 +70,7 @@ struct Registrar {
     entry: ServerEntry,
     health: HealthTracker,
     /// Represents the server to the assigners while it is registered.
-    slicelet: Option<Slicelet>,
+    slicelet: Option<Arc<Slicelet>>,
     /// The server stays registered although it is not healthy.
     is_kept_unhealthy: bool,
     /// The last logged results, so that the agent logs each only once.
@@ -215,6 +81,16 @@ struct Registrar {
 }
 
 impl Registrar {
+    /// Checks the server's health. Before it gets keys, its hook has to work, too.
+    async fn check(&self) -> Result<(), String> {
+        let HealthCheckSchedule { check, timeout, .. } = &self.setup.health;
+        check.probe(&self.entry.address, *timeout).await?;
+        match &self.setup.gate {
+            Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
+            _ => Ok(()),
+        }
+    }
+
     async fn handle_check(&mut self, outcome: Result<(), String>) -> Result<(), UserError> {
         let (task, address) = (self.entry.name.clone(), self.entry.address.clone());
         let healthy = self.health.record(outcome.is_ok());
@@ -222,7 +98,7 @@ impl Registrar {
         if let Some(why) = problem.filter(|why| self.last_health.as_ref() != Some(*why)) {
             match self.slicelet {
                 Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
-                None => info!(%task, why, "Health check failed; the task gets no slices yet"),
+                None => warn!(%task, why, "Health check failed; the task gets no slices yet"),
             }
         }
         self.last_health = problem.cloned();
@@ -231,13 +107,16 @@ impl Registrar {
         self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
         match (healthy, self.slicelet.is_some()) {
             (true, false) => {
+                if self.setup.gate.is_some() {
+                    check_server_is_private(&address)?;
+                }
                 self.slicelet = Some(self.setup.start(&self.entry)?);
                 self.setup.serving().insert(task.clone(), last);
                 info!(%task, %address, "Server is healthy; registering it");
             }
             // A server that passes its checks again is about to be healthy.
             (false, true) if outcome.is_err() && self.setup.may_leave() => {
-                self.drain("it is not healthy").await;
+                self.drain(DrainCause::Unhealthy).await;
             }
             (false, true) if !self.is_kept_unhealthy => {
                 self.is_kept_unhealthy = true;
@@ -267,13 +146,13 @@ impl Registrar {
         Ok(())
     }
 
-    /// Logs a change of the registration once. If the job has become exclusive, it fails, and the agent ends.
+    /// Logs a change of the registration once. If the job has come to need a gate, it fails, and the agent ends.
     fn check_session(&mut self) -> Result<(), UserError> {
         let Some(slicelet) = &self.slicelet else {
             self.last_session = None;
             return Ok(());
         };
-        if slicelet.assignment().is_exclusive() {
+        if self.setup.gate.is_none() && slicelet.assignment().is_exclusive() {
             return Err(exclusive_job_error(&self.setup.job));
         }
         let task = &self.entry.name;
@@ -288,12 +167,30 @@ impl Registrar {
         Ok(())
     }
 
-    async fn drain(&mut self, why: &str) {
+    async fn drain(&mut self, cause: DrainCause) {
         let Some(slicelet) = self.slicelet.take() else { return };
-        let task = &self.entry.name;
-        self.setup.serving().remove(task);
-        info!(%task, why, "Task is leaving; moving its slices to other tasks");
-        match slicelet.shutdown().await {
+        let (setup, task) = (&self.setup, &self.entry.name);
+        setup.serving().remove(task);
+        info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
+        if cause != DrainCause::Stopped {
+            slicelet.hurry_drain();
+        }
+        let deadline = Instant::now() + setup.info.grace.0;
+        let last = async {
+            let is_attached = matches!(slicelet.state(), State::Attached { .. });
+            match &setup.gate {
+                Some(gate) => gate.release_rest().await,
+                None if is_attached && cause == DrainCause::Stopped => {
+                    wait_for_sockets(&setup.client(), &setup.job, task, deadline).await;
+                }
+                None => {}
+            }
+        };
+        let shutdown = slicelet.shutdown_with(last).await;
+        if let Some(gate) = &setup.gate {
+            gate.unregister();
+        }
+        match shutdown {
             Shutdown::Drained => info!(%task, "Task is drained"),
             Shutdown::GraceOver { slices } => warn!(
                 %task,
@@ -305,8 +202,6 @@ impl Registrar {
     }
 }
 
-/// The shortest time between two checks or reads. It prevents a flood of them after a typo in an option.
-pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a task may be without an assigner before the agent says so. Most starts and elections are over by then.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
@@ -323,12 +218,12 @@ fn session_status(state: &State, now: Instant) -> Option<Result<(), String>> {
 
 /// Returns the error for an agent of an exclusive job.
 pub(crate) fn exclusive_job_error(job: &JobName) -> UserError {
-    UserError::new(format!("job {job} is exclusive: an agent cannot register a server for it"))
+    UserError::new(format!("job {job} is exclusive: an agent cannot register a server for it without a gate"))
         .because(
             "such a server keeps serving a key after it has lost the key, so the key could have two owners",
         )
         .try_this(
-            "link the library into the server (`Slicelet::acquire`), or use a job with `consistency: affinity`, which allows two owners for a moment",
+            "let requests pass the agent (--gate ADDRESS --key KEY -- COMMAND), link the library into the server, or use a job with `consistency: affinity`, which allows two owners for a moment",
         )
 }
 

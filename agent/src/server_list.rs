@@ -20,12 +20,12 @@ use crate::ip_family::FamilyChooser;
 use crate::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
 use crate::server_entry::{ServerEntry, name_from_address};
 
-/// The servers. Exactly one of these options is required.
+/// The servers. Exactly one of these options is required, unless a gate chooses the server's port.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 pub(crate) struct ServerArgs {
     /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT or HOST:PORT
-    #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL")]
+    #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate"])]
     pub(crate) server: Option<ServerUrl>,
     /// A list of servers
     #[arg(long, env = "MANDOLINE_TASKS", value_name = "NAME=HOST:PORT,..", value_delimiter = ',')]
@@ -46,6 +46,7 @@ pub(crate) struct ServerArgs {
 pub(crate) struct ServerUrl {
     pub(crate) address: Address,
     pub(crate) grpc: bool,
+    pub(crate) tls: bool,
 }
 
 impl FromStr for ServerUrl {
@@ -68,8 +69,17 @@ impl FromStr for ServerUrl {
             ));
         }
         let address = place.parse().map_err(|error| format!("{error}"))?;
-        Ok(Self { address, grpc })
+        Ok(Self { address, grpc, tls: scheme == "https" })
     }
+}
+
+/// Returns the name of a single task without `--name`.
+pub(crate) fn default_name(address: &Address) -> Result<TaskName, UserError> {
+    name_from_address(address).map_err(|error| {
+        UserError::new(format!("the task needs a name: {address} cannot be one"))
+            .because(error)
+            .try_this("--name kv-0")
+    })
 }
 
 /// Checks that no two tasks share a name or an address. The assigner would refuse that.
@@ -133,11 +143,7 @@ impl ServerSource {
         if let Some(ServerUrl { address, .. }) = servers.server {
             let name = match name {
                 Some(name) => name,
-                None => name_from_address(&address).map_err(|error| {
-                    UserError::new(format!("the task needs a name: {address} cannot be one"))
-                        .because(error)
-                        .try_this("--name kv-0")
-                })?,
+                None => default_name(&address)?,
             };
             return Ok((Self::Fixed, vec![ServerEntry::new(name, address)]));
         }

@@ -94,6 +94,8 @@ enum CliCommand {
     Assigner(Box<assigner_node::AssignerArgs>),
     Proxy(Box<proxy::ProxyCommand>),
     Agent(Box<mandoline_agent::AgentArgs>),
+    #[command(name = mandoline_agent::TIED_COMMAND, hide = true)]
+    TiedTo(mandoline_agent::TiedArgs),
     Distributor(Box<distributor::DistributorArgs>),
     Picker(Box<picker::PickerArgs>),
     #[command(subcommand)]
@@ -237,6 +239,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Cluster(command) => Box::pin(admin_commands::cluster(command)).await,
             CliCommand::Assigner(args) => Box::pin(assigner_node::run(*args)).await,
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
+            CliCommand::TiedTo(args) => Err(args.exec()),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
             CliCommand::Distributor(args) => Box::pin(distributor::run(*args)).await,
             CliCommand::Picker(args) => Box::pin(picker::run(*args)).await,
@@ -295,7 +298,10 @@ mod tests {
             if !command.is_subcommand_required_set() && has(command) {
                 to.push(words.trim().to_owned());
             }
-            for below in command.get_subcommands() {
+            for below in command
+                .get_subcommands()
+                .filter(|it| it.get_name() != mandoline_agent::TIED_COMMAND)
+            {
                 add(below, &format!("{words} {}", below.get_name()), has, to);
             }
         }

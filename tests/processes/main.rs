@@ -84,6 +84,7 @@ mod durability;
 mod disk_full;
 mod disk_slow;
 mod agent;
+mod gate;
 mod endpoint_slices;
 mod replica_choice;
 mod distributor;

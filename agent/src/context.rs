@@ -1,0 +1,204 @@
+//! The settings that all servers of an agent share, and the slicelet that they make of a server.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use mandoline::Slicelet;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::sockets::CLOSE_ON_MOVE;
+use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::connect::Connector;
+use mandoline_input::units::HumanDuration;
+use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds};
+use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_terminal::assigner_client::AssignerClient;
+use mandoline_terminal::server_defaults::{GRACE, Label};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::gate::Gate;
+use crate::server_entry::ServerEntry;
+
+/// The shortest time between two checks or reads. It prevents a flood of them after a typo in an option.
+pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for questions to assigners.
+const ASK_WITHIN: Duration = Duration::from_secs(5);
+
+/// The settings and counters that all servers of an agent share.
+pub(crate) struct AgentContext {
+    pub(crate) job: JobName,
+    pub(crate) assigners: Vec<Address>,
+    pub(crate) connector: Connector,
+    /// The server's address for callers, if it differs from the address for health checks.
+    pub(crate) advertise: Option<Address>,
+    pub(crate) info: TaskInfoArgs,
+    pub(crate) health: HealthCheckSchedule,
+    /// The agent fails if a server is not healthy within this time. `None` means no limit.
+    pub(crate) healthy_within: Option<Duration>,
+    pub(crate) gate: Option<Gate>,
+    /// Cancelled when the agent's child has ended by itself.
+    pub(crate) server_ended: CancellationToken,
+    /// The number of listed servers.
+    pub(crate) listed: AtomicUsize,
+    /// The servers that are registered and not leaving.
+    pub(crate) serving: Mutex<BTreeMap<TaskName, LastCheck>>,
+}
+
+/// The result of a server's last health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LastCheck {
+    Passed,
+    Failed,
+}
+
+/// What assigners learn of the tasks.
+#[derive(Debug, Args)]
+pub(crate) struct TaskInfoArgs {
+    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its own: capacity=3
+    #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
+    capacity: f64,
+    /// Labels for placement, such as zone=a,region=eu; in a file, each task can have more
+    #[arg(long, env = "MANDOLINE_LABELS", value_name = "KEY=VALUE,..", value_delimiter = ',')]
+    label: Vec<Label>,
+    /// Version of the servers' program: during a rollout, slices move to the newest
+    #[arg(long, env = "MANDOLINE_REVISION", default_value = "", hide_default_value = true)]
+    revision: String,
+    /// How long the agent waits for a server's slices to move to other tasks
+    #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
+    pub(crate) grace: HumanDuration,
+    /// What proxies do with a server's WebSockets when their key moves; a route's on_move wins
+    #[arg(long, env = "MANDOLINE_ON_MOVE", value_enum, default_value_t = SocketsOnMove::Close)]
+    pub(crate) on_move: SocketsOnMove,
+}
+
+/// What the tasks ask of proxies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum SocketsOnMove {
+    /// Close them, so clients reconnect to the new owner
+    Close,
+    /// Leave them open, so a room can be split over two servers
+    Keep,
+}
+
+/// The health checks.
+#[derive(Debug, Args)]
+pub(crate) struct HealthArgs {
+    /// Health check: tcp (the server accepts a connection), /PATH or http://HOST:PORT/PATH (it answers 2xx), grpc or
+    /// grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a grpc:// server, else tcp]
+    #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
+    health: Option<HealthCheck>,
+    /// Time between two health checks of a server
+    #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
+    every: HumanDuration,
+    /// Timeout of a health check
+    #[arg(long, env = "MANDOLINE_WITHIN", default_value = "1s", value_name = "DURATION")]
+    within: HumanDuration,
+    /// Successful checks in a row that make a server healthy
+    #[arg(long, env = "MANDOLINE_HEALTHY_AFTER", default_value_t = 1, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
+    healthy_after: u32,
+    /// Failed checks in a row that make a server unhealthy
+    #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
+    unhealthy_after: u32,
+    /// Fail if a server does not become healthy within this time [default: no limit]
+    #[arg(long, env = "MANDOLINE_HEALTHY_WITHIN", value_name = "DURATION")]
+    pub(crate) healthy_within: Option<HumanDuration>,
+}
+
+impl HealthArgs {
+    /// Returns the schedule. A gRPC server answers its own health check, if the user names no other.
+    pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
+        let usual = match is_grpc {
+            true => HealthCheck::Grpc(String::new()),
+            false => HealthCheck::Connect,
+        };
+        HealthCheckSchedule {
+            check: self.health.clone().unwrap_or(usual),
+            every: self.every.0.max(MIN_INTERVAL),
+            timeout: self.within.0.max(MIN_INTERVAL),
+            thresholds: HealthThresholds {
+                healthy_after: self.healthy_after,
+                unhealthy_after: self.unhealthy_after,
+            },
+        }
+    }
+}
+
+impl AgentContext {
+    /// Registers a server.
+    pub(crate) fn start(&self, entry: &ServerEntry) -> Result<Arc<Slicelet>, UserError> {
+        let address = self.advertise.as_ref().unwrap_or(&entry.address);
+        let capacity = entry.capacity().unwrap_or_else(|error| {
+            warn!(task = %entry.name, error, "Task gets the agent's --capacity");
+            None
+        });
+        let mut builder =
+            Slicelet::builder(self.job.as_str(), entry.name.as_str(), address.as_str())
+                .assigners(self.assigners.iter().map(Address::as_str))
+                .connector(self.connector.clone())
+                .capacity(capacity.unwrap_or(self.info.capacity))
+                .revision(&self.info.revision)
+                .grace(self.info.grace.0)
+                .probe(tokio::runtime::Handle::current());
+        let labels = self.info.label.iter().chain(&entry.labels);
+        let mut labels: BTreeMap<&str, &str> = labels.map(|it| (&*it.key, &*it.value)).collect();
+        match self.info.on_move {
+            SocketsOnMove::Keep => {}
+            // The last place is for the task's secret.
+            SocketsOnMove::Close if labels.len() + 1 >= LABELS_MAX => {
+                warn!(task = %entry.name, "Task has too many labels, so it runs as with --on-move keep");
+            }
+            SocketsOnMove::Close => labels.extend([CLOSE_ON_MOVE]),
+        }
+        for (key, value) in labels {
+            builder = builder.label(key, value);
+        }
+        let started = match &self.gate {
+            Some(gate) => gate.register(builder),
+            None => builder.start().map(Arc::new),
+        };
+        started.map_err(|error| not_registered(entry, &error))
+    }
+
+    /// Returns a client for questions to the assigners.
+    pub(crate) fn client(&self) -> AssignerClient {
+        let (addresses, connector) = (self.assigners.clone(), self.connector.clone());
+        AssignerClient { addresses, connector, timeout: ASK_WITHIN }
+    }
+
+    /// Checks that the servers can be tasks, before the agent contacts anyone.
+    pub(crate) fn check<'a>(
+        &self,
+        entries: impl IntoIterator<Item = &'a ServerEntry>,
+    ) -> Result<(), UserError> {
+        for entry in entries {
+            let mut info = TaskInfo::new(entry.name.clone(), 0, entry.address.clone());
+            let labels = self.info.label.iter().chain(&entry.labels);
+            info.labels = labels.map(|label| (label.key.clone(), label.value.clone())).collect();
+            info.revision.clone_from(&self.info.revision);
+            info.capacity =
+                Capacity::new(self.info.capacity).map_err(|error| not_registered(entry, &error))?;
+            info.check().map_err(|error| not_registered(entry, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the servers that are registered and not leaving.
+    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, LastCheck>> {
+        self.serving.lock().expect("no holder of this lock panics")
+    }
+
+    /// Returns true if an unhealthy server may leave. The last check of the others decides, since servers that fail
+    /// together reach the threshold one after the other.
+    pub(crate) fn may_leave(&self) -> bool {
+        self.listed.load(Ordering::Relaxed) == 1
+            || self.serving().values().any(|check| *check == LastCheck::Passed)
+    }
+}
+
+fn not_registered(entry: &ServerEntry, error: &dyn std::error::Error) -> UserError {
+    UserError::new(format!("task {} cannot be registered", entry.name)).caused_by(error)
+}

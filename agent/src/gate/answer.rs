@@ -1,0 +1,153 @@
+//! Passes on the server's answer while the key is owned: a body, an endless stream or a WebSocket.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, header};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Frame, Incoming};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use mandoline::http::headers::lists;
+use mandoline_proxy::tunnel::flow::{TunnelFlow, TunnelTraffic};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::gate::admission::Admission;
+
+/// A body without a length counts as endless if it lasts this long after its key begins to leave.
+/// The rest of the lease is for the hook.
+const ENDLESS_AFTER: Duration = Duration::from_secs(1);
+/// How long the gate reads a body whose caller has left. The server may still be working.
+const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
+/// A WebSocket without any byte for this long has most likely lost its client.
+const SOCKET_SILENCE: Duration = Duration::from_secs(3_600);
+
+/// A body on its way to the caller. `None` marks its end, so a body without that mark was cut.
+pub(super) struct AnswerBody(mpsc::Receiver<Option<Frame<Bytes>>>);
+
+/// The writing side of an [`AnswerBody`].
+pub(super) struct BodyWriter {
+    frames: mpsc::Sender<Option<Frame<Bytes>>>,
+    kind: BodyKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BodyKind {
+    WithLength,
+    /// Server-sent events. Their clients reconnect when the body ends.
+    Events,
+    WithoutLength,
+}
+
+impl AnswerBody {
+    /// Makes the body for an answer with these headers.
+    pub(super) fn new(headers: &HeaderMap) -> (BodyWriter, Self) {
+        let kind = if headers.contains_key(header::CONTENT_LENGTH) {
+            BodyKind::WithLength
+        } else if lists(headers.get_all(header::CONTENT_TYPE), "text/event-stream") {
+            BodyKind::Events
+        } else {
+            BodyKind::WithoutLength
+        };
+        // A slow caller slows the server down. The second place is for the mark of the end.
+        let (frames, receiver) = mpsc::channel(2);
+        (BodyWriter { frames, kind }, Self(receiver))
+    }
+}
+
+impl Body for AnswerBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let next = ready!(self.0.poll_recv(context));
+        Poll::Ready(next.ok_or_else(|| io::Error::other("the answer was cut")).transpose())
+    }
+}
+
+impl BodyWriter {
+    /// Copies the server's body until it ends or has to end.
+    pub(super) async fn copy(self, mut body: Incoming, admission: &Admission) {
+        let Self { frames, kind } = self;
+        let copy = async {
+            while let Some(frame) = body.frame().await {
+                let place = frames.reserve().await;
+                let frame = frame.ok().filter(|_| admission.may_answer())?;
+                if let Ok(place) = place {
+                    place.send(Some(frame));
+                }
+            }
+            frames.send(None).await.ok()
+        };
+        let caller_left = async {
+            frames.closed().await;
+            if kind != BodyKind::Events {
+                sleep(UNREAD_BODY_WAIT).await;
+            }
+        };
+        let endless = async {
+            admission.leaving().await;
+            match kind {
+                BodyKind::Events => drop(frames.try_send(None)),
+                _ => sleep(ENDLESS_AFTER).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = copy => {}
+            () = endless, if kind != BodyKind::WithLength => {}
+            () = admission.lost() => {}
+            () = caller_left => {}
+        }
+    }
+}
+
+/// Carries a WebSocket until it ends or its key leaves. Returns after the server has closed its
+/// side, so the hook comes after the socket's last message.
+pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission: &Admission) {
+    let (caller, server) = tokio::select! {
+        biased;
+        both = async { tokio::try_join!(caller, server) } => match both {
+            Ok(both) => both,
+            Err(error) => return debug!(%error, "Socket ended in its handshake"),
+        },
+        () = admission.lost() => return,
+    };
+    let (read, write) = tokio::io::split(TokioIo::new(server));
+    let mut server = tokio::io::join(WhileOwned(read, admission), write);
+    let socket = admission.slicelet().open_socket(admission.key);
+    let count = |TunnelTraffic { up, down, messages }| socket.count_traffic(messages, up + down);
+    let (flow, mut caller) =
+        (TunnelFlow::new(Bytes::new(), Bytes::new(), true), TokioIo::new(caller));
+    let end =
+        flow.carry(&mut caller, &mut server, SOCKET_SILENCE, admission.leaving(), count).await;
+    debug!(key = %admission.key, %end, "Socket ended");
+}
+
+/// Reads from the server, and fails once its bytes may not go to the caller.
+struct WhileOwned<'a, R>(R, &'a Admission);
+
+impl<R: AsyncRead + Unpin> AsyncRead for WhileOwned<'_, R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
+        if self.1.may_answer() {
+            return Poll::Ready(Ok(()));
+        }
+        buffer.set_filled(before);
+        Poll::Ready(Err(io::Error::other("this task has lost the key")))
+    }
+}

@@ -1,0 +1,92 @@
+//! Transcripts of a table. Keys are letters, and each step takes a second.
+
+use super::*;
+
+/// Runs steps, and returns what the requests and the hook saw.
+fn run(limit: usize, steps: &str) -> String {
+    let (mut table, mut now, mut right) = (KeyTable::new(limit), Instant::now(), KeyRight::Owned);
+    let (mut calls, mut seen) = (Vec::<HookCall>::new(), Vec::new());
+    let key =
+        |name: &str| NamedKey { place: SliceKey(name.as_bytes()[0].into()), text: name.into() };
+    for step in steps.split(", ") {
+        now += Duration::from_secs(1);
+        match step.split_once(' ').unwrap_or((step, "")) {
+            (verb @ ("open" | "ask"), names) => {
+                for name in names.split(' ') {
+                    now += Duration::from_millis(1);
+                    if !table.enter(now, &key(name)) {
+                        seen.push(format!("{name} waits"));
+                    } else if verb == "ask" {
+                        table.leave(now, &key(name));
+                    }
+                }
+            }
+            ("close", name) => drop(table.leave(now, &key(name))),
+            ("release", _) => {
+                right = KeyRight::Releasing;
+                table.unload(now, Slice::FULL, UnloadReason::Released);
+            }
+            ("left", _) => table.unload(now, Slice::FULL, UnloadReason::Left),
+            ("removed", _) => table.unload(now, Slice::FULL, UnloadReason::Lost),
+            ("lapse", _) => right = KeyRight::Gone,
+            ("own", _) => right = KeyRight::Owned,
+            ("idle", seconds) => {
+                table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()))
+            }
+            (result @ ("ok" | "fail"), _) => table.end_call(now, calls.remove(0), result == "ok"),
+            ("ack?", _) => seen.push(format!("ack {}", !table.has_unstored(Slice::FULL))),
+            ("wait", _) => {}
+            _ => panic!("no step {step}"),
+        }
+        while let Some(call) = table.next_call(now, |_| right) {
+            let names: Vec<&str> = call.keys.iter().map(|key| &*key.text).collect();
+            seen.push(format!("{:?} {}", call.reason, names.join(" ")));
+            calls.push(call);
+        }
+    }
+    seen.join(", ")
+}
+
+#[test]
+fn a_release_waits_for_the_users_of_each_key_and_then_for_the_hook() {
+    let steps = "ask a b, open c, release, ok, ack?, close c, ack?, ok, ack?, removed, own, ask a";
+    assert_eq!(run(9, steps), "Released a b, ack false, Released c, ack false, ack true");
+}
+
+#[test]
+fn a_failed_release_is_repeated_until_the_right_ends_and_is_a_loss_then() {
+    let steps = "ask a, release, fail, wait, lapse, fail, wait, own, ask a, fail, wait, ok, ask a";
+    assert_eq!(run(9, steps), "Released a, Released a, Lost a, a waits, Lost a");
+}
+
+#[test]
+fn a_loss_does_not_wait_for_a_hook_that_hangs_and_its_late_answer_admits_nothing() {
+    let steps = "ask a, release, lapse, removed, own, ok, ask a, ok, ask a";
+    assert_eq!(run(9, steps), "Released a, Lost a, a waits");
+}
+
+#[test]
+fn a_key_stays_loaded_if_its_release_is_aborted() {
+    assert_eq!(run(9, "open a, release, own, ask a, close a, ack?"), "ack false");
+    assert_eq!(run(9, "ask a, release, own, ask a, fail, ask a"), "Released a, a waits");
+}
+
+#[test]
+fn an_idle_key_is_stored_only_under_a_lease_and_stays_if_the_hook_fails() {
+    assert_eq!(run(9, "open a, ask b, wait, ask c, idle 2, ask b, ok, ask b"), "Idle b, b waits");
+    assert_eq!(run(9, "ask a, lapse, idle 1, own, ask a"), "");
+    assert_eq!(run(9, "ask a, idle 1, fail, ask a"), "Idle a");
+}
+
+#[test]
+fn a_key_that_left_an_affinity_job_is_not_admitted_before_the_server_forgot_it() {
+    assert_eq!(run(9, "ask a, left, fail, ask a, ok, ask a"), "Left a, a waits, Lost a");
+    assert_eq!(run(9, "open a, left, release, lapse, close a"), "Left a", "the agent stops");
+    assert_eq!(run(9, "ask a, idle 1, left, fail, ask a"), "Idle a, a waits, Lost a");
+}
+
+#[test]
+fn a_full_table_unloads_the_least_recently_used_keys() {
+    let steps = "open a, ask b c d e f g h i j, ask b, ask k, idle 600, ok, ask k";
+    assert_eq!(run(10, steps), "k waits, Idle c d e");
+}

@@ -1,0 +1,116 @@
+//! The gate's options, and the checks that callers cannot go around the gate.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use clap::Args;
+use mandoline::http::key::KeyFrom;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_input::units::HumanDuration;
+
+use crate::gate::hook::HookPath;
+
+/// The gate.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "The gate")]
+pub(crate) struct GateArgs {
+    /// Take the server's requests at this address, and pass on only those for keys that it owns
+    #[arg(
+        long,
+        env = "MANDOLINE_GATE",
+        value_name = "IP:PORT",
+        requires_all = ["key", "command"],
+        conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
+    )]
+    pub(crate) gate: Option<SocketAddr>,
+    /// The place of the key in a request, the same as for the callers: path:0, header:x-room, query:room
+    #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
+    pub(crate) key: Option<KeyFrom>,
+    /// The server's path for a POST with the keys that it has to store and forget
+    #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
+    pub(crate) hook: Option<HookPath>,
+    /// Tell the hook of keys that had no request or socket for this long
+    #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", default_value = "5m", value_name = "DURATION")]
+    pub(crate) idle_after: HumanDuration,
+    /// The most keys that the server has loaded; near this limit, the hook gets the least recently used
+    #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", default_value = "100000", value_name = "KEYS")]
+    pub(crate) max_keys: NonZeroUsize,
+}
+
+impl GateArgs {
+    /// Checks that the options fit each other.
+    pub(crate) fn check(&self) -> Result<(), UserError> {
+        let Some(key) = self.key.as_ref().filter(|_| self.gate.is_some()) else {
+            return match self.key.is_some() || self.hook.is_some() {
+                true => Err(UserError::new("--key and --hook go with --gate")
+                    .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND")),
+                false => Ok(()),
+            };
+        };
+        if key.reads_body() {
+            return Err(UserError::new(format!("the gate cannot use --key {key}"))
+                .because("it reads no bodies")
+                .try_this("send the key in the path, the query or a header"));
+        }
+        if self.hook.is_some() && !key.is_whole() {
+            return Err(UserError::new(format!("--hook cannot name the grouped key {key}"))
+                .try_this("use one part of the request as the key"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a free address on loopback, for a server without `--for`.
+pub(crate) fn free_address() -> Result<Address, UserError> {
+    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+    let cannot = |error| UserError::new("cannot find a port for the server").because(error);
+    Ok(address_of(bound.map_err(cannot)?))
+}
+
+/// Converts the address of a bound socket.
+pub(crate) fn address_of(mut socket: SocketAddr) -> Address {
+    if let SocketAddr::V6(v6) = &mut socket {
+        v6.set_scope_id(0);
+    }
+    socket.to_string().parse().expect("a bound socket has a port")
+}
+
+/// Checks the address of a server that is about to start. It must be on loopback, and free.
+pub(crate) fn check_server_address(server: &Address) -> Result<(), UserError> {
+    let sockets: Vec<SocketAddr> =
+        server.as_str().to_socket_addrs().into_iter().flatten().collect();
+    if sockets.is_empty() || !sockets.iter().all(|socket| socket.ip().is_loopback()) {
+        return Err(UserError::new(format!("--for {server} is not on loopback"))
+            .because("callers could go around the gate")
+            .try_this("--for http://127.0.0.1:9000"));
+    }
+    if sockets.iter().any(accepts) {
+        return Err(UserError::new(format!("a server already listens at {server}"))
+            .because("it may have another agent, or keys in its memory that it has lost")
+            .try_this("stop that server, or give this one another port"));
+    }
+    Ok(())
+}
+
+/// Checks that a running server does not listen on all addresses. Linux has all of 127.0.0.0/8 on
+/// loopback, so only such a server accepts a connection at an address that nobody uses.
+pub(crate) fn check_server_is_private(server: &Address) -> Result<(), UserError> {
+    let (_, port) = server.as_str().rsplit_once(':').expect("an address has a port");
+    let unused = SocketAddr::from((UNUSED_LOOPBACK, port.parse().expect("it was checked")));
+    if cfg!(target_os = "linux") && accepts(&unused) {
+        return Err(UserError::new(format!("the server listens on all addresses, at port {port}"))
+            .because("callers could go around the gate, and forge its headers")
+            .try_this(format!("let the server listen only at {server}")));
+    }
+    Ok(())
+}
+
+fn accepts(socket: &SocketAddr) -> bool {
+    TcpStream::connect_timeout(socket, CONNECT_TIMEOUT).is_ok()
+}
+
+const UNUSED_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 109, 97, 110);
+/// Loopback answers at once, unless a firewall drops the packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);

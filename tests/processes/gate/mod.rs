@@ -1,0 +1,273 @@
+//! Servers of any language own keys behind gates, and their sockets follow their keys.
+
+mod server;
+mod scene;
+
+use std::net::{Ipv4Addr, TcpListener};
+
+use mandoline_proxy::tunnel::frames::CLOSE_FOR_CLIENT;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::gate::scene::{Caller, Scene, Task};
+use crate::gate::server::{HOOK, HookMode, Server};
+use crate::harness::{Process, ask, free_ports, local, text, until};
+
+/// No release outlasts this lease, even on a busy machine.
+const LONG_LEASE: &str = "consistency: exclusive\nlease: 60s\nheartbeat: 10s\n";
+const DEFAULT_LEASE: &str = "consistency: exclusive\n";
+const CLOSE: &str = "connection: close";
+
+/// Returns the events of a server since the last of its ordinary requests.
+fn story(task: &Task) -> Vec<String> {
+    let events = task.server.events();
+    events.rsplit(|event| event == "request ann").next().unwrap().to_vec()
+}
+
+fn header<'a>(headers: &'a str, name: &str) -> &'a str {
+    headers.lines().find_map(|line| line.strip_prefix(name)).unwrap()
+}
+
+/// Returns the process id of an agent's child.
+pub(crate) fn child_of(agent: &Process) -> i32 {
+    let list = format!("/proc/{0}/task/{0}/children", agent.id());
+    until("the agent's child", || std::fs::read_to_string(&list).ok()?.trim().parse().ok())
+}
+
+#[test]
+fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
+    let scene = Scene::start(LONG_LEASE);
+    let (a, b) = scene.two_gates();
+    let first = a.until_served();
+    let forged = "mandoline-fencing-token: f\r\nMandoline_Since: 9.9\r\nmandoline.fencing.token: f\r\n\
+                  connection: close, mandoline-since";
+    let mut forger = Caller::send(a.address, "/ann", forged);
+    assert_eq!((forger.status(), text(&forger.rest())), (200, first.clone()));
+    assert_eq!(b.get("/ann").status, 421);
+    for (path, status) in [
+        ("/", 400),
+        ("/ann/../bob", 400),
+        ("/ann/%2e%2e/_unload", 400),
+        (HOOK, 404),
+        ("/_UNLOAD/", 404),
+        ("//%5funload;x?a", 404),
+    ] {
+        let answer =
+            ask(a.address, "POST", path, r#"{"reason": "lost", "keys": ["ann"]}"#).unwrap();
+        assert_eq!(answer.status, status, "{path}: {answer:?}");
+    }
+    assert_eq!(story(&a), [""; 0]);
+
+    scene.pin(&b);
+    let second = b.until_served();
+    scene.pin(&a);
+    let third = a.until_served();
+    let tokens = [&first, &second, &third].map(|it| header(it, "mandoline-fencing-token: "));
+    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[0].len() == 32, "{tokens:?}");
+    assert_ne!(header(&first, "mandoline-since: "), header(&third, "mandoline-since: "));
+}
+
+#[test]
+fn a_release_closes_streams_waits_for_answers_calls_the_hook_and_only_then_acknowledges() {
+    let scene = Scene::start(LONG_LEASE);
+    let (a, b) = scene.two_gates();
+    let mut socket = Caller::socket(a.address, "ann");
+    let mut events = Caller::send(a.address, "/ann/events", CLOSE);
+    assert_eq!(events.status(), 200);
+    let impatient = Caller::send(a.address, "/ann/slow", CLOSE);
+    a.server.until_seen("slow ann");
+    drop(impatient);
+    a.server.set_hook(HookMode::Hangs);
+
+    scene.pin(&b);
+    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
+    assert!(
+        text(&events.rest()).ends_with("data: hello\n\n\r\n0\r\n\r\n"),
+        "the stream ends cleanly"
+    );
+    a.server.until_seen("closed ann");
+    drop(socket);
+    let is_dark =
+        || a.get("/ann").head.contains("mandoline-transit") && b.get("/ann").status == 421;
+    assert!(is_dark());
+    a.server.finish_slow_request();
+    a.server.until_seen("moved ann");
+    assert!(is_dark());
+    a.server.set_hook(HookMode::Works);
+    b.until_served();
+    assert_eq!(story(&a), ["slow ann", "closed ann", "done ann", "moved ann"]);
+}
+
+#[test]
+fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
+    let scene = Scene::start(DEFAULT_LEASE);
+    let (mut a, b) = scene.two_gates();
+    let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
+    a.server.until_seen("slow ann");
+    scene.pin(&b);
+    assert_eq!(caller.status(), 502);
+    b.until_served();
+    scene.pin(&a);
+    a.until_served();
+    assert!(
+        a.server.events().ends_with(&["slow ann", "lost ann", "request ann"].map(String::from))
+    );
+    a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
+}
+
+#[test]
+fn a_hook_that_hangs_or_fails_delays_a_move_by_one_lease_and_then_hears_of_the_loss() {
+    let scene = Scene::start(DEFAULT_LEASE);
+    let (a, mut b) = scene.two_gates();
+    for (from, to, mode) in [(&a, &b, HookMode::Hangs), (&b, &a, HookMode::Fails)] {
+        from.server.set_hook(mode);
+        scene.pin(to);
+        to.until_served();
+        from.server.until_seen("lost ann");
+        let mut story = story(from);
+        story.dedup();
+        assert_eq!(story, ["moved ann", "lost ann"], "{mode:?}");
+    }
+    b.agent.event("Hook failed", &[("why", "POST /_unload with 500")]);
+}
+
+#[test]
+fn a_server_gets_keys_only_with_its_hook_and_stores_them_though_no_task_takes_them() {
+    let scene = Scene::start(LONG_LEASE);
+    let mut last = scene.start_gate("last", HookMode::Missing, &[]);
+    last.agent.event("Health check failed", &[("why", "add the hook to the server")]);
+    assert_eq!(last.get("/ann").status, 503);
+    last.server.set_hook(HookMode::Works);
+    last.until_served();
+    let mut socket = Caller::socket(last.address, "ann");
+    last.agent.signal(Signal::TERM);
+    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
+    last.server.until_seen("closed ann");
+    drop(socket);
+    assert_eq!(last.agent.ended(), Some(0));
+    assert_eq!(
+        story(&last).iter().filter(|event| *event != "closed ann").collect::<Vec<_>>(),
+        ["moved ann"]
+    );
+}
+
+#[test]
+fn the_hook_hears_of_idle_keys_and_of_the_oldest_at_the_limit() {
+    let scene = Scene::start(LONG_LEASE);
+    let mut task = scene.start_gate("a", HookMode::Works, &["--idle-after", "200ms"]);
+    task.until_served();
+    task.server.until_seen("idle ann");
+    task.agent.signal(Signal::TERM);
+    task.agent.ended();
+
+    let task = scene.start_gate("a", HookMode::Works, &["--max-keys", "10"]);
+    task.until_served();
+    let _socket = Caller::socket(task.address, "ann");
+    (0..30).for_each(|key| assert_eq!(task.get(&format!("/k{key}")).status, 200));
+    let events = task.server.events();
+    let idle: Vec<&String> = events.iter().filter(|event| event.starts_with("idle")).collect();
+    assert!(idle.len() >= 21 && idle.iter().all(|event| *event != "idle ann"), "{idle:?}");
+}
+
+#[test]
+fn in_an_affinity_job_a_move_cuts_no_answer_and_the_hook_comes_after_it() {
+    let scene = Scene::start("heartbeat: 10s\n");
+    let (a, b) = scene.two_gates();
+    let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
+    let mut socket = Caller::socket(a.address, "ann");
+    a.server.until_seen("slow ann");
+    scene.pin(&b);
+    b.until_served();
+    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
+    a.server.finish_slow_request();
+    assert_eq!(caller.status(), 200);
+    a.server.until_seen("moved ann");
+    assert_eq!(story(&a).last().unwrap(), "moved ann");
+}
+
+#[test]
+fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
+    let scene = Scene::start(LONG_LEASE);
+    let (_a, mut b) = scene.two_gates();
+    let alarm = until("the alarm", || {
+        assert_eq!(b.get("/ann").status, 421);
+        Some(scene.run("check")).filter(|said| said.contains("callers_misroute"))
+    });
+    assert!(alarm.contains("the caller at 127.0.0.1 keeps sending b the keys"), "{alarm}");
+    b.agent.event("Caller keeps sending keys of other tasks", &[("key", "path:0")]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_server_dies_with_its_gate_and_no_caller_or_second_agent_reaches_it() {
+    let scene = Scene::start(LONG_LEASE);
+    let server = local(free_ports(1)[0]);
+    let gate = || {
+        let args = ["--gate", "127.0.0.1:0", "--key", "path:0", "--for", &server.to_string()];
+        scene.process("agent", &[&args[..], &["--every", "100ms", "--", "sleep", "600"]].concat())
+    };
+    let mut first = gate();
+    first.event("Health check failed", &[]);
+    let listener = TcpListener::bind(server).unwrap();
+    let mut second = gate();
+    assert_eq!(second.ended(), Some(2));
+    assert!(second.stderr().contains("a server already listens at"), "{}", second.stderr());
+
+    let stat = format!("/proc/{}/stat", child_of(&first));
+    let runs = || std::fs::read_to_string(&stat).is_ok_and(|it| it.contains("(sleep) S"));
+    until("the server to run", || runs().then_some(()));
+    first.signal(Signal::KILL);
+    until("the server to die", || (!runs()).then_some(()));
+
+    drop(listener);
+    let mut public = gate();
+    public.event("Health check failed", &[]);
+    let _listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
+    assert_eq!(public.ended(), Some(2));
+    assert!(public.stderr().contains("listens on all addresses"), "{}", public.stderr());
+}
+
+#[test]
+fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_stay() {
+    let scene = Scene::start("heartbeat: 10s\n");
+    let start = |name, on_move| {
+        let address = local(free_ports(1)[0]);
+        let args = ["--name", name, "--for", &address.to_string(), "--on-move", on_move];
+        let (server, mut agent) =
+            (Server::start(address, HookMode::Works), scene.process("agent", &args));
+        agent.event("Task is registered", &[]);
+        Task { name, address, agent, server }
+    };
+    let (mut closes, mut keeps, _third) =
+        (start("a", "close"), start("b", "keep"), start("c", "close"));
+    let ports = free_ports(2);
+    let (front, admin) = (local(ports[0]), local(ports[1]).to_string());
+    let _proxy = scene
+        .process("proxy", &["--key", "path:0", "--listen", &front.to_string(), "--admin", &admin]);
+    let open_at = |task: &Task| {
+        let before = task.server.events().len();
+        scene.pin(task);
+        until("the proxy to follow", || {
+            ask(front, "GET", "/ann", "");
+            (task.server.events().len() > before).then_some(())
+        });
+        let socket = Caller::socket(front, "ann");
+        until("the socket to be reported", || {
+            let tasks: Value = serde_json::from_str(&scene.run("task list rooms --json")).unwrap();
+            let has_it = |it: &Value| it["name"] == task.name && it["sockets"] == 1;
+            tasks.as_array().unwrap().iter().any(has_it).then_some(())
+        });
+        socket
+    };
+
+    let mut socket = open_at(&closes);
+    assert_eq!(scene.run("task drain a --wait"), "task a is drained: you can stop it\n");
+    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
+    closes.agent.signal(Signal::TERM);
+    assert_eq!(closes.agent.ended(), Some(0));
+
+    let _socket = open_at(&keeps);
+    assert!(scene.run("task drain b --wait").contains("but 1 sockets stay open until you stop it"));
+    keeps.agent.signal(Signal::TERM);
+    keeps.agent.event("Sockets stay open until the server stops", &[("sockets", "1")]);
+}

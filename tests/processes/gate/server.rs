@@ -1,0 +1,143 @@
+//! A server that knows nothing of Mandoline but the hook. It records what it sees.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use axum::routing::{any, post};
+use futures_util::{StreamExt as _, stream};
+use http::{HeaderMap, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use tokio::sync::{Semaphore, watch};
+
+use crate::harness::until;
+
+pub(super) const HOOK: &str = "/_unload";
+
+/// What the hook does with keys that have moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HookMode {
+    Works,
+    /// It answers when its mode changes.
+    Hangs,
+    Fails,
+    /// It answers 404, whatever the call says.
+    Missing,
+}
+
+/// The running server.
+pub(super) struct Server {
+    shared: Arc<Shared>,
+    _runtime: Runtime,
+}
+
+struct Shared {
+    events: Mutex<Vec<String>>,
+    hook: watch::Sender<HookMode>,
+    slow_requests: Semaphore,
+}
+
+impl Shared {
+    fn note(&self, event: String) {
+        self.events.lock().unwrap().push(event);
+    }
+}
+
+impl Server {
+    pub(super) fn start(address: SocketAddr, hook: HookMode) -> Self {
+        let (hook, slow_requests) = (watch::Sender::new(hook), Semaphore::new(0));
+        let shared = Arc::new(Shared { events: Mutex::default(), hook, slow_requests });
+        let routes = Router::new()
+            .route(HOOK, post(unload))
+            .route("/{key}", any(headers))
+            .route("/{key}/slow", any(slow))
+            .route("/{key}/events", any(events))
+            .route("/{key}/socket", any(socket));
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind(address)).unwrap();
+        runtime.spawn(axum::serve(listener, routes.with_state(Arc::clone(&shared))).into_future());
+        Self { shared, _runtime: runtime }
+    }
+
+    pub(super) fn set_hook(&self, mode: HookMode) {
+        self.shared.hook.send_replace(mode);
+    }
+
+    pub(super) fn finish_slow_request(&self) {
+        self.shared.slow_requests.add_permits(1);
+    }
+
+    pub(super) fn events(&self) -> Vec<String> {
+        self.shared.events.lock().unwrap().clone()
+    }
+
+    pub(super) fn until_seen(&self, event: &str) {
+        until(event, || self.events().iter().any(|seen| seen == event).then_some(()));
+    }
+}
+
+async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> StatusCode {
+    let call: Value = serde_json::from_slice(&body).unwrap();
+    let reason = call["reason"].as_str().unwrap();
+    for key in call["keys"].as_array().unwrap() {
+        shared.note(format!("{reason} {}", key.as_str().unwrap()));
+    }
+    let mut mode = shared.hook.subscribe();
+    let is_due = |mode: &HookMode| *mode != HookMode::Hangs || reason != "moved";
+    let mode = *mode.wait_for(is_due).await.unwrap();
+    match mode {
+        HookMode::Missing => StatusCode::NOT_FOUND,
+        HookMode::Fails if reason == "moved" => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::NO_CONTENT,
+    }
+}
+
+/// Answers with the headers whose names begin with `mandoline`.
+async fn headers(
+    State(shared): State<Arc<Shared>>,
+    Path(key): Path<String>,
+    all: HeaderMap,
+) -> String {
+    shared.note(format!("request {key}"));
+    let ours = all.iter().filter(|(name, _)| name.as_str().starts_with("mandoline"));
+    ours.map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap())).collect()
+}
+
+/// Works until the test ends the work, even if the caller has left.
+async fn slow(State(shared): State<Arc<Shared>>, Path(key): Path<String>) {
+    let work = async move {
+        shared.note(format!("slow {key}"));
+        shared.slow_requests.acquire().await.unwrap().forget();
+        shared.note(format!("done {key}"));
+    };
+    tokio::spawn(work).await.unwrap();
+}
+
+async fn events() -> Response {
+    let endless = stream::iter([Ok::<_, Infallible>("data: hello\n\n")]).chain(stream::pending());
+    let answer = Response::builder().header("content-type", "text/event-stream");
+    answer.body(Body::from_stream(endless)).unwrap()
+}
+
+/// Accepts a WebSocket, and sends its bytes back.
+async fn socket(
+    State(shared): State<Arc<Shared>>,
+    Path(key): Path<String>,
+    request: Request,
+) -> Response {
+    tokio::spawn(async move {
+        let socket = TokioIo::new(hyper::upgrade::on(request).await.unwrap());
+        let (mut read, mut write) = tokio::io::split(socket);
+        drop(tokio::io::copy(&mut read, &mut write).await);
+        shared.note(format!("closed {key}"));
+    });
+    let answer = Response::builder().status(101).header("connection", "upgrade");
+    answer.header("upgrade", "websocket").body(Body::empty()).unwrap()
+}
