@@ -44,6 +44,10 @@ impl Database {
         database.run("CREATE TABLE item (key text PRIMARY KEY, value bigint)");
         let example = include_str!("../../../examples/fenced_counter.rs");
         assert!(example.contains(statement("write")), "the example writes as the page says");
+        database.run(statement("items"));
+        let gated = include_str!("../../rooms/counter.mjs");
+        let uses = |name| gated.contains(statement(name));
+        assert!(uses("load item") && uses("store item"), "the server does as the page says");
         database
     }
 

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
-use crate::harness::{Process, until};
+use crate::gate::child_of;
+use crate::harness::{Process, mandoline, needed_path, until};
 use crate::history::clients::Clients;
 use crate::history::database::Database;
 use crate::hosted_cluster::{CALLERS, HostedCluster};
@@ -30,17 +31,29 @@ const ALL: [usize; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
 const SPEC: &str = "name: counters\nconsistency: exclusive\nlease: 2s\nheartbeat: 500ms\n\
                     report_every: 1s\nbalance_every: 2s\nconfine_after: 0\n";
 
+/// The program of the tasks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Counters {
+    /// The example `fenced_counter`, with the library.
+    Rust,
+    /// A server in Node behind a gate. The task's process is the agent.
+    Gated,
+}
+
 /// A fault, with its hosts.
 #[derive(Clone, Debug)]
 enum Fault {
     Kill(usize),
     Pause(usize),
+    KillServer(usize),
+    PauseServer(usize),
     LoseDisk(usize),
     Cut(Vec<usize>, Vec<usize>),
 }
 
 /// All processes of a run. They end in this order.
 struct Scene {
+    counters: Counters,
     clients: Clients,
     _proxy: Process,
     tasks: Vec<Option<Process>>,
@@ -49,14 +62,14 @@ struct Scene {
 }
 
 impl Scene {
-    fn start(seed: u64) -> Self {
+    fn start(counters: Counters, seed: u64) -> Self {
         let cluster = HostedCluster::start(NODES.len(), TASKS.len() + 1);
         let database = Database::start(&cluster.hosts, DATABASE);
         cluster.apply(SPEC);
-        let tasks = TASKS.map(|host| Some(start_task(&cluster, &database, host))).into();
+        let tasks = TASKS.map(|host| Some(start_task(counters, &cluster, &database, host))).into();
         let (proxy, address) = cluster.proxy("counters", 8080);
         let clients = cluster.hosts.within(CALLERS, || Clients::start(address, seed));
-        let scene = Self { clients, _proxy: proxy, tasks, database, cluster };
+        let scene = Self { counters, clients, _proxy: proxy, tasks, database, cluster };
         scene.until_served();
         scene
     }
@@ -68,6 +81,8 @@ impl Scene {
             match fault {
                 Fault::Kill(host) | Fault::LoseDisk(host) => *self.process(*host) = None,
                 Fault::Pause(host) => self.signal(*host, Signal::STOP),
+                Fault::KillServer(host) => self.signal_server(*host, Signal::KILL),
+                Fault::PauseServer(host) => self.signal_server(*host, Signal::STOP),
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
             }
         }
@@ -75,9 +90,13 @@ impl Scene {
         for fault in faults.iter().rev() {
             match *fault {
                 Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
-                Fault::Kill(host) => {
-                    *self.process(host) = Some(start_task(&self.cluster, &self.database, host));
+                Fault::Kill(host) | Fault::KillServer(host) => {
+                    // An agent may still drain, and has the port.
+                    *self.process(host) = None;
+                    let task = start_task(self.counters, &self.cluster, &self.database, host);
+                    *self.process(host) = Some(task);
                 }
+                Fault::PauseServer(host) => self.signal_server(host, Signal::CONT),
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
                 Fault::Cut(ref these, ref those) => self.cluster.hosts.mend(these, those),
@@ -109,25 +128,56 @@ impl Scene {
     fn signal(&mut self, host: usize, signal: Signal) {
         self.process(host).as_ref().expect("a process has one fault at a time").signal(signal);
     }
+
+    fn signal_server(&mut self, host: usize, signal: Signal) {
+        let agent = self.process(host).as_ref().expect("a task has one fault at a time");
+        kill_process(Pid::from_raw(child_of(agent)).unwrap(), signal).unwrap();
+    }
 }
 
-fn start_task(cluster: &HostedCluster, database: &Database, host: usize) -> Process {
-    let program =
-        Path::new(env!("CARGO_BIN_EXE_mandoline")).with_file_name("examples/fenced_counter");
-    assert!(program.exists(), "run `cargo build --workspace --examples` first");
-    let mut task = Command::new(program);
-    task.args([&format!("counters-{host}"), &port_of(host, 9000).to_string(), &database.settings]);
+fn start_task(
+    counters: Counters,
+    cluster: &HostedCluster,
+    database: &Database,
+    host: usize,
+) -> Process {
+    let (name, address) = (format!("counters-{host}"), port_of(host, 9000).to_string());
+    let mut task = match counters {
+        Counters::Rust => {
+            let program = Path::new(env!("CARGO_BIN_EXE_mandoline"))
+                .with_file_name("examples/fenced_counter");
+            assert!(program.exists(), "run `cargo build --workspace --examples` first");
+            let mut task = Command::new(program);
+            task.args([&name, &address, &database.settings]);
+            task
+        }
+        Counters::Gated => {
+            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            task.args(["--gate", &address, "--key", "path:1", "--hook", "/_unload", "--", "node"]);
+            task.arg(needed_path("MANDOLINE_COUNTER"))
+                .env("PGHOST", port_of(DATABASE, 0).ip().to_string());
+            task.envs([("PGUSER", "counters"), ("PGDATABASE", "postgres")]);
+            task
+        }
+    };
     task.env("MANDOLINE_ASSIGNERS", &cluster.list);
     cluster.hosts.within(host, || Process::spawn(task))
 }
 
 /// Draws faults for one node, one task and the network. Each may have none.
-fn draw(prng: &mut SplitMix64, leader: usize) -> Vec<Fault> {
+fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> {
     let node = if prng.random() { leader } else { NODES[prng.random_range(0..NODES.len())] };
     let task = TASKS[prng.random_range(0..TASKS.len())];
     let (these, those) = ALL.iter().partition(|_| prng.random());
     let of_node = [Fault::Kill(node), Fault::Pause(node), Fault::LoseDisk(node)];
-    let of_task = [Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
+    let mut of_task = vec![Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
+    if counters == Counters::Gated {
+        of_task.extend([
+            Fault::KillServer(task),
+            Fault::PauseServer(task),
+            Fault::PauseServer(task),
+        ]);
+    }
     let of_network = [
         Fault::Cut(vec![leader], TASKS.into()),
         Fault::Cut(vec![task], ALL.into()),
@@ -146,12 +196,22 @@ fn setting(variable: &str, default: u64) -> u64 {
 #[test]
 #[ignore = "needs PostgreSQL, and the right to create network namespaces"]
 fn no_increment_is_lost_or_doubled() {
+    check_under_faults(Counters::Rust);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL, Node, and the right to create network namespaces"]
+fn no_increment_is_lost_or_doubled_behind_gates() {
+    check_under_faults(Counters::Gated);
+}
+
+fn check_under_faults(counters: Counters) {
     let (seed, minutes) =
         (setting("MANDOLINE_HISTORY_SEED", 1), setting("MANDOLINE_HISTORY_MINUTES", 1));
-    let (mut scene, mut prng) = (Scene::start(seed), SplitMix64::seed_from_u64(seed));
+    let (mut scene, mut prng) = (Scene::start(counters, seed), SplitMix64::seed_from_u64(seed));
     let (end, mut rounds) = (Instant::now() + Duration::from_secs(60 * minutes), 0);
     while Instant::now() < end {
-        let faults = draw(&mut prng, scene.cluster.leader());
+        let faults = draw(&mut prng, counters, scene.cluster.leader());
         scene.suffer(&faults, Duration::from_millis(prng.random_range(500..6_000)));
         rounds += 1;
     }
@@ -165,7 +225,7 @@ fn no_increment_is_lost_or_doubled() {
 #[test]
 #[ignore = "needs PostgreSQL, and the right to create network namespaces"]
 fn without_the_fence_the_checker_finds_a_fault() {
-    let mut scene = Scene::start(1);
+    let mut scene = Scene::start(Counters::Rust, 1);
     scene.database.remove_fence();
     let mut tasks = TASKS.into_iter().cycle();
     let fault = until("a late write", || {

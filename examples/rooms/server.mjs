@@ -1,0 +1,60 @@
+// A Hocuspocus server for Yjs documents. It knows Mandoline only by a hook and a header.
+
+import { readFileSync } from "node:fs";
+import { json } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Server } from "@hocuspocus/server";
+import * as Y from "yjs";
+import * as store from "./store.mjs";
+
+/** The fencing token with which each document was loaded. @type {WeakMap<Y.Doc, string>} */
+const tokens = new WeakMap();
+
+const server = new Server({
+  quiet: true,
+  // Clients name their document inside the socket, but the gate has checked only the path.
+  async onConnect({ documentName, request }) {
+    if (request.url?.split("?")[0] !== `/${encodeURIComponent(documentName)}`) {
+      throw new Error("the path of a socket must be the name of its document");
+    }
+  },
+  async onLoadDocument({ documentName, document, requestHeaders }) {
+    const token = String(requestHeaders["mandoline-fencing-token"]);
+    tokens.set(document, token);
+    const state = await store.load(documentName, token);
+    if (state.length > 0) Y.applyUpdate(document, state);
+  },
+  async onStoreDocument({ documentName, document }) {
+    await store.save(documentName, String(tokens.get(document)), Y.encodeStateAsUpdate(document));
+  },
+  async onRequest({ request, response }) {
+    if (request.url === "/_unload") {
+      const { keys } = /** @type {{keys: string[]}} */ (await json(request));
+      await Promise.all(keys.map(unload));
+      response.writeHead(204).end();
+    } else {
+      const isScript = request.url?.endsWith("/editor.js");
+      const file = new URL(isScript ? "build/editor.mjs" : "editor.html", import.meta.url);
+      response.writeHead(200, { "content-type": isScript ? "text/javascript" : "text/html" }).end(readFileSync(file));
+    }
+    // This tells Hocuspocus that the request has its answer.
+    throw null;
+  },
+});
+
+/**
+ * The hook. The gate has closed the document's sockets, so Hocuspocus stores it and lets it go.
+ * If the key is lost, that comes too late, and the store's fence ignores it.
+ * @param {string} name
+ */
+async function unload(name) {
+  const { hocuspocus } = server;
+  await hocuspocus.loadingDocuments.get(name);
+  for (let document = hocuspocus.documents.get(name); document; document = hocuspocus.documents.get(name)) {
+    hocuspocus.closeConnections(name);
+    await hocuspocus.unloadDocument(document);
+    await sleep(10);
+  }
+}
+
+server.httpServer.listen(Number(process.env.PORT), process.env.HOST);
