@@ -92,6 +92,11 @@ proxy:
 # [{job: kv, service: my-server, port: http, health: /livez}]
 agents: []
 
+# Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline. `hook`, `replicas` (3), `port` (of the
+# server on loopback; without it the server gets HOST and PORT), `health`, `extraEnv` and `resources` are optional:
+# [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
+gates: []
+
 sample:
   # Job `kv`, and three tasks that serve it.
   enabled: true

@@ -22,6 +22,18 @@ proxy:
   config: {listeners: [{address: '0.0.0.0:8080', tls: {certificates: [{chain: /more/tls.crt, key: /more/tls.key}]}}]}
   service: {type: LoadBalancer, port: 443, annotations: {example.com/internal: 'true'}}
 agents: [{job: kv, service: my-server, port: http, health: /livez}]
+gates:
+  - {job: rooms, image: 'registry.example/rooms:1', command: [node, server.mjs], key: 'path:0'}
+  - job: carts
+    image: registry.example/carts:1
+    command: [uvicorn, 'carts:app', --port, '8000']
+    key: header:x-cart
+    hook: /_unload
+    replicas: 5
+    port: 8000
+    health: /livez
+    extraEnv: [{name: PGHOST, value: postgres}]
+    resources: {requests: {cpu: 500m}}
 networkPolicy: {prometheus: {namespace: observability, name: agent}}
 serviceMonitor: {enabled: true, labels: &release {release: prometheus}}
 prometheusRule: {enabled: true, labels: *release}
