@@ -235,8 +235,9 @@ impl Guard {
         }
     }
 
-    /// Returns the time until the ownership ends, as far as is known. None in an affinity job.
-    fn time_left(&self) -> Option<Duration> {
+    /// Returns the time until the ownership ends, unless the lease is renewed. A release gets no more time than
+    /// this. `None` in an affinity job, and after the key is gone.
+    pub fn time_left(&self) -> Option<Duration> {
         let view = self.owned.view();
         let (lease_end, holding) = view.holding(self.key)?;
         Some(lease_end.time().min(Time::from_nanos(holding.limit())).since(lease_end.now()))

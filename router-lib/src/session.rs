@@ -117,6 +117,7 @@ impl Session {
                 () = self.setup.owned.drained.notified() => self.steps.release_drained(&self.setup.owned),
                 done = self.steps.next() => self.handle(done),
                 () = self.setup.control.drain.notified() => self.drain(),
+                () = self.setup.control.hurry.notified(), if self.drain == DrainState::Asked => self.ask_to_drain(),
                 Some(()) = self.install.done() => self.installed(),
                 () = self.heartbeat_timer.due() => self.beat(),
                 () = self.reports.ended() => self.report(),

@@ -23,6 +23,7 @@
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -33,7 +34,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::{Address, SessionId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::counters::{ONE_UNIT, ServedTotals, thousandths};
 use crate::key_texts;
@@ -415,29 +416,52 @@ impl Slicelet {
     /// after the grace period. If a callback still blocks then, the session is abandoned, and the leader finds the task
     /// lost.
     pub async fn shutdown(&self) -> Shutdown {
-        self.drain_and_end(async {}).await
+        let deadline = self.deadline();
+        self.control.drain.notify_one();
+        let has_stopped = self.within_grace(deadline, self.stopped()).await;
+        self.end(has_stopped).await
     }
 
     /// Shuts down as [`Slicelet::shutdown`] does, and awaits `last` between the drain and the end of
     /// the session. The task still owns the slices that no other task has taken, so `last` can store
     /// their state.
     pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
-        self.control.outlasts_drain.store(true, Ordering::Relaxed);
-        self.drain_and_end(last).await
+        let (control, deadline) = (&self.control, self.deadline());
+        control.outlasts_drain.store(true, Ordering::Relaxed);
+        control.drain.notify_one();
+        self.within_grace(deadline, control.drained.run_until_cancelled(self.stopped())).await;
+        last.await;
+        control.outlasts_drain.store(false, Ordering::Relaxed);
+        control.drain.notify_one();
+        self.end(timeout_at(deadline, self.stopped()).await.is_ok()).await
     }
 
-    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before
-    /// the shutdown of a task that cannot serve meanwhile.
+    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before or
+    /// during the shutdown of a task that cannot serve meanwhile.
     pub fn hurry_drain(&self) {
         self.control.is_hurried.store(true, Ordering::Relaxed);
+        self.control.hurry.notify_one();
     }
 
-    async fn drain_and_end(&self, last: impl Future<Output = ()>) -> Shutdown {
-        self.control.drain.notify_one();
-        let ended = self.control.drained.run_until_cancelled(self.stopped());
-        let drained = tokio::time::timeout(self.grace, ended).await.is_ok();
+    /// Returns the end of a grace period that begins now. A program may ask for one without an end.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.grace.min(Duration::from_secs(u32::MAX.into()))
+    }
+
+    /// Waits for the end of a drain, and returns false at its deadline. A drain that still goes at
+    /// its pace after half the grace period would not end in time.
+    async fn within_grace(&self, deadline: Instant, ended: impl Future) -> bool {
+        let mut ended = pin!(ended);
+        if tokio::time::timeout(self.grace / 2, &mut ended).await.is_ok() {
+            return true;
+        }
+        self.hurry_drain();
+        timeout_at(deadline, ended).await.is_ok()
+    }
+
+    /// Ends the session after its drain, or in the middle of it.
+    async fn end(&self, drained: bool) -> Shutdown {
         let slices = self.owned();
-        last.await;
         self.control.stop.cancel();
         if tokio::time::timeout(END_TIMEOUT, self.stopped()).await.is_err() {
             tracing::error!(

@@ -29,6 +29,8 @@ pub(crate) struct TaskControl {
     pub(crate) drain: Notify,
     /// True if the drain is to have no pace.
     pub(crate) is_hurried: AtomicBool,
+    /// Tells the session that `is_hurried` was set.
+    pub(crate) hurry: Notify,
     /// Cancelled when the slices have moved, or when no other task can take them.
     pub(crate) drained: CancellationToken,
     /// True if the session goes on after its drain, until `stop`.
