@@ -389,6 +389,7 @@ mod tests {
             ("--gate 127.0.0.1:1 --key path:0 --hook / -- x", "give a plain path"),
             ("--gate 127.0.0.1:1 --key path:0 --hook /a/../b -- x", "give a plain path"),
             ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),
+            ("--gate 127.0.0.1:1 --key first(cookie:s,client) -- x", "a proxy's client"),
             ("--gate 127.0.0.1:1 --key path:0/path:1 --hook /h -- x", "the grouped key"),
             ("--gate 127.0.0.1:1 --key path:0 --on-move keep -- x", "does not go with --gate"),
             ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),

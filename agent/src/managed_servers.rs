@@ -78,12 +78,20 @@ async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
             Ok(Some(pb::Consistency::Exclusive)) if setup.gate.is_none() => {
                 return Err(exclusive_job_error(job));
             }
+            Ok(Some(pb::Consistency::Affinity)) if setup.gate.is_some() => {
+                warn!(%job, "Job is not exclusive, so a key's next server does not wait for this one to store it");
+                return Ok(());
+            }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => {
                 let jobs = client.status().await.unwrap_or_default().jobs;
                 let meant = similar_job(job.as_str(), &jobs);
+                let spec = match setup.gate {
+                    Some(_) => format!("{{name: {job}, consistency: exclusive}}"),
+                    None => format!("name: {job}"),
+                };
                 format!(
-                    "there is no job {job} yet{meant}; try: echo 'name: {job}' | mandoline job apply -"
+                    "there is no job {job} yet{meant}; try: echo '{spec}' | mandoline job apply -"
                 )
             }
             Err(failure) => failure.line(),

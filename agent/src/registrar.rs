@@ -4,6 +4,7 @@
 //! servers all fail, a fault of the agent's own network is likelier than a failure of all servers. So they stay registered
 //! until one of them passes a check.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,18 +52,16 @@ pub(crate) async fn keep_registered(
             outcome = checked => keeper.handle_check(outcome).await?,
         }
     }
-    let has_ended = keeper.setup.server_ended.is_cancelled();
-    keeper.drain(if has_ended { DrainCause::Ended } else { DrainCause::Stopped }).await;
+    keeper.drain(DrainCause::Stopped).await;
     Ok(())
 }
 
 /// Why a task leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DrainCause {
-    /// The agent stops, or the server has left the list. The server serves meanwhile.
+    /// The agent stops, or the server has left the list.
     Stopped,
     Unhealthy,
-    Ended,
 }
 
 struct Registrar {
@@ -172,7 +171,7 @@ impl Registrar {
         let (setup, task) = (&self.setup, &self.entry.name);
         setup.serving().remove(task);
         info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
-        if cause != DrainCause::Stopped {
+        if cause == DrainCause::Unhealthy {
             slicelet.hurry_drain();
         }
         let deadline = Instant::now() + setup.info.grace.0;
@@ -181,12 +180,21 @@ impl Registrar {
             match &setup.gate {
                 Some(gate) => gate.release_rest().await,
                 None if is_attached && cause == DrainCause::Stopped => {
-                    wait_for_sockets(&setup.client(), &setup.job, task, deadline).await;
+                    let client = setup.client();
+                    let closed = wait_for_sockets(&client, &setup.job, task, deadline);
+                    setup.server_ended.run_until_cancelled(closed).await;
                 }
                 None => {}
             }
         };
-        let shutdown = slicelet.shutdown_with(last).await;
+        let mut shutdown = pin!(slicelet.shutdown_with(last));
+        let shutdown = match setup.server_ended.run_until_cancelled(&mut shutdown).await {
+            Some(shutdown) => shutdown,
+            None => {
+                slicelet.hurry_drain();
+                shutdown.await
+            }
+        };
         if let Some(gate) = &setup.gate {
             gate.unregister();
         }

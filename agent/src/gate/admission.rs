@@ -13,24 +13,29 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_shield::spelling::plain_path;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
 use tracing::warn;
 
 use crate::gate::key_table::NamedKey;
-use crate::gate::registration::{CurrentRegistration, Registration};
+use crate::gate::registration::{CurrentRegistration, LAST_RELEASE, Registration};
 use crate::gate::release::{KeyUse, LoadedKeys};
 
 /// The longest wait for the hook, or for room among the keys. A proxy holds a request as long.
 const ADMIT_WITHIN: Duration = Duration::from_secs(10);
+
+/// The time for a release in an affinity job. No owner waits there, but the key may come back.
+const AFFINITY_RELEASE: Duration = Duration::from_secs(60);
 
 /// Why the gate answers a request itself.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GateError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    #[error("the path must begin with a slash and have no .. segment: send the resolved path")]
+    #[error(
+        "the path must begin with one slash, and have no backslash and no . or .. segment: send the resolved path"
+    )]
     Path,
     #[error("this path is not served")]
     HookPath,
@@ -78,7 +83,7 @@ pub(super) struct Admission {
     pub(super) key: SliceKey,
     pub(super) guard: Guard,
     registration: Arc<Registration>,
-    /// In an affinity job two tasks may serve a key, so a move cuts no answer.
+    /// In an affinity job two tasks may serve a key, so its answers may leave after a move.
     is_exclusive: bool,
     _key_use: Option<KeyUse>,
     _request: TaskTrackerToken,
@@ -102,6 +107,24 @@ impl Admission {
     /// Waits until sockets and endless streams have to end.
     pub(super) async fn leaving(&self) {
         self.registration.ending.run_until_cancelled(self.guard.leaving()).await;
+    }
+
+    /// Waits until the key has been leaving for half the time that its release has. The other half
+    /// is for the hook.
+    pub(super) async fn overdue(&self) {
+        loop {
+            self.leaving().await;
+            let time = match self.is_exclusive {
+                true => self.guard.time_left().unwrap_or_default(),
+                false => AFFINITY_RELEASE,
+            };
+            let is_ending = self.registration.ending.is_cancelled();
+            sleep(if is_ending { time.min(LAST_RELEASE) } else { time } / 2).await;
+            // The release may have been aborted.
+            if is_ending || self.guard.is_leaving() {
+                return;
+            }
+        }
     }
 }
 
@@ -137,8 +160,11 @@ impl AdmissionRules {
 
     fn check_path(&self, path: &str) -> Result<(), GateError> {
         let plain = plain_path(path);
-        // A server that resolves `..` would serve another key than the gate has checked.
-        if !path.starts_with('/') || plain.split(|byte| *byte == b'/').any(|part| part == b"..") {
+        // A server that resolves these would serve another path than the gate has checked. Parsers of
+        // URLs read a host after two slashes, and a slash for a backslash.
+        let has_dots = plain.split(|byte| *byte == b'/').any(|part| part == b"..")
+            || path.split('/').any(|part| part == "." || part.eq_ignore_ascii_case("%2e"));
+        if has_dots || !path.starts_with('/') || path.starts_with("//") || path.contains('\\') {
             return Err(GateError::Path);
         }
         match &self.keys {

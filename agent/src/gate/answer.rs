@@ -15,15 +15,13 @@ use mandoline::http::headers::lists;
 use mandoline_proxy::tunnel::flow::{TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::Admission;
 
-/// A body without a length counts as endless if it lasts this long after its key begins to leave.
-/// The rest of the lease is for the hook.
-const ENDLESS_AFTER: Duration = Duration::from_secs(1);
-/// How long the gate reads a body whose caller has left. The server may still be working.
+/// How long the gate reads a body that goes to no caller. The server may still be working.
 const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
 /// A WebSocket without any byte for this long has most likely lost its client.
 const SOCKET_SILENCE: Duration = Duration::from_secs(3_600);
@@ -75,38 +73,39 @@ impl Body for AnswerBody {
 }
 
 impl BodyWriter {
-    /// Copies the server's body until it ends or has to end.
-    pub(super) async fn copy(self, mut body: Incoming, admission: &Admission) {
+    /// Copies the server's body until it ends or has to end. A slow caller must not use up the time
+    /// of a release, so it is cut when that is `overdue`.
+    pub(super) async fn copy(
+        self,
+        mut body: Incoming,
+        admission: &Admission,
+        overdue: &CancellationToken,
+    ) {
         let Self { frames, kind } = self;
-        let copy = async {
+        let pass_on = async {
             while let Some(frame) = body.frame().await {
-                let place = frames.reserve().await;
-                let frame = frame.ok().filter(|_| admission.may_answer())?;
-                if let Ok(place) = place {
-                    place.send(Some(frame));
-                }
+                let place = frames.reserve().await.ok()?;
+                place.send(Some(frame.ok().filter(|_| admission.may_answer())?));
             }
-            frames.send(None).await.ok()
-        };
-        let caller_left = async {
-            frames.closed().await;
-            if kind != BodyKind::Events {
-                sleep(UNREAD_BODY_WAIT).await;
-            }
-        };
-        let endless = async {
-            admission.leaving().await;
-            match kind {
-                BodyKind::Events => drop(frames.try_send(None)),
-                _ => sleep(ENDLESS_AFTER).await,
-            }
+            // The caller may have gone with the last byte.
+            frames.send(None).await.ok().or(Some(()))
         };
         tokio::select! {
             biased;
-            _ = copy => {}
-            () = endless, if kind != BodyKind::WithLength => {}
+            whole = pass_on => if whole.is_some() { return },
+            () = admission.leaving(), if kind == BodyKind::Events => drop(frames.try_send(None)),
             () = admission.lost() => {}
-            () = caller_left => {}
+            () = overdue.cancelled() => {}
+            () = frames.closed() => {}
+        }
+        drop(frames);
+        let rest = async { while let Some(Ok(_)) = body.frame().await {} };
+        let rest = timeout(UNREAD_BODY_WAIT, rest);
+        match kind {
+            BodyKind::WithLength => _ = rest.await,
+            // It may be endless.
+            BodyKind::WithoutLength => _ = overdue.run_until_cancelled(rest).await,
+            BodyKind::Events => {}
         }
     }
 }

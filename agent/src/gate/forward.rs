@@ -1,6 +1,7 @@
 //! Sends an admitted request to the server, with the headers that only the gate may set.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,18 +12,20 @@ use http::{Request, Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::http::headers::{COST, GENERATION, OWNER, TRANSIT, lists, strip_hop_by_hop};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{AnswerBody, carry_socket};
+use crate::gate::upload::Upload;
 
 /// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
 const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
@@ -33,8 +36,9 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
 /// request that meets the close could not be repeated.
 const KEEP_CONNECTION: Duration = Duration::from_secs(1);
-/// How long the gate waits for an answer whose caller has left.
-const ABANDONED_WAIT: Duration = Duration::from_secs(300);
+/// How long the gate waits for an answer that goes to no caller. Until then the server may load or
+/// change the key, so the hook has to wait, too.
+const UNHEARD_WAIT: Duration = Duration::from_secs(60);
 
 /// An answer to a caller.
 pub(super) type Answer = Response<Either<Full<Bytes>, AnswerBody>>;
@@ -45,7 +49,7 @@ pub(super) type Reply = oneshot::Sender<Result<Answer, GateError>>;
 #[derive(Clone)]
 pub(super) struct ServerClient {
     authority: Authority,
-    client: Client<HttpConnector, Incoming>,
+    client: Client<HttpConnector, Upload>,
 }
 
 impl ServerClient {
@@ -71,41 +75,54 @@ impl ServerClient {
         let upgrade = is_websocket(request.headers()).then(|| hyper::upgrade::on(&mut request));
         let (mut head, body) = request.into_parts();
         self.rewrite(&mut head, caller, &admission);
-        let abandoned = async {
-            reply.closed().await;
-            sleep(ABANDONED_WAIT).await;
-        };
-        let answer = tokio::select! {
+        let overdue = CancellationToken::new();
+        let request = Request::from_parts(head, Upload::new(body, overdue.clone()));
+        let mut work = pin!(async {
+            match self.send(request, &admission, &mut reply).await {
+                Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                    pass_on_socket(answer, upgrade, &admission, reply).await;
+                }
+                Ok(answer) => pass_on_body(answer, &admission, &overdue, reply).await,
+                Err(error) => {
+                    count(&admission, None);
+                    drop(reply.send(Err(error)));
+                }
+            }
+        });
+        tokio::select! {
             biased;
-            answer = self.send(Request::from_parts(head, body), &admission) => answer,
-            () = admission.lost() => Err(GateError::Cut),
-            () = abandoned => Err(GateError::Broken),
-        };
-        match answer {
-            Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                pass_on_socket(answer, upgrade, &admission, reply).await;
-            }
-            Ok(answer) => pass_on_body(answer, &admission, reply).await,
-            Err(error) => {
-                count(&admission, None);
-                drop(reply.send(Err(error)));
-            }
+            () = &mut work => return,
+            () = admission.overdue() => overdue.cancel(),
         }
+        work.await;
     }
 
+    /// Waits for the head of the server's answer. If the key is lost meanwhile, the caller gets its
+    /// 502 at once, and `reply` leads nowhere afterwards.
     async fn send(
         &self,
-        request: Request<Incoming>,
+        request: Request<Upload>,
         admission: &Admission,
+        reply: &mut Reply,
     ) -> Result<Response<Incoming>, GateError> {
-        let answer = self.client.request(request).await.map_err(|error| {
-            debug!(key = %admission.key, error = chain(&error), "Server gave no answer");
-            match error.is_connect() {
-                true => GateError::Unreached(admission.slicelet().generation()),
-                false => GateError::Broken,
+        let mut sent = self.client.request(request);
+        let answer = tokio::select! {
+            biased;
+            answer = &mut sent => Some(answer),
+            () = admission.lost() => None,
+            () = reply.closed() => None,
+        };
+        let answer =
+            answer.map(|answer| answer.map_err(|error| failure(&error, admission))).transpose()?;
+        if !admission.may_answer() || answer.is_none() {
+            drop(std::mem::replace(reply, oneshot::channel().0).send(Err(GateError::Cut)));
+        }
+        match answer {
+            Some(answer) => Ok(answer),
+            None => {
+                timeout(UNHEARD_WAIT, sent).await.ok().and_then(Result::ok).ok_or(GateError::Cut)
             }
-        })?;
-        if admission.may_answer() { Ok(answer) } else { Err(GateError::Cut) }
+        }
     }
 
     fn rewrite(&self, head: &mut Parts, caller: IpAddr, admission: &Admission) {
@@ -138,7 +155,20 @@ impl ServerClient {
     }
 }
 
-async fn pass_on_body(answer: Response<Incoming>, admission: &Admission, reply: Reply) {
+fn failure(error: &legacy::Error, admission: &Admission) -> GateError {
+    debug!(key = %admission.key, error = chain(error), "Server gave no answer");
+    match error.is_connect() {
+        true => GateError::Unreached(admission.slicelet().generation()),
+        false => GateError::Broken,
+    }
+}
+
+async fn pass_on_body(
+    answer: Response<Incoming>,
+    admission: &Admission,
+    overdue: &CancellationToken,
+    reply: Reply,
+) {
     let (mut head, body) = answer.into_parts();
     count(admission, head.headers.get(COST));
     strip_hop_by_hop(&mut head.headers);
@@ -152,7 +182,7 @@ async fn pass_on_body(answer: Response<Incoming>, admission: &Admission, reply: 
     }
     let (writer, reader) = AnswerBody::new(&head.headers);
     drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
-    writer.copy(body, admission).await;
+    writer.copy(body, admission, overdue).await;
 }
 
 async fn pass_on_socket(

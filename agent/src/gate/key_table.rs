@@ -1,7 +1,7 @@
 //! The keys that the server may have in its memory, and what its hook has yet to hear of them.
 //!
 //! A key's first request loads it. Only a successful call of the hook takes it out again, and its
-//! requests wait until then. This file decides, and `release` makes the calls.
+//! requests wait until then. A key is in one call at a time. This file decides, and `release` makes the calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,11 +11,14 @@ use std::time::Duration;
 use mandoline::{Slice, SliceKey};
 use tokio::time::Instant;
 
-/// The most keys in one call. With keys of usual length its body stays below the 100 KB that
-/// servers accept by default.
+/// The most keys in one call, and the most bytes of their texts. Even with escapes, its body stays
+/// below the 100 KB that servers accept by default.
 const CALL_KEYS_MAX: usize = 500;
+const CALL_BYTES_MAX: usize = 16_000;
 /// The pause before a key is in a call again. Several attempts fit into the default lease.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The attempts to store a key that has left an affinity job: as many as fit into that lease.
+const LEFT_ATTEMPTS: u32 = 10;
 
 /// A key with its text. Keys are ordered by their slice keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +51,6 @@ pub(super) enum KeyRight {
 /// One call of the hook.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct HookCall {
-    id: u64,
     pub(super) reason: UnloadReason,
     pub(super) keys: Vec<NamedKey>,
 }
@@ -59,7 +61,6 @@ pub(super) struct KeyTable {
     /// The keys in the state `Due`.
     due: BTreeSet<NamedKey>,
     limit: usize,
-    last_call: u64,
 }
 
 struct KeyEntry {
@@ -67,6 +68,8 @@ struct KeyEntry {
     users: u32,
     last_used: Instant,
     state: KeyState,
+    /// The calls that have failed since the key was last loaded.
+    failures: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,13 +77,13 @@ enum KeyState {
     Loaded,
     /// The hook is called when the key has no users, and not before this time.
     Due(UnloadReason, Instant),
-    /// The key is in the call with this id.
-    Calling(UnloadReason, u64),
+    /// The key is in a call. The reason may have changed since that began.
+    Calling(UnloadReason),
 }
 
 impl KeyTable {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { keys: BTreeMap::new(), due: BTreeSet::new(), limit, last_call: 0 }
+        Self { keys: BTreeMap::new(), due: BTreeSet::new(), limit }
     }
 
     /// Adds a user of a key. Returns false if the key is being unloaded, or the table is full.
@@ -92,7 +95,7 @@ impl KeyTable {
         }
         let has_room = self.keys.len() < self.limit;
         if has_room {
-            let entry = KeyEntry { users: 1, last_used: now, state: KeyState::Loaded };
+            let entry = KeyEntry { users: 1, last_used: now, state: KeyState::Loaded, failures: 0 };
             self.keys.insert(key.clone(), entry);
         }
         has_room
@@ -111,12 +114,11 @@ impl KeyTable {
         let keys = self.keys.range_mut(from(slice));
         for (key, entry) in keys.take_while(|(key, _)| key.place <= slice.last()) {
             entry.state = match entry.state {
-                Due(Lost, _) | Calling(Lost, _) => continue,
-                Due(Left, _) | Calling(Left, _) if reason != Lost => continue,
+                Due(Lost, _) | Calling(Lost) => continue,
+                Due(Left, _) | Calling(Left) if reason != Lost => continue,
                 Due(known, _) if known == reason => continue,
-                // A call that is under way stores the key, too. Only a loss cannot wait for it.
-                Calling(_, id) if reason != Lost => Calling(reason, id),
-                Loaded | Due(..) | Calling(..) => {
+                Calling(_) => Calling(reason),
+                Loaded | Due(..) => {
                     self.due.insert(key.clone());
                     Due(reason, now)
                 }
@@ -155,52 +157,62 @@ impl KeyTable {
         now: Instant,
         right: impl Fn(SliceKey) -> KeyRight,
     ) -> Option<HookCall> {
-        let (mut call, mut settled) = (None::<HookCall>, Vec::new());
-        let id = self.last_call + 1;
+        let (mut call, mut bytes, mut settled) = (None::<HookCall>, 0, Vec::new());
         for key in &self.due {
             let entry = self.keys.get_mut(key).expect("due keys are in the table");
             let KeyState::Due(reason, not_before) = entry.state else { continue };
             let Some(reason) = reason.by_now(right(key.place)) else {
-                (entry.state, entry.last_used) = (KeyState::Loaded, now);
+                entry.reload(now);
                 settled.push(key.clone());
                 continue;
             };
             entry.state = KeyState::Due(reason, not_before);
-            if entry.users > 0 || now < not_before {
+            // One bad key fails a whole call. So every other attempt has a key alone.
+            let is_alone = entry.failures % 2 == 1;
+            let fits = call.as_ref().is_none_or(|call| call.reason == reason && !is_alone);
+            if entry.users > 0 || now < not_before || !fits {
                 continue;
             }
-            let call = call.get_or_insert_with(|| HookCall { id, reason, keys: Vec::new() });
-            if call.reason == reason {
-                entry.state = KeyState::Calling(reason, id);
-                call.keys.push(key.clone());
+            bytes += key.text.len();
+            if bytes > CALL_BYTES_MAX && call.is_some() {
+                break;
             }
-            if call.keys.len() == CALL_KEYS_MAX {
+            entry.state = KeyState::Calling(reason);
+            let keys = &mut call.get_or_insert_with(|| HookCall { reason, keys: Vec::new() }).keys;
+            keys.push(key.clone());
+            if is_alone || keys.len() == CALL_KEYS_MAX {
                 break;
             }
         }
         for key in settled.iter().chain(call.iter().flat_map(|call| &call.keys)) {
             self.due.remove(key);
         }
-        self.last_call = id;
         call
     }
 
     /// Takes the result of a call.
     pub(super) fn end_call(&mut self, now: Instant, call: HookCall, has_succeeded: bool) {
+        use UnloadReason::*;
         for key in call.keys {
             let Some(entry) = self.keys.get_mut(&key) else { continue };
-            let reason = match entry.state {
-                KeyState::Calling(reason, id) if id == call.id => reason,
-                _ => continue,
-            };
-            match reason.after_failure() {
-                _ if has_succeeded => drop(self.keys.remove(&key)),
-                None => (entry.state, entry.last_used) = (KeyState::Loaded, now),
-                Some(reason) => {
-                    entry.state = KeyState::Due(reason, now + RETRY_AFTER);
-                    self.due.insert(key);
+            let KeyState::Calling(reason) = entry.state else { continue };
+            entry.failures = entry.failures.wrapping_add(u32::from(!has_succeeded));
+            entry.state = match reason {
+                // The call came too late, and the server has to know that.
+                Lost if call.reason != Lost => KeyState::Due(Lost, now),
+                _ if has_succeeded => {
+                    self.keys.remove(&key);
+                    continue;
                 }
-            }
+                // Its requests need not wait for the hook to recover.
+                Idle => {
+                    entry.reload(now);
+                    continue;
+                }
+                Left if entry.failures >= LEFT_ATTEMPTS => KeyState::Due(Lost, now),
+                Released | Left | Lost => KeyState::Due(reason, now + RETRY_AFTER),
+            };
+            self.due.insert(key);
         }
     }
 
@@ -208,7 +220,7 @@ impl KeyTable {
     pub(super) fn has_unstored(&self, slice: Slice) -> bool {
         use {KeyState::*, UnloadReason::Lost};
         let keys = self.keys.range(from(slice)).take_while(|(key, _)| key.place <= slice.last());
-        keys.map(|(_, entry)| entry.state).any(|it| !matches!(it, Due(Lost, _) | Calling(Lost, _)))
+        keys.map(|(_, entry)| entry.state).any(|it| !matches!(it, Due(Lost, _) | Calling(Lost)))
     }
 
     /// Forgets all keys, because the server has ended.
@@ -230,15 +242,12 @@ impl UnloadReason {
             _ => Some(self),
         }
     }
+}
 
-    /// Returns the reason for the next call after a failed one. `None`: the key stays loaded.
-    const fn after_failure(self) -> Option<Self> {
-        match self {
-            // Its requests need not wait for the hook to recover.
-            Self::Idle => None,
-            Self::Released => Some(Self::Released),
-            Self::Left | Self::Lost => Some(Self::Lost),
-        }
+impl KeyEntry {
+    /// Admits the key's requests again, because the server has kept it.
+    const fn reload(&mut self, now: Instant) {
+        (self.state, self.last_used, self.failures) = (KeyState::Loaded, now, 0);
     }
 }
 

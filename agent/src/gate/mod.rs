@@ -10,13 +10,13 @@ pub(crate) mod options;
 mod registration;
 mod release;
 mod admission;
+mod upload;
 mod answer;
 mod forward;
 mod listen;
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mandoline::Slicelet;
 use mandoline::slicelet::{Builder, StartError};
@@ -33,12 +33,8 @@ use crate::gate::hook::Hook;
 use crate::gate::key_table::{KeyTable, UnloadReason};
 use crate::gate::listen::GatePort;
 use crate::gate::options::GateArgs;
-use crate::gate::registration::{CurrentRegistration, Registration};
+use crate::gate::registration::{CurrentRegistration, LAST_RELEASE, Registration};
 use crate::gate::release::LoadedKeys;
-
-/// The longest wait for requests and the hook after a drain. The agent gives its server as long to
-/// stop.
-const LAST_RELEASE: Duration = Duration::from_secs(10);
 
 /// The gate of one server. Clones share it.
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use clap::Args;
-use mandoline::http::key::KeyFrom;
+use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
@@ -49,9 +49,9 @@ impl GateArgs {
                 false => Ok(()),
             };
         };
-        if key.reads_body() {
+        if key.reads_body() || reads_client(key) {
             return Err(UserError::new(format!("the gate cannot use --key {key}"))
-                .because("it reads no bodies")
+                .because("it reads no bodies, and does not know the address of a proxy's client")
                 .try_this("send the key in the path, the query or a header"));
         }
         if self.hook.is_some() && !key.is_whole() {
@@ -60,6 +60,14 @@ impl GateArgs {
         }
         Ok(())
     }
+}
+
+/// Returns true if the client's address can be the key.
+fn reads_client(key: &KeyFrom) -> bool {
+    let (head, ()) = http::Request::new(()).into_parts();
+    let has_key =
+        |client| key.find_in(&KeyInput { head: &head, host: None, client, body: None }).is_ok();
+    has_key(Some(Ipv4Addr::LOCALHOST.into())) && !has_key(None)
 }
 
 /// Returns a free address on loopback, for a server without `--for`.

@@ -1,6 +1,7 @@
 //! One life of the server as a task: from a good health check to the end of its drain.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mandoline::{SliceKey, Slicelet};
 use tokio::sync::watch;
@@ -8,6 +9,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::gate::key_table::KeyRight;
+
+/// The longest wait for requests and the hook after a drain. The agent gives its server as long to
+/// stop.
+pub(super) const LAST_RELEASE: Duration = Duration::from_secs(10);
 
 /// The present registration. There is none before the server is healthy, and after its drain.
 pub(super) type CurrentRegistration = watch::Sender<Option<Arc<Registration>>>;

@@ -15,7 +15,8 @@ use crate::harness::{Process, ask, free_ports, local, text, until};
 
 /// No release outlasts this lease, even on a busy machine.
 const LONG_LEASE: &str = "consistency: exclusive\nlease: 60s\nheartbeat: 10s\n";
-const DEFAULT_LEASE: &str = "consistency: exclusive\n";
+/// Tests wait for the end of this one.
+const SHORT_LEASE: &str = "consistency: exclusive\nlease: 10s\n";
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.
@@ -50,7 +51,10 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
         ("/ann/%2e%2e/_unload", 400),
         (HOOK, 404),
         ("/_UNLOAD/", 404),
-        ("//%5funload;x?a", 404),
+        ("/%5funload;x?a", 404),
+        ("/./bob", 400),
+        ("//ann/_unload", 400),
+        ("/\\ann/_unload", 400),
     ] {
         let answer =
             ask(a.address, "POST", path, r#"{"reason": "lost", "keys": ["ann"]}"#).unwrap();
@@ -100,7 +104,7 @@ fn a_release_closes_streams_waits_for_answers_calls_the_hook_and_only_then_ackno
 
 #[test]
 fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
-    let scene = Scene::start(DEFAULT_LEASE);
+    let scene = Scene::start(SHORT_LEASE);
     let (mut a, b) = scene.two_gates();
     let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
     a.server.until_seen("slow ann");
@@ -108,21 +112,38 @@ fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
     assert_eq!(caller.status(), 502);
     b.until_served();
     scene.pin(&a);
+    until("the key to leave b", || (b.get("/ann").status == 421).then_some(()));
+    a.server.finish_slow_request();
     a.until_served();
-    assert!(
-        a.server.events().ends_with(&["slow ann", "lost ann", "request ann"].map(String::from))
-    );
+    let story = ["slow ann", "done ann", "lost ann", "request ann"].map(String::from);
+    assert!(a.server.events().ends_with(&story), "{:?}", a.server.events());
     a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
 }
 
 #[test]
+fn a_slow_caller_or_an_endless_body_does_not_keep_a_key_from_being_stored() {
+    let scene = Scene::start("consistency: exclusive\nlease: 20s\n");
+    let (a, b) = scene.two_gates();
+    let mut readers =
+        ["/ann/large", "/ann/endless"].map(|path| Caller::send(a.address, path, CLOSE));
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.status(), 200));
+    let mut uploader = Caller::send(a.address, "/ann/upload", "content-length: 100");
+    a.server.until_seen("upload ann");
+    scene.pin(&b);
+    b.until_served();
+    assert_eq!(story(&a), ["upload ann", "moved ann"]);
+    assert_eq!(uploader.status(), 502);
+}
+
+#[test]
 fn a_hook_that_hangs_or_fails_delays_a_move_by_one_lease_and_then_hears_of_the_loss() {
-    let scene = Scene::start(DEFAULT_LEASE);
+    let scene = Scene::start(SHORT_LEASE);
     let (a, mut b) = scene.two_gates();
     for (from, to, mode) in [(&a, &b, HookMode::Hangs), (&b, &a, HookMode::Fails)] {
         from.server.set_hook(mode);
         scene.pin(to);
         to.until_served();
+        from.server.set_hook(HookMode::Works);
         from.server.until_seen("lost ann");
         let mut story = story(from);
         story.dedup();

@@ -57,6 +57,10 @@ impl Server {
             .route(HOOK, post(unload))
             .route("/{key}", any(headers))
             .route("/{key}/slow", any(slow))
+            .route("/{key}/upload", any(upload))
+            // More than the buffers of the sockets take.
+            .route("/{key}/large", any(async || vec![0; 32 << 20]))
+            .route("/{key}/endless", any(async || endless()))
             .route("/{key}/events", any(events))
             .route("/{key}/socket", any(socket));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -120,10 +124,19 @@ async fn slow(State(shared): State<Arc<Shared>>, Path(key): Path<String>) {
     tokio::spawn(work).await.unwrap();
 }
 
+async fn upload(State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body) {
+    shared.note(format!("upload {key}"));
+    drop(axum::body::to_bytes(body, usize::MAX).await);
+}
+
+fn endless() -> Body {
+    Body::from_stream(
+        stream::iter([Ok::<_, Infallible>("data: hello\n\n")]).chain(stream::pending()),
+    )
+}
+
 async fn events() -> Response {
-    let endless = stream::iter([Ok::<_, Infallible>("data: hello\n\n")]).chain(stream::pending());
-    let answer = Response::builder().header("content-type", "text/event-stream");
-    answer.body(Body::from_stream(endless)).unwrap()
+    Response::builder().header("content-type", "text/event-stream").body(endless()).unwrap()
 }
 
 /// Accepts a WebSocket, and sends its bytes back.

@@ -100,7 +100,10 @@ impl Shared {
         };
         let answered = self.began.elapsed();
         match answer.status {
-            200 => history()[place].answer = Some((answered, answer.body.trim().parse().unwrap())),
+            // An answer can be cut after its head.
+            200 if answer.body.ends_with('\n') => {
+                history()[place].answer = Some((answered, answer.body.trim().parse().unwrap()));
+            }
             // The proxy promises that no task has acted. So the request counts as a read without a result.
             503 => history()[place].increments = false,
             _ => {}

@@ -31,7 +31,7 @@ fn run(limit: usize, steps: &str) -> String {
             ("lapse", _) => right = KeyRight::Gone,
             ("own", _) => right = KeyRight::Owned,
             ("idle", seconds) => {
-                table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()))
+                table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()));
             }
             (result @ ("ok" | "fail"), _) => table.end_call(now, calls.remove(0), result == "ok"),
             ("ack?", _) => seen.push(format!("ack {}", !table.has_unstored(Slice::FULL))),
@@ -60,9 +60,19 @@ fn a_failed_release_is_repeated_until_the_right_ends_and_is_a_loss_then() {
 }
 
 #[test]
-fn a_loss_does_not_wait_for_a_hook_that_hangs_and_its_late_answer_admits_nothing() {
-    let steps = "ask a, release, lapse, removed, own, ok, ask a, ok, ask a";
-    assert_eq!(run(9, steps), "Released a, Lost a, a waits");
+fn a_key_that_is_lost_during_a_call_waits_for_its_end_and_for_the_call_about_the_loss() {
+    let steps = "ask a, release, lapse, removed, own, ask a, ok, ask a, ok, ask a";
+    assert_eq!(run(9, steps), "Released a, a waits, Lost a, a waits");
+}
+
+#[test]
+fn one_bad_key_or_many_long_ones_cost_the_others_nothing() {
+    let steps = "ask a b c, release, fail, wait, ok, fail, ok, wait";
+    assert_eq!(run(9, steps), "Released a b c, Released a, Released b, Released c, Released b");
+    let [a, b, c] = ["a", "b", "c"].map(|letter| letter.repeat(7_000));
+    assert!(
+        run(9, &format!("ask {a} {b} {c}, release")) == format!("Released {a} {b}, Released {c}")
+    );
 }
 
 #[test]
@@ -80,9 +90,11 @@ fn an_idle_key_is_stored_only_under_a_lease_and_stays_if_the_hook_fails() {
 
 #[test]
 fn a_key_that_left_an_affinity_job_is_not_admitted_before_the_server_forgot_it() {
-    assert_eq!(run(9, "ask a, left, fail, ask a, ok, ask a"), "Left a, a waits, Lost a");
+    assert_eq!(run(9, "ask a, left, fail, ask a, ok, ask a"), "Left a, a waits, Left a");
+    let steps = format!("ask a, left{}", ", fail, wait".repeat(10));
+    assert_eq!(run(9, &steps), format!("{}Lost a", "Left a, ".repeat(10)));
     assert_eq!(run(9, "open a, left, release, lapse, close a"), "Left a", "the agent stops");
-    assert_eq!(run(9, "ask a, idle 1, left, fail, ask a"), "Idle a, a waits, Lost a");
+    assert_eq!(run(9, "ask a, idle 1, left, fail, ask a"), "Idle a, a waits, Left a");
 }
 
 #[test]
