@@ -1,0 +1,119 @@
+//! How a task leaves: it drains within its grace period, and then ends its session.
+
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, timeout_at};
+
+use crate::session::State;
+use crate::slicelet::Slicelet;
+
+/// The wait for the last callbacks and messages after the grace period. With the default grace period, a task ends
+/// within the 30 s after which Kubernetes kills it.
+const END_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of a shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shutdown {
+    /// Every slice moved to another task.
+    Drained,
+    /// Some slices were still here, because the grace period ended or no other task could take them.
+    GraceOver {
+        /// The number of these slices.
+        slices: usize,
+    },
+}
+
+impl Slicelet {
+    /// Drains the task and ends the session. The task serves until its last slice has moved to another task, or until
+    /// the grace period ends. Call this on SIGTERM, and stop accepting requests when it returns, at most two seconds
+    /// after the grace period. If a callback still blocks then, the session is abandoned, and the leader finds the task
+    /// lost.
+    pub async fn shutdown(&self) -> Shutdown {
+        let deadline = self.deadline();
+        self.control.drain.notify_one();
+        let has_stopped = self.within_grace(deadline, self.stopped()).await;
+        self.end(has_stopped).await
+    }
+
+    /// Shuts down as [`Slicelet::shutdown`] does, and awaits `last` between the drain and the end of
+    /// the session. The task still owns the slices that no other task has taken, so `last` can store
+    /// their state.
+    pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
+        let (control, deadline) = (&self.control, self.deadline());
+        control.outlasts_drain.store(true, Ordering::Relaxed);
+        control.drain.notify_one();
+        self.within_grace(deadline, control.drained.run_until_cancelled(self.stopped())).await;
+        last.await;
+        control.outlasts_drain.store(false, Ordering::Relaxed);
+        control.drain.notify_one();
+        self.end(timeout_at(deadline, self.stopped()).await.is_ok()).await
+    }
+
+    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before or
+    /// during the shutdown of a task that cannot serve meanwhile.
+    pub fn hurry_drain(&self) {
+        self.control.is_hurried.store(true, Ordering::Relaxed);
+        self.control.hurry.notify_one();
+    }
+
+    /// Returns the end of a grace period that begins now. A program may ask for one without an end.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.grace.min(Duration::from_secs(u32::MAX.into()))
+    }
+
+    /// Waits for the end of a drain, and returns false at its deadline. A drain that still goes at
+    /// its pace after half the grace period would not end in time.
+    async fn within_grace(&self, deadline: Instant, ended: impl Future) -> bool {
+        let mut ended = pin!(ended);
+        if tokio::time::timeout(self.grace / 2, &mut ended).await.is_ok() {
+            return true;
+        }
+        self.hurry_drain();
+        timeout_at(deadline, ended).await.is_ok()
+    }
+
+    /// Ends the session after its drain, or in the middle of it.
+    async fn end(&self, drained: bool) -> Shutdown {
+        let slices = self.owned();
+        self.control.stop.cancel();
+        if tokio::time::timeout(END_TIMEOUT, self.stopped()).await.is_err() {
+            tracing::error!(
+                "The session has not ended within {END_TIMEOUT:?}: on_added or on_removed is blocking; exiting without it"
+            );
+        }
+        match self.control.unclaimed_slices.load(Ordering::Relaxed) {
+            0 if drained || slices == 0 => Shutdown::Drained,
+            0 => Shutdown::GraceOver { slices },
+            slices => Shutdown::GraceOver { slices },
+        }
+    }
+
+    /// Waits for SIGTERM or Ctrl-C, and then shuts down as [`Slicelet::shutdown`] does. `kill`, systemd and Kubernetes
+    /// send SIGTERM. A second signal ends the wait for other tasks at once.
+    ///
+    /// Returns an error if the process cannot listen for signals.
+    pub async fn shutdown_on_signal(&self) -> io::Result<Shutdown> {
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut next = async || {
+            tokio::select! {
+                _ = terminate.recv() => (),
+                _ = interrupt.recv() => (),
+            }
+        };
+        next().await;
+        tokio::select! {
+            result = self.shutdown() => Ok(result),
+            () = next() => Ok(Shutdown::GraceOver { slices: self.owned() }),
+        }
+    }
+
+    async fn stopped(&self) {
+        // An error means that the session's thread has ended, which is just as good.
+        drop(self.state.clone().wait_for(|state| *state == State::Stopped).await);
+    }
+}
