@@ -44,6 +44,8 @@ struct Inner {
     elsewhere: Mutex<Option<String>>,
     /// Grants no heartbeat.
     mute: AtomicBool,
+    /// Tells a draining task that no other task can take its slices.
+    alone: AtomicBool,
     /// Drops this many updates.
     lose: AtomicU64,
     /// Sent once, in answer to the next heartbeat of any job.
@@ -83,6 +85,7 @@ impl Leader {
             heard: watch::Sender::new(Vec::new()),
             elsewhere: Mutex::default(),
             mute: AtomicBool::new(false),
+            alone: AtomicBool::default(),
             lose: AtomicU64::new(0),
             impostor: Mutex::default(),
             cut: Mutex::default(),
@@ -141,6 +144,10 @@ impl Leader {
 
     pub(crate) fn mute(&self, mute: bool) {
         self.inner.mute.store(mute, Ordering::Relaxed);
+    }
+
+    pub(crate) fn have_no_other_task(&self) {
+        self.inner.alone.store(true, Ordering::Relaxed);
     }
 
     /// Answers the next heartbeat with this assignment.
@@ -351,9 +358,10 @@ impl Leader {
                 }
             };
             let assignment = Arc::clone(&self.inner.state.lock().unwrap().jobs[&job].assignment);
-            let drained = draining && assignment.of(session).next().is_none();
+            let alone = self.inner.alone.load(Ordering::Relaxed);
+            let drained = draining && (alone || assignment.of(session).next().is_none());
             for reply in
-                reply.into_iter().chain(drained.then_some(Reply::Drained(pb::Drained::default())))
+                reply.into_iter().chain(drained.then_some(Reply::Drained(pb::Drained { alone })))
             {
                 if replies.send(Ok(pb::SessionReply { reply: Some(reply) })).await.is_err() {
                     return;

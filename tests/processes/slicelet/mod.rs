@@ -442,6 +442,29 @@ async fn a_callback_that_blocks_does_not_hold_a_shutdown() {
 }
 
 #[tokio::test]
+async fn the_last_task_has_its_grace_period_for_its_last_callback() {
+    let leader = Leader::start().await;
+    leader.have_no_other_task();
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    let (held, (entered, mut is_entered)) = (Mutex::new(held), tokio::sync::mpsc::channel(1));
+    let store = move |_: &[Slice]| {
+        entered.blocking_send(()).unwrap();
+        held.lock().unwrap().recv().unwrap_err();
+    };
+    let slicelet = task(&[&leader]).grace(PATIENCE * 10).on_removed(store).start().unwrap();
+    leader.give(Slice::FULL, ready(&slicelet).await);
+    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    let mut shutdown = tokio::spawn(async move { slicelet.shutdown().await });
+    timeout(PATIENCE, is_entered.recv()).await.expect("it is called");
+    tokio::time::pause();
+    timeout(Duration::from_secs(10), &mut shutdown).await.expect_err("it waits for the callback");
+    tokio::time::resume();
+    drop(release);
+    let outcome = timeout(PATIENCE, shutdown).await.expect("the shutdown ends");
+    assert_eq!(outcome.unwrap(), Shutdown::GraceOver { slices: 1 });
+}
+
+#[tokio::test]
 async fn a_task_that_never_found_a_leader_leaves_at_once() {
     let leader = Leader::start().await;
     leader.stop();
