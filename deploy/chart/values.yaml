@@ -14,6 +14,8 @@ imagePullSecrets: []
 serviceAccount:
   # For all pods but those of `agents`. It needs no rights. Empty: the namespace's default.
   name: ''
+# The families of the pods' addresses, in the cluster's order: [IPv4], [IPv6], [IPv4, IPv6] or [IPv6, IPv4].
+ipFamilies: [IPv4]
 
 access:
   # Each caller needs a token, and has only its own rights. Off: everyone who reaches the assigners has all rights.

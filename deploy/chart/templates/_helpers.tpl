@@ -10,6 +10,16 @@
 assigner{{ if .Values.access.namespaces }}.{{ .Release.Namespace }}{{ end }}
 {{- end }}
 
+{{/* The address that stands for all of a pod. `[::]` accepts IPv4 too, but a kernel without IPv6 refuses it. */}}
+{{- define "mandoline.anyAddress" -}}
+{{ has "IPv6" (.Values.ipFamilies | default list) | ternary "[::]" "0.0.0.0" }}
+{{- end }}
+
+{{/* The pod's own address, as it stands before a port. It is of the cluster's first family. */}}
+{{- define "mandoline.podAddress" -}}
+{{ eq (.Values.ipFamilies | default (list "IPv4") | first) "IPv6" | ternary "[$(POD_IP)]" "$(POD_IP)" }}
+{{- end }}
+
 {{- define "mandoline.labels" -}}
 app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}

@@ -45,8 +45,8 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: MANDOLINE_LISTEN, value: '0.0.0.0:7400'}
-            - {name: MANDOLINE_PEER_LISTEN, value: '0.0.0.0:7401'}
+            - {name: MANDOLINE_LISTEN, value: '{{ include "mandoline.anyAddress" . }}:7400'}
+            - {name: MANDOLINE_PEER_LISTEN, value: '{{ include "mandoline.anyAddress" . }}:7401'}
             - {name: MANDOLINE_ADVERTISE, value: $(POD_NAME).{{ include "mandoline.domain" . }}}
             {{- with .Values.assigner.join }}
             - {name: MANDOLINE_JOIN, value: '{{ . }}.{{ include "mandoline.domain" $ }}:7401'}

@@ -38,8 +38,8 @@ spec:
           command: [/mandoline, agent]
           args:
             - --job={{ .job }}
-            - --gate=0.0.0.0:9000
-            - --advertise=$(POD_IP):9000
+            - --gate={{ include "mandoline.anyAddress" $ }}:9000
+            - --advertise={{ include "mandoline.podAddress" $ }}:9000
             - {{ print "--key=" .key | quote }}
             {{- with .hook }}
             - {{ print "--hook=" . | quote }}

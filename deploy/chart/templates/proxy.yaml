@@ -9,9 +9,9 @@ data:
   # A change comes into force without a restart, about a minute after it was applied. docs/proxy.md has all of it.
   proxy.yaml: |
     {{- if not .Values.proxy.config.listeners }}
-    listen: 0.0.0.0:8080
+    listen: {{ print (include "mandoline.anyAddress" .) ":8080" | toYaml }}
     {{- end }}
-    admin: 0.0.0.0:7480
+    admin: {{ print (include "mandoline.anyAddress" .) ":7480" | toYaml }}
     assigners: [{{ include "mandoline.assigners" . | replace "," ", " }}]
     {{- toYaml .Values.proxy.config | nindent 4 }}
 ---
@@ -25,6 +25,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.proxy.service.type }}
+  {{- if gt (len (.Values.ipFamilies | default list)) 1 }}
+  ipFamilyPolicy: PreferDualStack
+  {{- end }}
   selector: {app: proxy}
   ports:
     - {name: http, port: {{ .Values.proxy.service.port }}, targetPort: http}

@@ -49,8 +49,8 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: MANDOLINE_JOB, value: kv}
-            - {name: MANDOLINE_LISTEN, value: '0.0.0.0:9000'}
-            - {name: MANDOLINE_ADVERTISE, value: '$(POD_IP):9000'}
+            - {name: MANDOLINE_LISTEN, value: '{{ include "mandoline.anyAddress" . }}:9000'}
+            - {name: MANDOLINE_ADVERTISE, value: '{{ include "mandoline.podAddress" . }}:9000'}
             - {name: MANDOLINE_ASSIGNERS, value: '{{ include "mandoline.assigners" . }}'}
             {{- include "mandoline.credentials" . | trim | nindent 12 }}
           ports:
