@@ -90,12 +90,14 @@ proxy:
   extraVolumes: []
   extraVolumeMounts: []
 
-# For each service, an agent registers its ready pods as tasks of a job. `port` and `health` are optional:
-# [{job: kv, service: my-server, port: http, health: /livez}]
+# For each service, an agent registers its ready pods as tasks of a job. `port`, `health` and `args` (further options of
+# `mandoline agent`) are optional:
+# [{job: kv, service: my-server, port: http, health: /livez, args: [--within=5s]}]
 agents: []
 
 # Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline. `hook`, `replicas` (3), `port` (of the
-# server on loopback; without it the server gets HOST and PORT), `health`, `extraEnv` and `resources` are optional:
+# server on loopback; without it the server gets HOST and PORT), `health`, `args` (further options of `mandoline agent`),
+# `terminationGracePeriodSeconds` (60), `extraEnv` and `resources` are optional:
 # [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
 gates: []
 

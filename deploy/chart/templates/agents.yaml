@@ -34,6 +34,9 @@ spec:
             {{- with .health }}
             - {{ print "--health=" . | quote }}
             {{- end }}
+            {{- with .args }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           env:
             - {name: MANDOLINE_ASSIGNERS, value: '{{ include "mandoline.assigners" $ }}'}
             {{- include "mandoline.credentials" $ | trim | nindent 12 }}

@@ -29,8 +29,8 @@ spec:
     metadata:
       labels: {app: {{ .job }}, mandoline: caller}
     spec:
-      # The drain has 25 s of it, the last release 10 s, and the server's stop 10 s.
-      terminationGracePeriodSeconds: 60
+      # By default the drain has 25 s of it, the last release 10 s, and the server's stop 10 s.
+      terminationGracePeriodSeconds: {{ .terminationGracePeriodSeconds | default 60 | int }}
       {{- include "mandoline.pod" (list $ dict) | nindent 6 }}
       containers:
         - name: server
@@ -49,6 +49,9 @@ spec:
             {{- end }}
             {{- with .health }}
             - {{ print "--health=" . | quote }}
+            {{- end }}
+            {{- with .args }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
             - --
             {{- toYaml .command | nindent 12 }}
