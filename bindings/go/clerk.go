@@ -44,12 +44,12 @@ func NewClerk(job string, addresses []string, opts ...Option) (*Clerk, error) {
 	for _, set := range opts {
 		set(&o)
 	}
-	sources, err := newSources(job, addresses, &o)
+	logger := cmp.Or(o.logger, slog.Default()).With("job", job)
+	sources, err := newSources(job, addresses, &o, logger)
 	if err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	logger := cmp.Or(o.logger, slog.Default()).With("job", job)
 	c := &Clerk{sources: sources, logger: logger, stop: stop, closed: ctx.Done()}
 	c.health = &sourceHealth{addresses: sources.addresses, logger: logger, problems: map[string]error{}}
 	c.current.Store(emptyAssignment())

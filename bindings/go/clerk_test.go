@@ -4,6 +4,7 @@ package mandoline
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"net/http"
@@ -100,6 +101,28 @@ func TestPausesGrowWithEachRoundAndTheOutageIsLoggedOnce(t *testing.T) {
 	})
 }
 
+func TestANewCauseOfAnOutageIsLoggedOnce(t *testing.T) {
+	withClerk(t, twoSources, func(t *testing.T, f fixture) {
+		call := <-f.network
+		for i, c := range []struct {
+			logged string
+			answer func(*fakeCall)
+		}{
+			{"unreachable", func(c *fakeCall) { c.fail(io.EOF) }},
+			{"status 401", func(c *fakeCall) { c.respond(401, `{"error":"wrong"}`) }},
+			{"status 404", func(c *fakeCall) { c.respond(404, `{"error":"no job kv"}`) }},
+			{"verify certificate", func(c *fakeCall) { c.fail(&tls.CertificateVerificationError{Err: io.EOF}) }},
+		} {
+			for range 6 {
+				c.answer(call)
+				call = <-f.network
+			}
+			equal(t, f.log.count("No source sends"), i+1)
+			equal(t, f.log.count(c.logged) > 0, true)
+		}
+	})
+}
+
 func TestEachSourceIsAskedOnceForAGenerationThatATaskNamed(t *testing.T) {
 	withClerk(t, twoSources, func(t *testing.T, f fixture) {
 		call := <-f.network
@@ -154,11 +177,17 @@ func TestCloseEndsTheWait(t *testing.T) {
 
 func TestInvalidSourcesAreRejected(t *testing.T) {
 	for _, source := range []string{"", "host", "host:", ":7400", "http://host:7400", "a:1,b:2", "host:1/path", "me@host:1"} {
-		_, err := newSources("kv", []string{source}, &options{})
+		_, err := NewClerk("kv", []string{source})
 		errorHas(t, err, "write HOST:PORT")
 	}
 	_, err := NewClerk("kv", nil)
 	errorHas(t, err, "no source")
+}
+
+func TestANilTLSConfigStillMeansTLS(t *testing.T) {
+	withClerk(t, oneSource, func(t *testing.T, f fixture) {
+		equal(t, (<-f.network).URL.Scheme, "https")
+	}, WithTLS(nil))
 }
 
 func TestTheWatchUsesTLSAndTheToken(t *testing.T) {

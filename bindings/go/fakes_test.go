@@ -126,13 +126,13 @@ type fixture struct {
 }
 
 // withClerk runs a test on the fake clock. The test fails if Close leaves a goroutine behind.
-func withClerk(t *testing.T, sources []string, test func(*testing.T, fixture)) {
+func withClerk(t *testing.T, sources []string, test func(*testing.T, fixture), opts ...Option) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		f := fixture{network: make(fakeNetwork), log: &logBuffer{}}
 		var err error
-		f.Clerk, err = NewClerk("kv", sources,
-			WithLogger(slog.New(slog.NewTextHandler(f.log, nil))), func(o *options) { o.transport = f.network })
+		f.Clerk, err = NewClerk("kv", sources, append(opts,
+			WithLogger(slog.New(slog.NewTextHandler(f.log, nil))), func(o *options) { o.transport = f.network })...)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -3,8 +3,11 @@
 package mandoline
 
 import (
+	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 )
 
@@ -16,12 +19,24 @@ type sourceHealth struct {
 	live     string           // empty while no source sends updates
 	problems map[string]error // the last error of each source; empty while one is live
 	failures int              // since a source was live
+	logged   []failureKind    // since a source was live
 }
+
+// failureKind tells apart the failures that need different remedies. The text of an error cannot, because it may name a
+// new local port each time.
+type failureKind int
+
+const (
+	otherFailure failureKind = iota
+	deniedFailure
+	unknownJobFailure
+	certificateFailure
+)
 
 func (h *sourceHealth) setLive(source string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.live, h.failures = source, 0
+	h.live, h.failures, h.logged = source, 0, nil
 	clear(h.problems)
 }
 
@@ -30,14 +45,25 @@ func (h *sourceHealth) setFailed(source string, err error) {
 	h.live = ""
 	h.problems[source] = fmt.Errorf("source %s: %w", source, err)
 	h.failures++
-	failures := h.failures
+	// One broken stream is normal. It is worth a warning if a whole round fails after it.
+	isNews := h.failures > len(h.addresses) && h.markLogged()
 	h.mu.Unlock()
 
-	// One broken stream is normal. It is worth a warning if a whole round fails after it.
-	if failures == len(h.addresses)+1 {
+	if isNews {
 		_, problems := h.status()
 		h.logger.Warn("No source sends the assignment; the clerk keeps asking", "error", problems)
 	}
+}
+
+// markLogged notes the kinds of all current problems, and reports whether one is new. The caller holds mu.
+func (h *sourceHealth) markLogged() bool {
+	before := len(h.logged)
+	for _, err := range h.problems {
+		if kind := kindOf(err); !slices.Contains(h.logged, kind) {
+			h.logged = append(h.logged, kind)
+		}
+	}
+	return len(h.logged) > before
 }
 
 // status returns the live source, or the errors of all sources on one line.
@@ -53,4 +79,17 @@ func (h *sourceHealth) status() (live string, problems error) {
 		}
 	}
 	return h.live, problems
+}
+
+func kindOf(err error) failureKind {
+	switch {
+	case errors.Is(err, ErrDenied):
+		return deniedFailure
+	case errors.Is(err, ErrUnknownJob):
+		return unknownJobFailure
+	case errors.As(err, new(*tls.CertificateVerificationError)):
+		return certificateFailure
+	default:
+		return otherFailure
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -23,11 +24,11 @@ type sources struct {
 	job       string
 	addresses []string // in this clerk's own random order, so that clerks spread over the sources
 	scheme    string
-	token     string
+	token     tokenSource
 	transport http.RoundTripper // follows no redirects, so the token goes only to the sources
 }
 
-func newSources(job string, addresses []string, o *options) (*sources, error) {
+func newSources(job string, addresses []string, o *options, logger *slog.Logger) (*sources, error) {
 	if job == "" {
 		return nil, errors.New("the job's name is empty")
 	}
@@ -39,7 +40,13 @@ func newSources(job string, addresses []string, o *options) (*sources, error) {
 			return nil, fmt.Errorf("invalid source %q: write HOST:PORT", address)
 		}
 	}
-	s := &sources{job: job, scheme: "http", token: o.token, transport: o.transport}
+	s := &sources{job: job, scheme: "http", token: func() string { return "" }, transport: o.transport}
+	if o.openToken != nil {
+		var err error
+		if s.token, err = o.openToken(logger); err != nil {
+			return nil, err
+		}
+	}
 	s.addresses = slices.Compact(slices.Sorted(slices.Values(addresses)))
 	rand.Shuffle(len(s.addresses), func(i, j int) { s.addresses[i], s.addresses[j] = s.addresses[j], s.addresses[i] })
 	if o.tls != nil {
@@ -63,8 +70,8 @@ func (s *sources) call(ctx context.Context, method, address, path string, body [
 	if body != nil {
 		request.Header.Set("Content-Type", "application/json")
 	}
-	if s.token != "" {
-		request.Header.Set("Authorization", "Bearer "+s.token)
+	if token := s.token(); token != "" {
+		request.Header.Set("Authorization", "Bearer "+token)
 	}
 	response, err := s.transport.RoundTrip(request)
 	if err != nil {
