@@ -22,7 +22,7 @@ class CounterServer {
         String address = "127.0.0.1:" + port;
         Clerk clerk = Clerk.builder("counter").sources(args.length > 1 ? args[1] : "127.0.0.1:7400").build();
         Ownership ownership = Ownership.byAddress(clerk, address);
-        ownership.awaitReady(Duration.ofSeconds(10));
+        ownership.awaitReady(Duration.ofSeconds(60)); // A JVM on a busy machine starts slowly.
 
         System.setProperty("sun.net.httpserver.nodelay", "true"); // or each response waits 40 ms
         HttpServer server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 1024);

@@ -4,10 +4,12 @@ package mandoline;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import java.io.IOException;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
@@ -131,7 +133,7 @@ public final class Clerk implements AutoCloseable {
     public static final class Builder {
         private final String job;
         private List<String> sources = List.of();
-        private String token;
+        private Supplier<String> token;
         private SSLContext tls;
         /** A source sends a comment every 4 s, so two in a row are missing by then. */
         private Duration silence = Duration.ofSeconds(10);
@@ -165,7 +167,7 @@ public final class Clerk implements AutoCloseable {
         }
 
         /**
-         * Sets the token for the sources. Tasks never get it.
+         * Sets a fixed token for the sources. Tasks never get it. For a token that changes, use {@link #tokenFile}.
          *
          * @param token the token; white space around it is ignored, such as the last line feed of a file
          * @return this builder
@@ -173,9 +175,22 @@ public final class Clerk implements AutoCloseable {
         public Builder token(String token) {
             // The JDK would put an invalid token into its exception, and so into logs.
             if (!token.strip().matches("[ -~]+")) {
-                throw new IllegalArgumentException("the token is invalid: give one line of ASCII");
+                throw new IllegalArgumentException(
+                        "the token is invalid: give one line of ASCII, or use tokenFile for a file");
             }
-            this.token = token.strip();
+            this.token = token::strip;
+            return this;
+        }
+
+        /**
+         * Takes the token from a file, which must be valid at this call. Later changes count within ten seconds. While
+         * the file is missing or invalid, the old token stays in use. Of this call and {@link #token}, the last counts.
+         *
+         * @param file has one or two tokens, one a line; the clerk shows the first
+         * @return this builder
+         */
+        public Builder tokenFile(Path file) {
+            token = new TokenFile(file, System::nanoTime);
             return this;
         }
 

@@ -44,7 +44,8 @@ public final class OwnershipFilter extends Filter {
     }
 
     /**
-     * Makes a filter for keys of bytes.
+     * Makes a filter for keys of bytes. {@code URI.getPath} changes escapes that are no UTF-8, so for such a key,
+     * decode the raw path yourself.
      *
      * @param ownership the ownership of this task
      * @param key returns the key of a request, or null if it has none

@@ -12,6 +12,7 @@ import java.nio.channels.UnresolvedAddressException;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLException;
 
@@ -20,10 +21,10 @@ final class Sources {
     final List<String> addresses;
     final HttpClient http;
     private final String scheme;
-    private final String token;
+    private final Supplier<String> token;
 
     /** {@code token} and {@code tls} may be null. */
-    Sources(String job, List<String> addresses, String token, SSLContext tls) {
+    Sources(String job, List<String> addresses, Supplier<String> token, SSLContext tls) {
         this.job = job;
         this.token = token;
         var shuffled = new ArrayList<>(addresses);
@@ -50,7 +51,7 @@ final class Sources {
     /** Starts a request for a call of the job, such as {@code load}. */
     HttpRequest.Builder request(String address, String call) {
         var request = HttpRequest.newBuilder(URI.create(scheme + "://" + address + "/api/v1/jobs/" + job + "/" + call));
-        return token == null ? request : request.header("authorization", "Bearer " + token);
+        return token == null ? request : request.header("authorization", "Bearer " + token.get());
     }
 
     /** Explains an error response. */

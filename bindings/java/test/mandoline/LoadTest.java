@@ -28,7 +28,7 @@ final class LoadTest {
     static void aReportGoesToTheNextSourceIfOneFails() throws Exception {
         try (var a = new ScriptedServer(); var b = a.sibling()) {
             var sample = new LoadSample();
-            var sources = new Sources("kv", List.of(a.address(), b.address()), "secret", null);
+            var sources = new Sources("kv", List.of(a.address(), b.address()), () -> "secret", null);
             var reporter = new LoadReporter(sources, sample, NEVER);
             sample.add(SliceKey.of("abc"));
             sample.add(SliceKey.of("abc"));

@@ -1,0 +1,72 @@
+// Token files: their changes, and those that cannot work.
+package mandoline;
+
+import static mandoline.Checks.contains;
+import static mandoline.Checks.equal;
+import static mandoline.Checks.fails;
+
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.atomic.AtomicLong;
+
+final class TokenFileTest {
+    private static final String OLD = "0123456789abcdef";
+    private static final String NEW = "fedcba9876543210";
+
+    static void theTokenChangesWithItsFile() throws Exception {
+        Path path = Files.writeString(temporaryFile(), OLD);
+        var clock = new AtomicLong();
+        var sources = new Sources("kv", List.of("a:1"), new TokenFile(path, clock::get), null);
+        // The content, or null for no file, and the token that is shown.
+        for (String[] step : new String[][] {
+            {OLD + "\n" + NEW + "\n", OLD},
+            {"\uFEFF\r\n " + NEW + " \r\n\r\n" + OLD + "\r\n", NEW},
+            {null, NEW},
+            {"0123", NEW},
+            {"", NEW},
+            {OLD, OLD},
+        }) {
+            if (step[0] == null) {
+                Files.delete(path);
+            } else {
+                Files.writeString(path, step[0]);
+            }
+            clock.addAndGet(TokenFile.READ_EVERY);
+            var headers = sources.request("a:1", "watch").build().headers();
+            equal(Optional.of("Bearer " + step[1]), headers.firstValue("authorization"));
+        }
+    }
+
+    static void theWatchShowsTheFirstTokenOfTheFile() throws Exception {
+        Path path = Files.writeString(temporaryFile(), NEW + "\n" + OLD + "\n");
+        try (var source = new ScriptedServer(); var clerk = source.clerk().tokenFile(path).build()) {
+            contains("Bearer " + NEW + "\n", source.next().head());
+            equal(Optional.empty(), clerk.generation());
+        }
+    }
+
+    static void aFileThatCannotWorkIsRefusedAtTheStart() throws Exception {
+        Path path = temporaryFile();
+        for (var invalid : Map.of(
+                "\n", "0 tokens",
+                (OLD + "\n").repeat(3), "3 tokens",
+                OLD + "\nshort", "only 5 characters",
+                OLD + " é", "visible ASCII",
+                OLD.repeat(65), "more than 1024 characters",
+                OLD.repeat(5000), "more than 65536 bytes").entrySet()) {
+            Files.writeString(path, invalid.getKey());
+            fails(IllegalArgumentException.class, invalid.getValue(), () -> Clerk.builder("kv").tokenFile(path));
+        }
+        Files.delete(path);
+        fails(IllegalArgumentException.class, "cannot read the token file", () -> Clerk.builder("kv").tokenFile(path));
+    }
+
+    private static Path temporaryFile() throws Exception {
+        Path path = Files.createTempFile("mandoline", ".token");
+        path.toFile().deleteOnExit();
+        return path;
+    }
+}
