@@ -13,6 +13,7 @@ mod metrics;
 mod endpoints;
 mod service;
 mod probes;
+mod gateway_access;
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
@@ -26,7 +27,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::server::access::{AccessConfig, connector};
+use mandoline_distributor::server::access::connector;
 use mandoline_distributor::server::admission::PortRoutes;
 use mandoline_distributor::server::connections::PortKind;
 use mandoline_distributor::server::port::{self, PortSecurity, ServeError};
@@ -43,6 +44,7 @@ use tonic::service::Routes;
 use tracing::warn;
 
 use crate::picker::endpoints::{Endpoints, warn_of_host_names};
+use crate::picker::gateway_access::GatewayAccess;
 use crate::picker::held_body::BodyBudget;
 use crate::picker::held_request::RequestRules;
 use crate::picker::metrics::Counters;
@@ -113,15 +115,15 @@ pub(crate) struct PickerArgs {
     #[arg(long, env = "MANDOLINE_GRACE", value_name = "DURATION", default_value = "10m")]
     grace: HumanDuration,
     #[command(flatten)]
+    gateways: GatewayAccess,
+    #[command(flatten)]
     access: AccessArgs,
 }
 
 /// Runs until a signal stops the process.
 pub(crate) async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
     let access = args.access.load()?;
-    access.check(args.listen).map_err(|error| {
-        UserError::new("the picker's address is open to strangers").because(error)
-    })?;
+    let security = args.gateways.security(&access, args.listen)?;
     if args.max_body.0 > args.body_memory.0 {
         return Err(UserError::new("--max-body is larger than --body-memory")
             .try_this("lower --max-body, or raise --body-memory"));
@@ -157,7 +159,7 @@ pub(crate) async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
         }
         Ok(())
     };
-    tokio::try_join!(serve(listener, &picker, &access, close_port.clone()), shut_down)
+    tokio::try_join!(serve(listener, &picker, security, close_port.clone()), shut_down)
         .map_err(|error| UserError::new("the server for gateways failed").caused_by(&error))?;
     eprintln!("picker: stopped");
     Ok(ExitCode::SUCCESS)
@@ -190,14 +192,14 @@ fn start_picker(args: &PickerArgs, clerk: Clerk) -> Picker {
 async fn serve(
     listener: TcpListener,
     picker: &Arc<Picker>,
-    access: &AccessConfig,
+    security: PortSecurity,
     stop: CancellationToken,
 ) -> Result<(), ServeError> {
     let service = ExternalProcessorServer::new(PickerService(Arc::clone(picker)));
     let calls = Routes::new(service.max_decoding_message_size(MESSAGE_MAX_BYTES));
     let routes =
         PortRoutes { calls, api: Router::new(), pages: probes::routes(Arc::clone(picker)) };
-    port::serve(listener, PortKind::Clients, routes, PortSecurity::new(access, &[])?, stop).await
+    port::serve(listener, PortKind::Clients, routes, security, stop).await
 }
 
 /// A gateway may send a whole body in one message. This is twice the default of `--max-body`.

@@ -71,33 +71,16 @@ impl AccessArgs {
             ),
             (None, _) => None,
         };
-        let files = ClusterTlsFiles {
-            certificate: self.tls_cert.clone().unwrap_or_default(),
-            key: self.tls_key.clone().unwrap_or_default(),
-            authority: self.tls_ca.clone().unwrap_or_default(),
-            revoked: self.tls_crl.clone().unwrap_or_default(),
-        };
         let tls = match (&self.tls_cert, &self.tls_key, &self.tls_ca) {
             (None, None, None) => None,
             // Callers need only the authority.
-            (None, None, Some(authority)) => {
-                let authority = read(authority)?;
-                Some(ClusterTls { authority, files: Some(files), ..ClusterTls::default() })
-            }
+            (None, None, Some(authority)) => Some(trusting(authority)?),
             (Some(certificate), Some(key), Some(authority)) => {
-                warn_if_world_readable(key);
-                let (certificate, key) = (read(certificate)?, read(key)?);
-                let authority = read(authority)?;
-                let revoked = self.tls_crl.as_deref().map(|path| {
-                    read_revocation_lists(path).map_err(|why| {
-                        let file = path.display();
-                        UserError::new(format!("cannot use the revocation list {file} (--tls-crl)"))
-                            .because(why)
-                            .try_this("write the file anew, as a whole")
-                    })
-                });
-                let revoked = revoked.transpose()?.unwrap_or_default();
-                Some(ClusterTls { certificate, key, authority, revoked, files: Some(files) })
+                let tls = with_certificate(trusting(authority)?, certificate, key)?;
+                Some(match &self.tls_crl {
+                    Some(lists) => with_revocation_lists(tls, lists)?,
+                    None => tls,
+                })
             }
             _ => {
                 return Err(UserError::new(
@@ -111,6 +94,34 @@ impl AccessArgs {
         let insecure = self.insecure == Some(true);
         Ok(AccessConfig { tls, token, callers, insecure, known_hosts })
     }
+}
+
+fn trusting(authority: &Path) -> Result<ClusterTls, UserError> {
+    let files = ClusterTlsFiles { authority: authority.into(), ..ClusterTlsFiles::default() };
+    Ok(ClusterTls { authority: read(authority)?, files: Some(files), ..ClusterTls::default() })
+}
+
+/// Reads a certificate and its key, in place of those in `tls`.
+pub fn with_certificate(
+    mut tls: ClusterTls,
+    certificate: &Path,
+    key: &Path,
+) -> Result<ClusterTls, UserError> {
+    warn_if_world_readable(key);
+    (tls.certificate, tls.key) = (read(certificate)?, read(key)?);
+    let files = tls.files.get_or_insert_default();
+    (files.certificate, files.key) = (certificate.into(), key.into());
+    Ok(tls)
+}
+
+fn with_revocation_lists(mut tls: ClusterTls, path: &Path) -> Result<ClusterTls, UserError> {
+    tls.revoked = read_revocation_lists(path).map_err(|why| {
+        UserError::new(format!("cannot use the revocation list {} (--tls-crl)", path.display()))
+            .because(why)
+            .try_this("write the file anew, as a whole")
+    })?;
+    tls.files.get_or_insert_default().revoked = path.into();
+    Ok(tls)
 }
 
 /// Reads a token from its file. The token changes with the file.

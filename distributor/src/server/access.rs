@@ -61,6 +61,12 @@ pub struct ClusterTlsFiles {
 }
 
 impl ClusterTls {
+    /// Returns false for a caller that has only the authority.
+    pub fn has_certificate(&self) -> bool {
+        let has_file = |files: &ClusterTlsFiles| !files.certificate.as_os_str().is_empty();
+        !self.certificate.is_empty() || self.files.as_ref().is_some_and(has_file)
+    }
+
     /// Returns the authority from its file. Returns the one from the start if the file is missing or incomplete.
     pub fn current_authority(&self) -> Vec<u8> {
         let is_whole = |pem: &Vec<u8>| {

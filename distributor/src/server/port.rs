@@ -60,8 +60,10 @@ impl PortSecurity {
         let names = names.iter().copied().chain([&*machine]);
         let all = names.chain(access.known_hosts.iter().map(String::as_str));
         let known = (!access.has_callers()).then(|| KnownHosts::new(all));
-        let asks_clients = access.callers.is_some();
-        let tls = access.tls.as_ref().map(|tls| ServerTls::new(tls, asks_clients)).transpose()?;
+        let tls = access.tls.as_ref().map(|tls| {
+            ServerTls::new(tls, access.callers.is_some() && !tls.authority.is_empty())
+        });
+        let tls = tls.transpose()?;
         Ok(Self { guard: AccessGuard::new(access), known_hosts: known, tls })
     }
 

@@ -1,0 +1,64 @@
+//! Access to the picker's own port. A gateway has other credentials than the assigners: an InferencePool has no place for a
+//! token, and its gateway expects TLS even if the assigners have none.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::server::access::AccessConfig;
+use mandoline_distributor::server::port::PortSecurity;
+use mandoline_terminal::access_args::with_certificate;
+
+/// Without these options, the port has the certificate and the callers of the cluster.
+#[derive(Debug, clap::Args)]
+pub(super) struct GatewayAccess {
+    /// Certificate for the gateways' port alone, PEM; it may be self-signed [default: --tls-cert]
+    #[arg(
+        long,
+        env = "MANDOLINE_GATEWAY_TLS_CERT",
+        value_name = "FILE",
+        requires = "gateway_tls_key"
+    )]
+    gateway_tls_cert: Option<PathBuf>,
+    /// Private key of that certificate, PEM
+    #[arg(
+        long,
+        env = "MANDOLINE_GATEWAY_TLS_KEY",
+        value_name = "FILE",
+        requires = "gateway_tls_cert"
+    )]
+    gateway_tls_key: Option<PathBuf>,
+    /// Ask gateways for no token, on any address; let a firewall or a network policy admit only them
+    #[arg(long, env = "MANDOLINE_ANY_GATEWAY")]
+    any_gateway: bool,
+}
+
+impl GatewayAccess {
+    /// Returns the security of the port at `listen`. `cluster` is the picker's access to the assigners.
+    pub(super) fn security(
+        &self,
+        cluster: &AccessConfig,
+        listen: SocketAddr,
+    ) -> Result<PortSecurity, UserError> {
+        let mut port = cluster.clone();
+        port.tls = match self.gateway_tls_cert.as_ref().zip(self.gateway_tls_key.as_ref()) {
+            Some((certificate, key)) => {
+                Some(with_certificate(port.tls.unwrap_or_default(), certificate, key)?)
+            }
+            // An authority alone is for the calls to assigners.
+            None => port.tls.filter(|tls| tls.has_certificate()),
+        };
+        if self.any_gateway {
+            port = AccessConfig { token: None, callers: None, insecure: true, ..port };
+        }
+        port.check(listen).map_err(|error| {
+            UserError::new("the picker's address is open to strangers").because(error).try_this(
+                "for the gateway of an InferencePool, give --any-gateway, --gateway-tls-cert and --gateway-tls-key",
+            )
+        })?;
+        PortSecurity::new(&port, &[]).map_err(|error| {
+            let option = self.gateway_tls_cert.as_ref().map_or("--tls-cert", |_| "--gateway-tls-cert");
+            UserError::new(format!("cannot serve gateways with {option}")).caused_by(&error)
+        })
+    }
+}
