@@ -21,11 +21,14 @@ kind: StatefulSet
 metadata:
   name: assigner
   labels: {app: assigner, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
+  # By this, `helm upgrade` knows whether it would replace the pods.
+  annotations: {checksum/pods: '9f77fc130def66cae368e03ca34cdcf3a80af42fb0f1b2c1abe0eee0d1740796'}
 spec:
   serviceName: assigner
   replicas: 3
   # All at once: the first gets ready only when it and another one have elected a leader. Updates go one by one all the same.
   podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector:
     matchLabels: {app: assigner}
   template:

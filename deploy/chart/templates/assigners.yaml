@@ -1,3 +1,9 @@
+{{- $pod := include "mandoline.assignerPod" . }}
+{{- $strategy := .Values.assigner.updateStrategy | default "RollingUpdate" }}
+{{- $checksum := print $strategy $pod | sha256sum }}
+{{- if eq $strategy "RollingUpdate" }}
+{{- include "mandoline.keepMajority" (list . $checksum) }}
+{{- end -}}
 # The assigners: callers ask assigner-0.assigner:7400 and its sisters.
 apiVersion: v1
 kind: Service
@@ -18,14 +24,34 @@ kind: StatefulSet
 metadata:
   name: assigner
   labels: {app: assigner, {{ include "mandoline.labels" . }}}
+  # By this, `helm upgrade` knows whether it would replace the pods.
+  annotations: {checksum/pods: '{{ $checksum }}'}
 spec:
   serviceName: assigner
   replicas: {{ .Values.assigner.replicas }}
   # All at once: the first gets ready only when it and another one have elected a leader. Updates go one by one all the same.
   podManagementPolicy: Parallel
+  {{- if eq $strategy "OnDelete" }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- else }}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+  {{- end }}
   selector:
     matchLabels: {app: assigner}
   template:
+    {{- $pod }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.assigner.storage.class }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.assigner.storage.size }}}
+
+{{- define "mandoline.assignerPod" }}
     metadata:
       {{- with .Values.assigner.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
@@ -105,13 +131,4 @@ spec:
         {{- with .Values.assigner.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.assigner.storage.class }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.assigner.storage.size }}}
+{{- end }}
