@@ -23,7 +23,8 @@ access:
   # Other namespaces with tasks and proxies. Their pods need the label `mandoline: caller`.
   namespaces: []
 tls:
-  # A secret with `tls.crt`, `tls.key` and `ca.crt`, for the names *.assigner. Empty: plain text between pods.
+  # A secret with `tls.crt`, `tls.key` and `ca.crt`, for the names assigner-0.assigner to assigner-4.assigner. With `access.namespaces` it needs
+  # *.assigner.NAMESPACE. docs/kubernetes.md has the commands. Empty: plain text between pods.
   secret: ''
 
 assigner:
@@ -31,6 +32,8 @@ assigner:
   replicas: 3
   # An assigner that runs, such as assigner-0. Assigners with an empty disk then join its cluster, and do not found one.
   join: ''
+  # RollingUpdate replaces one assigner after another. OnDelete replaces only the pods that you delete: for repairs while one is down.
+  updateStrategy: RollingUpdate
   # Cannot change later, except by the steps in docs/kubernetes.md.
   storage:
     size: 10Gi
@@ -100,6 +103,15 @@ agents: []
 # `terminationGracePeriodSeconds` (60), `extraEnv` and `resources` are optional:
 # [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
 gates: []
+
+# Endpoint pickers for a gateway, one entry for each job. They use the secret `proxies-token`. docs/picker.md has an example.
+#   job        the job of the model servers
+#   gateway    the pods that may call: {namespace: gateways, podLabels: {..}}. Without `namespace`: the chart's
+#   pool       optional: the model servers, for an InferencePool with the job's name: {podLabels: {app: vllm}, port: 8000}
+#   tlsSecret  optional: a secret with `tls.crt` and `tls.key` for the pickers' port. Without it, the chart makes a self-signed certificate
+# `replicas` (2), `args` (further options of `mandoline picker`), `terminationGracePeriodSeconds` (620), `resources`, `affinity`, `nodeSelector`,
+# `tolerations` and `topologySpreadConstraints` are optional, too.
+pickers: []
 
 sample:
   # Job `kv`, and three tasks that serve it.

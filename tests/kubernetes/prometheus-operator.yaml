@@ -35,6 +35,7 @@ spec:
                         type: object
                         properties:
                           serverName: {type: string}
+                          insecureSkipVerify: {type: boolean}
                           ca:
                             type: object
                             properties:

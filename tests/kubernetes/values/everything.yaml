@@ -4,8 +4,10 @@ enabled: true
 image: {repository: registry.example/mandoline, digest: 'sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08', pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 serviceAccount: {name: mandoline}
+ipFamilies: [IPv6, IPv4]
 tls: {secret: mandoline}
 assigner:
+  updateStrategy: OnDelete
   podAnnotations: {example.com/owner: platform}
   topologySpreadConstraints: &zones
     - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: assigner}}}
@@ -21,7 +23,7 @@ proxy:
   extraVolumeMounts: *mount
   config: {listeners: [{address: '0.0.0.0:8080', tls: {certificates: [{chain: /more/tls.crt, key: /more/tls.key}]}}]}
   service: {type: LoadBalancer, port: 443, annotations: {example.com/internal: 'true'}}
-agents: [{job: kv, service: my-server, port: http, health: /livez}]
+agents: [{job: kv, service: my-server, port: http, health: /livez, args: [--within=5s]}]
 gates:
   - {job: rooms, image: 'registry.example/rooms:1', command: [node, server.mjs], key: 'path:0'}
   - job: carts
@@ -32,8 +34,24 @@ gates:
     replicas: 5
     port: 8000
     health: /livez
+    args: [--grace=2m]
+    terminationGracePeriodSeconds: 150
     extraEnv: [{name: PGHOST, value: postgres}]
     resources: {requests: {cpu: 500m}}
+pickers:
+  - {job: chat, gateway: {podLabels: {app: envoy}}}
+  - job: code
+    gateway: {namespace: gateways, podLabels: {gateway.networking.k8s.io/gateway-name: inference}}
+    pool: {podLabels: {app: vllm}, port: 8000}
+    tlsSecret: picker
+    replicas: 3
+    args: [--fallbacks=2, --grace=1m]
+    terminationGracePeriodSeconds: 80
+    resources: {requests: {cpu: 1}}
+    affinity: {podAntiAffinity: {}}
+    nodeSelector: {pool: mandoline}
+    tolerations: [{key: pool, operator: Exists}]
+    topologySpreadConstraints: *zones
 networkPolicy: {prometheus: {namespace: observability, name: agent}}
 serviceMonitor: {enabled: true, labels: &release {release: prometheus}}
 prometheusRule: {enabled: true, labels: *release}
