@@ -1,0 +1,108 @@
+"""What an installation of the chart must do. Each case gets an empty namespace."""
+
+import json
+import shutil
+
+from installation import REPOSITORY, Installation, page_commands, until
+
+RELEASED = "45b1b9f7ec08b8531ed927a3ecbe273560b1e08e"
+UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"
+
+
+def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> None:
+    chart.run(f"""
+        mkdir released; git -C {REPOSITORY} archive {RELEASED} deploy | tar -x -C released
+        helm package released/deploy/chart --app-version released --destination released
+        helm package deploy/chart --version 0.2.0""")
+    chart.install("released/mandoline-0.1.0.tgz", {})
+    chart.check_proxy()
+    chart.operate("job apply - <<<'name: carts'")
+    secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"
+    before = members(chart), chart.run(secrets)
+
+    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reset-then-reuse-values")
+    chart.wait_for_pods()
+    assert "released" not in chart.run("kubectl get statefulsets,deployments -o wide")
+    assert (members(chart), chart.run(secrets)) == before
+    assert "carts" in chart.operate("job list")
+    assert chart.kubelet.fewest_assigners == 2
+    chart.check_proxy()
+
+
+def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) -> None:
+    chart.install("deploy/chart", {})
+    chart.check_proxy()
+    chart.operate("job apply - <<<'name: carts'")
+    others = [chart.kubelet.containers[name].process for name in ("assigner-1", "assigner-2")]
+    lost = chart.kubelet.containers["assigner-0"]
+    shutil.rmtree(lost.disk / "assigner")
+    lost.kill()
+    until("assigner-0 to miss its disk", lambda: "its disk is lost" in (lost.root / "log").read_text())
+    chart.run("kubectl wait statefulset/assigner --for='jsonpath={.status.readyReplicas}=2' --timeout=5m")
+
+    refused = chart.attempt(f"{UPGRADE} --set assigner.join=assigner-1")
+    assert "would stop assigner-1 while others are not ready (assigner-0)" in refused.stderr, refused
+    # This one leaves the assigners as they are.
+    chart.run(f"{UPGRADE} --set proxy.replicas=1 --dry-run=server")
+
+    chart.run(page_commands("OnDelete"))
+    chart.wait_for_pods()
+    assert all(process and process.poll() is None for process in others)
+    assert chart.kubelet.fewest_assigners == 2
+    until("three votes", lambda: [number for _, number, _ in members(chart)] == [2, 3, 4])
+    assert "carts" in chart.operate("job list")
+
+
+def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: Installation) -> None:
+    server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
+    gate = {"job": "files", "image": "files:0.1.0", "command": server, "port": 8000, "key": "path:0", "replicas": 1}
+    values = {
+        "ipFamilies": ["IPv6"],
+        "access": {"namespaces": ["shop"]},
+        "gates": [gate | {"args": ["--label=zone=far"]}],
+        "pickers": [{"job": "kv", "replicas": 1, "gateway": {"podLabels": {"app": "gateway"}}}],
+    }
+    chart.install("deploy/chart", values, jobs=("kv", "files"))
+    chart.check_proxy()
+
+    chart.operate("job apply - <<<'name: files'")
+    chart.wait_for_answer(f"{chart.endpoint('files-', 9000)}/etc/", "hosts")
+    tasks = chart.operate("job get files --json")
+    assert chart.endpoint("files-", 9000) in tasks and '"far"' in tasks, tasks
+
+    chart.run("kubectl rollout status deployment/kv-picker")
+    picked = ask_picker(chart)
+    assert any(chart.endpoint(f"kv-{index}", 9000).encode() in picked for index in range(3)), picked
+    certificate = chart.run("kubectl get secret kv-picker -o 'jsonpath={.data.tls\\.crt}'")
+    assert f"tls.crt: {certificate}" in chart.run(f"{UPGRADE} --dry-run=server"), "an update replaces the certificate"
+
+
+def members(chart: Installation) -> list[tuple[str, int, str]]:
+    """Returns the cluster's id, the number and the address of each assigner that has a vote."""
+    status = json.loads(chart.operate("cluster status --json"))
+    return [(status["cluster"], node["node"], node["peer_address"]) for node in status["nodes"] if node["voter"]]
+
+
+def ask_picker(chart: Installation) -> bytes:
+    """Calls as a gateway does: by TLS that it does not verify, and without a token. Returns the picker's messages."""
+
+    def field(number: int, content: bytes) -> bytes:
+        return bytes([number << 3 | 2, len(content)]) + content
+
+    # Envoy's ProcessingRequest, with the headers of a request that has no body.
+    headers = {b":method": b"GET", b":path": b"/", b"x-session-id": b"ann"}
+    header_map = b"".join(field(1, field(1, name) + field(3, value)) for name, value in headers.items())
+    message = field(2, field(1, header_map) + b"\x18\x01")
+    (chart.folder / "request").write_bytes(len(message).to_bytes(5) + message)
+    url = f"https://{chart.endpoint('kv-picker-', 9002)}/envoy.service.ext_proc.v3.ExternalProcessor/Process"
+    options = "--insecure --http2 -H content-type:application/grpc --data-binary @request --output response"
+    chart.run(f"curl --silent --show-error --noproxy '*' {options} {url}")
+    return (chart.folder / "response").read_bytes()
+
+
+# Each case, and the beginning of its pods' addresses.
+CASES = [
+    (an_update_from_the_released_chart_keeps_the_cluster, "10.1.1."),
+    (an_update_while_an_assigner_is_down_keeps_the_majority, "10.1.2."),
+    (all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces, "fd00:3::"),
+]
