@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each other.
-const EDGES: [(&str, &[&str]); 21] = [
+const EDGES: [(&str, &[&str]); 22] = [
     ("core", &[]),
     ("proxy/http1", &[]),
     ("proxy/http2", &["proxy/http1"]),
@@ -39,6 +39,7 @@ const EDGES: [(&str, &[&str]); 21] = [
         ],
     ),
     ("sim", &["core"]),
+    ("cli/name-service", &[]),
     ("cli/terminal", &["core", "proto", "proto/input", "distributor"]),
     (
         "agent",
@@ -81,6 +82,7 @@ const EDGES: [(&str, &[&str]); 21] = [
             "proxy",
             "sim",
             "cli/terminal",
+            "cli/name-service",
             "agent",
             "lab",
             "proxy/identity",
