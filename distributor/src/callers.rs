@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mandoline_core::internal_jobs::internal_spec;
@@ -467,9 +468,7 @@ impl CallerList {
             Some(Err(why)) => Err(CallerProofError::Certificate(why.to_owned())),
             Some(Ok(names)) => match self.with_certificate(names) {
                 Some(caller) => Ok(Some(caller)),
-                None => Err(CallerProofError::UnknownNames(
-                    names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
-                )),
+                None => Err(unknown_names(names)),
             },
         }
     }
@@ -485,6 +484,12 @@ impl CallerList {
             }),
             CertificateName::Mail(_) | CertificateName::Ip(_) => None,
         })
+    }
+
+    /// Returns the names under `certificates` that prove nobody, each with its caller.
+    pub fn useless_names(&self) -> impl Iterator<Item = (&str, &str)> {
+        let useless = self.certificates.iter().filter(|(name, _)| is_useless(name));
+        useless.map(|(name, caller)| (name.as_str(), caller.name.as_str()))
     }
 
     /// Returns the callers whose last token ends soon or has ended, and its last day.
@@ -522,6 +527,28 @@ impl NamedCaller {
     pub fn allows(&self, need: Need<'_>) -> bool {
         self.may.iter().any(|right| right.allows(need))
     }
+}
+
+fn unknown_names(names: &[CertificateName]) -> CallerProofError {
+    let counts = |name: &&_| matches!(name, CertificateName::Dns(_) | CertificateName::Uri(_));
+    let names: Vec<String> = names.iter().filter(counts).map(ToString::to_string).collect();
+    match names.is_empty() {
+        true => CallerProofError::Certificate(
+            "its certificate has neither a host name nor a URI in its subjectAltName: get one that has".to_owned(),
+        ),
+        false => CallerProofError::UnknownNames(names.join(", ")),
+    }
+}
+
+/// Returns true for a name as OpenSSL prints it, for a subject, and for a mail or IP address.
+fn is_useless(name: &str) -> bool {
+    let is_printed =
+        |kind: &str| ["uri", "dns", "email", "ip"].contains(&&*kind.to_ascii_lowercase());
+    name.parse::<IpAddr>().is_ok()
+        || name.split_once(':').map_or_else(
+            || name.contains(['=', '@']),
+            |(kind, _)| is_printed(kind) || kind.contains('='),
+        )
 }
 
 /// Returns a host name or a URI as certificates have it.

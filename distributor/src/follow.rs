@@ -12,7 +12,6 @@ use mandoline_core::delta::Delta;
 use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
-use mandoline_core::user_error::chain;
 use mandoline_core::watch::{StreamId, WatchAction, WatchEvent, WatchState, Watcher};
 use mandoline_proto::metadata::LEADERLESS;
 use mandoline_proto::pb;
@@ -29,6 +28,7 @@ use tracing::{debug, info};
 
 use crate::clock::TokioClock;
 use crate::connect::{Connector, SharedConnection};
+use crate::tls_advice::describe;
 
 /// The servers to follow.
 #[derive(Clone, Debug, Default)]
@@ -198,7 +198,7 @@ fn open(
         let source = connector
             .share(&address)
             .await
-            .map_err(|error| format!("{address} cannot be reached: {}", chain(&error)))?;
+            .map_err(|error| format!("{address} cannot be reached: {}", describe(&error)))?;
         match AssignmentsClient::new(source.channel.clone()).watch(request).await {
             Ok(response) => Ok((response, source)),
             Err(status) => {

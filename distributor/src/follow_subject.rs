@@ -10,7 +10,6 @@ use std::time::Duration;
 use mandoline_core::generation::Generation;
 use mandoline_core::task::Address;
 use mandoline_core::time::jitter;
-use mandoline_core::user_error::chain;
 use mandoline_proto::error::WireError;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
@@ -21,6 +20,7 @@ use tonic::{Status, Streaming};
 use tracing::{debug, info};
 
 use crate::connect::{Connector, SourceChannel, is_access_refusal};
+use crate::tls_advice::describe;
 
 /// The timeout for a source to send its first message. A source that does not know the subject stays silent.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,7 +99,7 @@ impl<S: Subject> SubjectFollower<S> {
     async fn listen(&mut self, source: &Address, heard: &mut bool) -> String {
         let connection = match self.connector.share(source).await {
             Ok(connection) => connection,
-            Err(error) => return chain(&error),
+            Err(error) => return describe(&error),
         };
         let broken = |mut status: Status| {
             if is_access_refusal(&status) {

@@ -7,7 +7,6 @@ use mandoline_core::command::NodeId;
 use mandoline_core::dialer::{Attempt, Dialer};
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
-use mandoline_core::user_error::chain;
 use mandoline_proto::pb;
 use mandoline_proto::pb::offer_reply::Reply;
 use mandoline_proto::pb::tasks_client::TasksClient;
@@ -18,6 +17,7 @@ use tracing::{debug, warn};
 
 use crate::connect::{Connector, SharedConnection, SourceChannel, is_access_refusal};
 use crate::dial::{first_connection, leader_request};
+use crate::tls_advice::describe;
 
 /// The timeout of one report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,7 +150,7 @@ impl LeaderClient {
             .await
         {
             Ok(Ok((_, connection))) => return Some(connection),
-            Ok(Err((address, error))) => (address, chain(&error)),
+            Ok(Err((address, error))) => (address, describe(&error)),
             Err(_) => (assigners[0].clone(), format!("no connection within {REPORT_TIMEOUT:?}")),
         };
         debug!(%address, problem, "Could not send {}", self.what);

@@ -7,6 +7,7 @@
 
 pub mod node_address;
 pub mod certificate;
+pub mod tls_advice;
 pub mod cross_site;
 pub mod connection_slots;
 pub mod callers;

@@ -40,6 +40,18 @@ impl GatewayAccess {
         cluster: &AccessConfig,
         listen: SocketAddr,
     ) -> Result<PortSecurity, UserError> {
+        PortSecurity::new(&self.access(cluster, listen)?, &[]).map_err(|error| {
+            let option =
+                self.gateway_tls_cert.as_ref().map_or("--tls-cert", |_| "--gateway-tls-cert");
+            UserError::new(format!("cannot serve gateways with {option}")).caused_by(&error)
+        })
+    }
+
+    fn access(
+        &self,
+        cluster: &AccessConfig,
+        listen: SocketAddr,
+    ) -> Result<AccessConfig, UserError> {
         let mut port = cluster.clone();
         port.tls = match self.gateway_tls_cert.as_ref().zip(self.gateway_tls_key.as_ref()) {
             Some((certificate, key)) => {
@@ -56,9 +68,34 @@ impl GatewayAccess {
                 "for the gateway of an InferencePool, give --any-gateway, --gateway-tls-cert and --gateway-tls-key",
             )
         })?;
-        PortSecurity::new(&port, &[]).map_err(|error| {
-            let option = self.gateway_tls_cert.as_ref().map_or("--tls-cert", |_| "--gateway-tls-cert");
-            UserError::new(format!("cannot serve gateways with {option}")).caused_by(&error)
-        })
+        Ok(port)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use mandoline_distributor::join_token::JoinToken;
+
+    use super::*;
+
+    #[test]
+    fn the_port_may_have_tls_and_no_token_while_the_assigners_have_a_token_and_no_tls() {
+        let file =
+            |name| Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name));
+        let token = Some(JoinToken::new(&"7".repeat(32)).unwrap());
+        let cluster = AccessConfig { token, ..AccessConfig::default() };
+        let security = |has_certificate: bool, any_gateway| {
+            let gateway_tls_cert = file("node.pem").filter(|_| has_certificate);
+            let access =
+                GatewayAccess { gateway_tls_cert, gateway_tls_key: file("node.key"), any_gateway };
+            let port = access.access(&cluster, "0.0.0.0:9002".parse().unwrap()).ok()?;
+            Some((PortSecurity::new(&port, &[]).unwrap().tls.is_some(), !port.has_callers()))
+        };
+        assert_eq!(security(false, false), None);
+        assert_eq!(security(true, false), Some((true, false)));
+        assert_eq!(security(true, true), Some((true, true)));
+        assert_eq!(security(false, true), Some((false, true)));
     }
 }

@@ -12,6 +12,7 @@ use mandoline_distributor::join_token::{JoinToken, JoinTokenError, read_token_fi
 use mandoline_distributor::server::access::{
     AccessConfig, ClusterTls, ClusterTlsFiles, read_revocation_lists,
 };
+use mandoline_distributor::server::certificate_check::fault_of_files;
 use mandoline_input::overlay;
 use serde::Deserialize;
 
@@ -89,6 +90,9 @@ impl AccessArgs {
                 .because("only some of them are set"));
             }
         };
+        if let Some(fault) = tls.as_ref().and_then(fault_of_files) {
+            tracing::warn!(fault, "TLS cannot work with these files");
+        }
         let known_hosts = self.known_host.clone().unwrap_or_default();
         let callers = self.access_file.as_deref().map(follow_access_file).transpose()?;
         let insecure = self.insecure == Some(true);

@@ -30,6 +30,9 @@ struct CallerSection {
 pub fn follow_access_file(path: &Path) -> Result<AccessFile, UserError> {
     let again = path.to_owned();
     let callers = read_access_file(path)?;
+    if let Err(warning) = check_names(&callers, path) {
+        yaml_file::log_warning(&warning);
+    }
     Ok(AccessFile::new(callers, move || read_access_file(&again).map_err(|error| error.line())))
 }
 
@@ -43,6 +46,19 @@ pub fn read_access_file(path: &Path) -> Result<CallerList, UserError> {
         may: section.may.into_iter().map(|Text(right)| right).collect(),
     });
     CallerList::new(callers).map_err(|error| UserError::new(format!("{}: {error}", path.display())))
+}
+
+/// Checks that certificates can have the names in an access file. The other callers work all the same.
+pub fn check_names(callers: &CallerList, path: &Path) -> Result<(), UserError> {
+    let Some((name, caller)) = callers.useless_names().next() else { return Ok(()) };
+    Err(UserError::new(format!(
+        "{}: no certificate can prove {name:?} for {caller}",
+        path.display()
+    ))
+    .because("only host names and URIs in the subjectAltName count")
+    .try_this(
+        "write one without a prefix, such as ann.example.org or spiffe://example.org/people/ann",
+    ))
 }
 
 #[cfg(test)]
@@ -71,6 +87,23 @@ mod tests {
         assert_eq!((&*carts.name, until.unwrap().to_string()), ("carts-ci", "2027-03-01".into()));
         assert!(carts.allows(Need::Serve("carts")) && carts.allows(Need::Write("routes/carts-2")));
         assert!(!carts.allows(Need::Serve("cart")) && !carts.allows(Need::Write("routes")));
+    }
+
+    #[test]
+    fn a_name_that_no_certificate_can_prove_is_read_but_fails_the_check() {
+        let passes = |name: &str| {
+            let callers =
+                read(&format!("callers:\n  a: {{certificates: ['{name}'], may: [peer]}}\n"));
+            check_names(&callers.unwrap(), Path::new("access.yaml")).is_ok()
+        };
+        for name in
+            ["URI:spiffe://x/ann", "DNS:ann.org", "CN=ann", "ann@x.org", "10.0.0.1", "fd00::1"]
+        {
+            assert!(!passes(name), "{name}");
+        }
+        for name in ["spiffe://x/a=b@c", "urn:uuid:7", "ann", "*.x.org"] {
+            assert!(passes(name), "{name}");
+        }
     }
 
     #[test]

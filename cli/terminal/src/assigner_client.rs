@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
-use mandoline_core::user_error::{UserError, chain};
+use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds, read_page};
 use mandoline_distributor::server::access::{MESSAGE_MAX_BYTES, connector};
 use mandoline_proto::metadata::{NOT_LEADER, OPERATOR};
@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::access_args::AccessArgs;
+use mandoline_distributor::tls_advice::{describe, is_about_certificate};
 use mandoline_input::units::HumanDuration;
 
 /// The addresses of the assigners, and the access to them.
@@ -169,6 +170,8 @@ impl AssignerClient {
         Err(failure.try_this(if met {
             "check that more than half of the assigners run and can reach each other (`mandoline cluster status`, or \
              /readyz?verbose of each)"
+        } else if silent.iter().any(|why| is_about_certificate(why)) {
+            "give the assigner a certificate that is valid for this address, and its authority by --tls-ca"
         } else {
             "start one (`mandoline dev`), or set the address of one with --assigners HOST:PORT (7400 is the default port); if it uses TLS, add \
              --tls-ca FILE"
@@ -220,7 +223,7 @@ impl AssignerClient {
             check_responds(&channel).await.map(|()| channel)
         };
         let reached = match tokio::time::timeout(self.timeout, reached).await {
-            Ok(reached) => reached.map_err(|error| chain(&error)),
+            Ok(reached) => reached.map_err(|error| describe(&error)),
             Err(_) => Err(format!("no answer within {}", HumanDuration(self.timeout))),
         };
         if reached.is_err() && speaks_only_http1(address).await {

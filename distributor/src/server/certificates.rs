@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 
 use crate::server::access::{ClusterTls, read_revocation_lists};
 use crate::server::client_certificate::{ClientCertificates, ClientNames};
+use crate::tls_advice::advice;
 
 /// A reason why the files of a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,14 @@ pub enum CertificateError {
     /// The file has no valid key.
     #[error("the private key (--tls-key) is missing, truncated or not in PEM format")]
     Key,
+    /// The key is encrypted.
+    #[error(
+        "the private key (--tls-key) has a password: remove it with `openssl pkey -in OLD -out NEW`"
+    )]
+    Password,
+    /// The certificate or the key is of a kind that rustls does not take.
+    #[error("the certificate (--tls-cert) or its key (--tls-key) cannot be used: {0}")]
+    Unsupported(&'static str),
     /// The authorities of clients or their revocation lists are invalid.
     #[error(
         "certificates of clients cannot be checked: the authority (--tls-ca) or its revocation list (--tls-crl, version 2) is invalid"
@@ -223,7 +232,10 @@ impl ActiveCertificate {
             .collect::<Result<_, _>>()
             .map_err(|_| CertificateError::Certificate)?;
         let known = certificate::parse(chain.first().ok_or(CertificateError::Certificate)?);
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::Key)?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
+            let has_password = String::from_utf8_lossy(key).contains("ENCRYPTED");
+            if has_password { CertificateError::Password } else { CertificateError::Key }
+        })?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions()?;
@@ -235,7 +247,9 @@ impl ActiveCertificate {
             Some(clients) => config.with_client_cert_verifier(clients.for_handshakes()),
             None => config.with_no_client_auth(),
         };
-        let mut config = config.with_single_cert(chain, key)?;
+        let mut config = config.with_single_cert(chain, key).map_err(|error| {
+            advice(&error.to_string()).map_or_else(|| error.into(), CertificateError::Unsupported)
+        })?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let (config, replaced) = (Arc::new(config), CancellationToken::new());
         Ok(Self { config, certificate: known, clients, replaced })

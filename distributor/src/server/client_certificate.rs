@@ -15,6 +15,7 @@ use rustls::{
 };
 
 use crate::certificate::{self, CertificateName};
+use crate::tls_advice::advice;
 
 /// The names in a client's certificate, or what is wrong with it.
 pub type ClientNames = Result<Vec<CertificateName>, &'static str>;
@@ -68,6 +69,7 @@ fn explain(error: &rustls::Error) -> &'static str {
         Expired, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYet,
         NotValidYetContext, Revoked, UnknownIssuer,
     };
+    let advice = advice(&error.to_string());
     let rustls::Error::InvalidCertificate(error) = error else {
         return "its certificate cannot be read";
     };
@@ -81,7 +83,7 @@ fn explain(error: &rustls::Error) -> &'static str {
         InvalidPurpose | InvalidPurposeContext { .. } => {
             "its certificate is only for servers: get one with the extended key usage clientAuth"
         }
-        _ => "its certificate is invalid",
+        _ => advice.unwrap_or("its certificate is invalid"),
     }
 }
 

@@ -5,6 +5,7 @@
 pub mod access_file;
 pub mod client_certificate;
 pub mod access;
+pub mod certificate_check;
 pub mod certificates;
 pub mod connections;
 pub mod guard;

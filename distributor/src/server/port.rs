@@ -1,5 +1,6 @@
 //! Services on a socket: gRPC and plain HTTP on one port, with or without TLS, until a request to stop.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tracing::warn;
 
 use crate::hub::Hub;
 use crate::join_token::JoinToken;
@@ -21,6 +23,7 @@ use crate::serve::{DocumentsService, FlagsService, WatchService};
 use crate::server::access::{AccessConfig, connector};
 use crate::server::admission::PortRoutes;
 use crate::server::autosharding::Autosharding;
+use crate::server::certificate_check::fault_of_name;
 use crate::server::certificates::{CertificateError, ServerTls};
 use crate::server::connections::{PortKind, accept};
 use crate::server::guard::AccessGuard;
@@ -53,16 +56,21 @@ pub struct PortSecurity {
 }
 
 impl PortSecurity {
-    /// Reads `access`. `names` are the host names that others use for this process.
+    /// Reads `access`. `names` are the addresses that others use for this process.
     pub fn new(access: &AccessConfig, names: &[&str]) -> Result<Self, CertificateError> {
+        let faults = names.iter().filter_map(|name| fault_of_name(access.tls.as_ref()?, name));
+        for fault in BTreeSet::from_iter(faults) {
+            warn!(fault, "Callers will refuse the certificate");
+        }
         let machine = rustix::system::uname();
         let machine = machine.nodename().to_string_lossy();
         let names = names.iter().copied().chain([&*machine]);
         let all = names.chain(access.known_hosts.iter().map(String::as_str));
         let known = (!access.has_callers()).then(|| KnownHosts::new(all));
-        let tls = access.tls.as_ref().map(|tls| {
-            ServerTls::new(tls, access.callers.is_some() && !tls.authority.is_empty())
-        });
+        let tls = access
+            .tls
+            .as_ref()
+            .map(|tls| ServerTls::new(tls, access.callers.is_some() && !tls.authority.is_empty()));
         let tls = tls.transpose()?;
         Ok(Self { guard: AccessGuard::new(access), known_hosts: known, tls })
     }

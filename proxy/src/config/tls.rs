@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mandoline_distributor::certificate::strip_byte_order_mark;
+use mandoline_distributor::tls_advice::advice;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem};
 use rustls::{ClientConfig, RootCertStore, crypto};
@@ -102,7 +103,8 @@ impl fmt::Debug for UpstreamTls {
 }
 
 fn unusable(path: &Path, error: &rustls::Error) -> String {
-    format!("{} cannot be used: {error}", path.display())
+    let error = error.to_string();
+    format!("{} cannot be used: {}", path.display(), advice(&error).unwrap_or(&error))
 }
 
 fn fingerprint(files: &UpstreamTlsFiles) -> Result<u64, String> {

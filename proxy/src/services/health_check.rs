@@ -11,6 +11,7 @@ use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
+use mandoline_distributor::tls_advice::describe;
 use mandoline_proto::external::grpc_health::health_client::HealthClient;
 use mandoline_proto::external::grpc_health::{HealthCheckRequest, ServingStatus};
 use tokio::time::timeout;
@@ -117,12 +118,12 @@ async fn open(
     version: HttpVersion,
 ) -> Result<Io, String> {
     let opened = dial(&address.clone().into(), tls.map(Arc::as_ref), version).await;
-    opened.map(|(io, _)| io).map_err(|error| chain(&error))
+    opened.map(|(io, _)| io).map_err(|error| describe(&error))
 }
 
 async fn get(address: &Address, tls: Option<&Arc<UpstreamTls>>, path: &str) -> Result<(), String> {
     let connected = connect(&address.clone().into(), tls.map(Arc::as_ref)).await;
-    let mut connection = connected.map_err(|error| chain(&error))?;
+    let mut connection = connected.map_err(|error| describe(&error))?;
     let request = http::Request::get(path)
         .header("host", address.as_str())
         .header("user-agent", "mandoline-health")

@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use mandoline_distributor::certificate::{self, CertificateName};
+use mandoline_distributor::tls_advice::advice;
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -107,7 +108,8 @@ fn certified(
 ) -> Result<(CertifiedKey, certificate::Certificate), String> {
     let CertificateFiles { chain, key } = files;
     let unusable = |file: &Path, what: &str, why: &dyn Display| {
-        format!("{} contains an unusable {what}: {why}", file.display())
+        let why = why.to_string();
+        format!("{} contains an unusable {what}: {}", file.display(), advice(&why).unwrap_or(&why))
     };
     let certificates = certificates(chain)?;
     let first = certificate::parse(&certificates[0]);

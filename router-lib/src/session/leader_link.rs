@@ -15,9 +15,9 @@ use mandoline_core::command::NodeId;
 use mandoline_core::dialer::{Attempt, RETURN_EVERY};
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::task::Address;
-use mandoline_core::user_error::chain;
 use mandoline_distributor::connect::{Connector, SourceChannel, is_access_refusal};
 use mandoline_distributor::dial::{first_connection, leader_request};
+use mandoline_distributor::tls_advice::describe;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
@@ -237,7 +237,7 @@ enum AssignerLine {
 }
 
 async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine, AttachError> {
-    let failed = |error: &dyn Error| AttachError::Failed(chain(error));
+    let failed = |error: &dyn Error| AttachError::Failed(describe(error));
     match way {
         LeaderTransport::Network(connector) => {
             let endpoint = connector.endpoint(&address).map_err(|error| failed(&error))?;
