@@ -53,6 +53,36 @@ fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
     });
 }
 
+#[test]
+fn renewed_certificates_towards_servers_come_into_force_by_themselves() {
+    let folder = tempfile::tempdir().unwrap();
+    let tls = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
+    let copy =
+        |from: &str, to: &str| std::fs::copy(tls.join(from), folder.path().join(to)).unwrap();
+    for (from, to) in
+        [("authority.pem", "a"), ("authority.pem", "b"), ("node.pem", "c"), ("node.key", "d")]
+    {
+        copy(from, to);
+    }
+    let file = folder.path().join("proxy.yaml");
+    let ports = free_ports(3);
+    let [listen, admin, nobody] = [0, 1, 2].map(|port| local(ports[port]));
+    save(
+        &file,
+        &format!(
+            "{{listen: '{listen}', admin: '{admin}', assigners: ['{nobody}'], routes: [{{path: /kv/*, job: kv}}, {{pool: site}}], \
+         jobs: {{kv: {{tls: {{ca: a}}}}}}, pools: {{site: {{servers: ['{nobody}'], tls: {{ca: b, cert: c, key: d}}}}}}}}"
+        ),
+    );
+    let proxy = Process::start(&["proxy", "--config", file.to_str().unwrap()]);
+    until("the proxy to start", || ask(admin, "GET", "/livez", ""));
+    for (reloads, (from, to)) in (1..).zip([("callers.pem", "a"), ("unusable/by-p521.pem", "c")]) {
+        copy(from, to);
+        let count = || proxy.stderr().matches("Reloaded the configuration").count();
+        until("the proxy to reload", || (count() >= reloads).then_some(()));
+    }
+}
+
 /// Saving a file in place empties it first. Also, people empty files by accident.
 #[test]
 fn a_file_that_is_emptied_leaves_the_routes_in_force() {

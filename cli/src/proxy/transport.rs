@@ -14,7 +14,7 @@ use serde::Deserialize;
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct TransportSection {
     protocol: UpstreamProtocol,
-    tls: Option<TaskTlsSection>,
+    pub(crate) tls: Option<TaskTlsSection>,
 }
 
 impl TransportSection {
@@ -36,6 +36,11 @@ pub(crate) struct TaskTlsSection {
 }
 
 impl TaskTlsSection {
+    /// Returns the paths of its files, as they are written.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.ca].into_iter().chain(&self.cert).chain(&self.key)
+    }
+
     /// Reads the files. Relative paths start at the folder `beside`.
     pub(crate) fn load(&self, beside: &Path) -> Result<Arc<UpstreamTls>, UserError> {
         let identity = match (&self.cert, &self.key) {

@@ -102,6 +102,12 @@ impl AuthSection {
         Ok(AuthPlan { from: given.unwrap_or(usual), proof })
     }
 
+    /// Returns its settings for TLS.
+    pub(crate) fn tls(&self) -> impl Iterator<Item = &TaskTlsSection> {
+        let service = self.service.iter().flat_map(|service| &service.tls);
+        self.jwt.iter().flat_map(|jwt| &jwt.tls).chain(service)
+    }
+
     /// Returns the names of the texts that the method needs, or the URL of an issuer's keys.
     pub(crate) fn texts(&self) -> impl Iterator<Item = &Path> {
         let keys = self.jwt.iter().map(|jwt| Path::new(&jwt.keys));

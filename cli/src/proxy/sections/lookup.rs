@@ -60,6 +60,12 @@ struct HttpTableSection {
 }
 
 impl LookupSection {
+    /// Returns its settings for TLS.
+    pub(crate) fn tls(&self) -> impl Iterator<Item = &TaskTlsSection> {
+        let http = self.http.iter().flat_map(|table| &table.tls);
+        self.postgres.iter().flat_map(|table| &table.tls).chain(http)
+    }
+
     /// Returns the table, and the limits of its cache. Relative paths start at the folder `beside`.
     pub(crate) fn plan(&self, beside: &Path) -> Result<(LookupTable, LookupLimits), UserError> {
         self.check_limits()?;

@@ -32,7 +32,7 @@ pub(crate) struct PoolSection {
     servers: Vec<Text<Address>>,
     health: Option<HealthSection>,
     #[serde(rename = "..")]
-    transport: TransportSection,
+    pub(crate) transport: TransportSection,
 }
 
 /// The health checks of a pool.
