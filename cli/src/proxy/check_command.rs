@@ -47,7 +47,9 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
         others.iter().for_each(|slip| eprintln!("{slip}"));
         return Err(last.clone());
     }
-    misspelt_stages(&checked).iter().for_each(|note| eprintln!("note: {}", note.line()));
+    for note in misspelt_stages(&checked).into_iter().chain(unreachable_preflights(&checked)) {
+        eprintln!("note: {}", note.line());
+    }
     let mut table = TextTable::new(&["#", "ROUTE", "TAKES", "TO", "KEY"]);
     for (rank, place) in checked.table().order().enumerate() {
         let route = &checked.routes[place];
@@ -85,9 +87,33 @@ pub(crate) fn misspelt_stages(config: &CheckedConfig) -> Vec<UserError> {
     misspelt.collect()
 }
 
+/// Finds routes with `cors` that a browser's preflight cannot reach. Another route may answer it, so this is no error.
+fn unreachable_preflights(config: &CheckedConfig) -> impl Iterator<Item = UserError> {
+    let routes = config.routes.iter().filter(|route| route.options.cors.is_some());
+    routes.filter(|route| !route.matches.headers.is_empty()).map(|route| {
+        let name = &route.name;
+        UserError::new(format!(
+            "route {name} has cors and headers, but a browser's preflight has no such headers"
+        ))
+        .try_this("make sure that a route without headers takes the same paths, and has cors")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn cors_on_a_route_with_headers_is_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let routes = "routes:\n- {name: a, job: kv, key: host, headers: {x-a: b}, cors: {origins: ['*']}}\n\
+            - {name: b, job: kv, key: host, cors: {origins: ['*']}}";
+        std::fs::write(file.path(), routes).unwrap();
+        let settings = ProxySettings::of_file(file.path().to_owned(), None).unwrap();
+        let config = settings.build().unwrap().config;
+        let notes: Vec<String> = unreachable_preflights(&config).map(|note| note.line()).collect();
+        assert!(matches!(&notes[..], [note] if note.starts_with("route a has cors")), "{notes:?}");
+    }
 
     #[tokio::test]
     async fn a_misspelt_function_of_a_script_is_named_and_helpers_are_not() {

@@ -29,7 +29,8 @@ pub struct CorsConfig {
     pub max_age: Option<HumanDuration>,
 }
 
-/// The origin of a page, such as `https://app.example`, or `*` for all.
+/// The origin of a page, such as `https://app.example`. `https://*.app.example` stands for all hosts below that one, and
+/// `*` for all origins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorsOrigin(HeaderValue);
 
@@ -40,6 +41,8 @@ impl FromStr for CorsOrigin {
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let (scheme, host) = text.split_once("://").unwrap_or_default();
+        // `*.com` would admit the pages of strangers.
+        let host = host.strip_prefix("*.").filter(|domain| domain.contains('.')).unwrap_or(host);
         let allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
         let is_origin = !scheme.is_empty() && !host.is_empty() && host.bytes().all(allowed);
         let origin = text.to_ascii_lowercase();
@@ -47,8 +50,21 @@ impl FromStr for CorsOrigin {
         let usual = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
         let value = HeaderValue::try_from(origin.strip_suffix(usual).unwrap_or(&origin)).ok();
         let value = value.filter(|_| text == "*" || is_origin);
-        let what = "is not an origin: use one such as https://app.example, without a path, or *";
+        let what = "is not an origin: use one such as https://app.example or https://*.app.example, without a path, or *";
         value.map(Self).ok_or_else(|| InvalidText::new(text, what))
+    }
+}
+
+impl CorsOrigin {
+    fn admits(&self, origin: &HeaderValue) -> bool {
+        let Some((scheme, domain)) = self.0.to_str().ok().and_then(|own| own.split_once("://*"))
+        else {
+            return self.0 == origin;
+        };
+        let host = origin.to_str().ok().and_then(|it| it.strip_prefix(scheme)?.strip_prefix("://"));
+        let is_name = |b: u8| b.is_ascii_alphanumeric() || b"-._".contains(&b);
+        let below = host.and_then(|host| host.strip_suffix(domain));
+        below.is_some_and(|below| !below.is_empty() && below.bytes().all(is_name))
     }
 }
 
@@ -81,8 +97,8 @@ impl CorsConfig {
             HeaderValue::from_static("*")
         } else {
             headers.append(header::VARY, HeaderValue::from_static("origin"));
-            let known = self.origins.iter().find(|CorsOrigin(known)| Some(known) == origin);
-            let Some(CorsOrigin(origin)) = known else { return };
+            let known = origin.filter(|origin| self.origins.iter().any(|it| it.admits(origin)));
+            let Some(origin) = known else { return };
             origin.clone()
         };
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
@@ -125,6 +141,26 @@ pub(crate) fn requested_method(head: &Parts) -> Option<Method> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wildcard_stands_for_the_hosts_below_a_domain() {
+        let wildcard: CorsOrigin = "https://*.app.example".parse().unwrap();
+        let admits = |origin| wildcard.admits(&HeaderValue::from_static(origin));
+        assert!(admits("https://pr-7.app.example") && admits("https://a.b.app.example"));
+        for other in [
+            "https://app.example",
+            "https://myapp.example",
+            "http://a.app.example",
+            "https://a.app.example:8443",
+            "https://a.app.example.org",
+            "https://other.example/.app.example",
+        ] {
+            assert!(!admits(other), "{other}");
+        }
+        for bad in ["https://*", "https://*.com", "https://a.*.example", "https://*a.b.example"] {
+            assert!(bad.parse::<CorsOrigin>().is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn an_origin_has_a_scheme_and_no_path() {

@@ -51,7 +51,8 @@ impl PathRewrite {
         let strip = self.strip.as_ref().map_or("", |PathPrefix(prefix)| prefix);
         let add = self.add.as_ref().map_or("", |PathPrefix(prefix)| prefix);
         let rest = without_prefix(path, strip).unwrap_or(path);
-        let mut rewritten = format!("{add}{}", if rest.is_empty() { "/" } else { rest });
+        let mut rewritten =
+            format!("{add}{}", if rest.is_empty() && add.is_empty() { "/" } else { rest });
         // Two slashes at the beginning could pass for a host. With one, the path might be that of another route, with other rules.
         if rewritten.starts_with("//") && !path.starts_with("//") {
             return Err(TWO_SLASHES);
@@ -96,7 +97,8 @@ mod tests {
         let rewrite = PathRewrite { strip: prefix("/api"), add: prefix("/v1/") };
         for (path, rewritten) in [
             ("/api/users?a=/api", "/v1/users?a=/api"),
-            ("/api", "/v1/"),
+            ("/api", "/v1"),
+            ("/api/", "/v1/"),
             ("/%61pi/caf%C3%A9", "/v1/caf%C3%A9"),
             ("/api//users/", "/v1//users/"),
             ("/apis/users", "/v1/apis/users"),
@@ -118,6 +120,7 @@ mod tests {
         };
         let strips = PathRewrite { strip: "/api".parse().ok(), add: None };
         assert_eq!(check(&strips, "/api//admin/x"), Err(TWO_SLASHES));
+        assert_eq!(check(&strips, "/api?a"), Ok("/?a".to_owned()));
         assert_eq!(check(&strips, "/api/a//b"), Ok("/a//b".to_owned()));
         assert_eq!(check(&strips, "//admin/x"), Ok("//admin/x".to_owned()));
         let adds = PathRewrite { strip: None, add: "/v1".parse().ok() };
