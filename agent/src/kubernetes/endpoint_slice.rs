@@ -35,6 +35,7 @@ struct Endpoint {
 #[derive(Clone, Debug, Default, Deserialize)]
 struct Conditions {
     ready: Option<bool>,
+    serving: Option<bool>,
     terminating: Option<bool>,
 }
 
@@ -60,22 +61,34 @@ pub(crate) struct Pod {
     pub(crate) phase: PodPhase,
 }
 
+/// An endpoint that cannot be a task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UnusablePod {
+    pub(crate) name: Option<String>,
+    pub(crate) why: String,
+}
+
 /// What a pod can do. The better one counts if a pod is in two slices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PodPhase {
-    /// Kubernetes has told it to stop.
+    /// Kubernetes has told it to stop, and its readiness probe fails.
     Terminating,
+    /// Kubernetes has told it to stop, but it still serves.
+    Leaving,
     /// Its readiness probe fails.
     Unready,
     Ready,
 }
 
 impl EndpointSlice {
-    /// Returns the pods at the port of this name. Without a name, the slice must have a single port. An error says why an
-    /// endpoint cannot be a task.
-    pub(crate) fn pods(&self, port: Option<&str>) -> Vec<Result<Pod, String>> {
-        let endpoints = self.endpoints.iter().flatten();
-        endpoints.map(|endpoint| self.pod(endpoint, self.port(port)?)).collect()
+    /// Returns the pods at the port of this name. Without a name, the slice must have a single port.
+    pub(crate) fn pods(&self, port: Option<&str>) -> Vec<Result<Pod, UnusablePod>> {
+        let read = |endpoint: &Endpoint| {
+            let name = endpoint.target_ref.as_ref().and_then(|target| target.name.clone());
+            let pod = self.port(port).and_then(|port| self.pod(endpoint, port));
+            pod.map_err(|why| UnusablePod { name, why })
+        };
+        self.endpoints.iter().flatten().map(read).collect()
     }
 
     fn port(&self, wanted: Option<&str>) -> Result<u16, String> {
@@ -118,6 +131,7 @@ impl EndpointSlice {
             process: target.and_then(|target| target.uid.clone()),
         };
         let phase = match endpoint.conditions {
+            Conditions { terminating: Some(true), serving: Some(true), .. } => PodPhase::Leaving,
             Conditions { terminating: Some(true), .. } => PodPhase::Terminating,
             Conditions { ready: Some(false), .. } => PodPhase::Unready,
             _ => PodPhase::Ready,
@@ -141,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    fn pods(endpoint: &Value, ports: &Value, port: Option<&str>) -> Vec<Result<Pod, String>> {
+    fn pods(endpoint: &Value, ports: &Value, port: Option<&str>) -> Vec<Result<Pod, UnusablePod>> {
         let slice = json!({
             "metadata": {"name": "kv-x"}, "addressType": "IPv4", "endpoints": [endpoint], "ports": ports,
         });
@@ -196,7 +210,7 @@ mod tests {
             ),
             (&good, &Value::Null, None, "it has no TCP port"),
         ] {
-            let error = pods(pod, ports, port).remove(0).unwrap_err();
+            let error = pods(pod, ports, port).remove(0).unwrap_err().why;
             assert!(error.contains(says), "{error}");
         }
     }

@@ -93,7 +93,7 @@ impl ServicePods {
         let list = format!(
             "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{name}"
         );
-        let client = SliceClient { server, account: args.service_account, list };
+        let client = SliceClient { server, account: args.service_account, list, retry_at: None };
         let (watch, last_notice, slices, tasks) = Default::default();
         let retries = Retries { began: Instant::now(), pause: Duration::ZERO, last_problem: None };
         Self { service, port: args.port, client, watch, slices, tasks, retries, last_notice }
@@ -107,9 +107,10 @@ impl ServicePods {
         }
         let pods = self.slices.values().flat_map(|slice| slice.pods(self.port.as_deref()));
         let (pods, problems): (Vec<_>, Vec<_>) = pods.partition(Result::is_ok);
+        let problems: Vec<_> = problems.into_iter().filter_map(Result::err).collect();
         let pods = pods.into_iter().flatten().collect();
-        let tasks = self.tasks.update(Instant::now(), pods, problems.is_empty());
-        let problem = problems.into_iter().find_map(Result::err);
+        let tasks = self.tasks.update(Instant::now(), pods, &problems);
+        let problem = problems.into_iter().next().map(|pod| pod.why);
         match problem.or_else(|| self.reason_to_wait(tasks.is_empty())) {
             Some(problem) if is_new(&mut self.last_notice, &problem) => {
                 warn!(service = %self.service, problem, "Not all pods of the service can be tasks");

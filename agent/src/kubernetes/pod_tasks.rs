@@ -1,15 +1,15 @@
 //! Decides which pods of a service are tasks.
 //!
-//! A pod is a task while it is ready. A pod that terminates leaves at once, since it serves only for a moment longer. An
-//! endpoint can be missing while it moves between two slices, so a missing pod leaves after a delay.
+//! A pod is a task while it is ready. A pod that terminates leaves at once, since it serves only for a moment longer, unless
+//! no other is ready. An endpoint can be missing while it moves between two slices, so a missing pod leaves after a delay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mandoline_core::name::TaskName;
 use tokio::time::Instant;
 
-use crate::kubernetes::endpoint_slice::{Pod, PodPhase};
+use crate::kubernetes::endpoint_slice::{Pod, PodPhase, UnusablePod};
 use crate::server_entry::ServerEntry;
 
 /// The pods of a service.
@@ -30,16 +30,19 @@ struct KnownPod {
 }
 
 impl PodTasks {
-    /// Returns the tasks, given the pods in the slices. If others there cannot be read (`is_whole` is false), each missing
-    /// pod may be one of them, so it stays.
+    /// Returns the tasks, given the endpoints in the slices. A task whose endpoint has become unusable stays as it was. If
+    /// all are unusable and one has no name, it may be any of the tasks, so all stay.
     pub(crate) fn update(
         &mut self,
         now: Instant,
         mut pods: Vec<Pod>,
-        is_whole: bool,
+        unusable: &[UnusablePod],
     ) -> Vec<ServerEntry> {
+        let names: BTreeSet<&str> = unusable.iter().filter_map(|pod| pod.name.as_deref()).collect();
+        let may_be_any = pods.is_empty() && unusable.iter().any(|pod| pod.name.is_none());
         for pod in self.known.values_mut() {
-            pod.missing_since = pod.missing_since.filter(|_| is_whole).or(Some(now));
+            let is_there = may_be_any || names.contains(pod.entry.name.as_str());
+            pod.missing_since = pod.missing_since.filter(|_| !is_there).or(Some(now));
         }
         pods.sort_by_key(|pod| pod.phase);
         for Pod { entry, address_type, phase } in pods {
@@ -48,8 +51,10 @@ impl PodTasks {
                 self.known.get(&key).is_some_and(|known| known.is_task && known.entry == entry);
             self.known.insert(key, KnownPod { entry, phase, is_task, missing_since: None });
         }
-        self.known
-            .retain(|_, pod| pod.missing_since.is_none_or(|since| now < since + FORGET_AFTER));
+        self.known.retain(|_, pod| {
+            let may_return = |since| pod.phase != PodPhase::Leaving && now < since + FORGET_AFTER;
+            pod.missing_since.is_none_or(may_return)
+        });
         self.choose_address_type();
         // If all probes fail at once, a fault that the pods share is likely. The tasks go on serving.
         let is_ready = |pod: &KnownPod| pod.phase == PodPhase::Ready && pod.missing_since.is_none();
@@ -58,6 +63,7 @@ impl PodTasks {
             pod.is_task = match pod.phase {
                 PodPhase::Ready => true,
                 PodPhase::Unready => pod.is_task && !is_any_ready,
+                PodPhase::Leaving => !is_any_ready,
                 PodPhase::Terminating => false,
             };
         }
@@ -87,7 +93,7 @@ pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
-    use super::PodPhase::{Ready, Terminating, Unready};
+    use super::PodPhase::{Leaving, Ready, Terminating, Unready};
     use super::*;
 
     fn pod(entry: &str, phase: PodPhase) -> Pod {
@@ -95,17 +101,21 @@ mod tests {
         Pod { entry: entry.parse().unwrap(), address_type: address_type.to_owned(), phase }
     }
 
-    /// The seconds that pass, then the pods in the slices, and the tasks after that. The pod "?" cannot be read.
+    /// The seconds that pass, then the pods in the slices, and the tasks after that. The pod "?a" cannot be read.
     type Step<'a> = (u64, &'a [(&'a str, PodPhase)], &'a [&'a str]);
 
     fn check(steps: &[Step<'_>]) {
         let (mut tasks, mut now) = (PodTasks::default(), Instant::now());
         for (index, (seconds, pods, expected)) in steps.iter().enumerate() {
             now += Duration::from_secs(*seconds);
-            let readable = pods.iter().filter(|(entry, _)| *entry != "?");
+            let readable = pods.iter().filter(|(entry, _)| !entry.starts_with('?'));
             let readable: Vec<Pod> = readable.map(|(entry, phase)| pod(entry, *phase)).collect();
-            let is_whole = readable.len() == pods.len();
-            let listed = tasks.update(now, readable, is_whole);
+            let names = pods.iter().filter_map(|(entry, _)| entry.strip_prefix('?'));
+            let unusable = |name: &str| UnusablePod {
+                name: (!name.is_empty()).then(|| name.into()),
+                why: String::new(),
+            };
+            let listed = tasks.update(now, readable, &Vec::from_iter(names.map(unusable)));
             let listed: Vec<String> = listed.iter().map(ToString::to_string).collect();
             assert_eq!(listed, *expected, "step {index}");
         }
@@ -132,10 +142,35 @@ mod tests {
         let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
         check(&[
             (0, &[(a, Ready), (b, Ready)], &[a, b]),
-            (0, &[("?", Ready), (b, Ready)], &[a, b]),
+            (0, &[("?a", Ready), (b, Ready)], &[a, b]),
+            (99, &[("?a", Ready), (b, Ready)], &[a, b]),
             (99, &[("?", Ready), ("?", Ready)], &[a, b]),
             (9, &[(b, Ready)], &[a, b]),
             (1, &[(b, Ready)], &[b]),
+        ]);
+    }
+
+    #[test]
+    fn a_pod_that_cannot_be_a_task_keeps_no_other_pod() {
+        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        check(&[
+            (0, &[(a, Ready), (b, Ready), ("?worker", Ready)], &[a, b]),
+            (0, &[(b, Ready), ("?worker", Ready)], &[a, b]),
+            (10, &[(b, Ready), ("?worker", Ready)], &[b]),
+            (0, &[("?worker", Ready)], &[b]),
+            (10, &[("?worker", Ready)], &[]),
+        ]);
+    }
+
+    #[test]
+    fn a_terminating_pod_that_serves_stays_while_no_other_is_ready() {
+        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        check(&[
+            (0, &[(a, Ready)], &[a]),
+            (0, &[(a, Leaving), (b, Unready)], &[a]),
+            (0, &[(a, Leaving), (b, Ready)], &[b]),
+            (0, &[(a, Terminating), (b, Leaving)], &[b]),
+            (0, &[], &[]),
         ]);
     }
 

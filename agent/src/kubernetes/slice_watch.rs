@@ -6,14 +6,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use http::header::{ACCEPT, AUTHORIZATION};
+use http::header::{ACCEPT, AUTHORIZATION, RETRY_AFTER, USER_AGENT};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
 use mandoline_distributor::connect::Connector;
 use serde::Deserialize;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::body::Body;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tower::ServiceExt as _;
@@ -28,6 +28,8 @@ pub(crate) struct SliceClient {
     pub(crate) account: PathBuf,
     /// The path and query of the list.
     pub(crate) list: String,
+    /// The server has asked not to be called before then.
+    pub(crate) retry_at: Option<Instant>,
 }
 
 /// A change of a slice.
@@ -63,14 +65,16 @@ struct ListMetadata {
 
 impl SliceClient {
     /// Lists the slices, and begins to watch for changes of that list.
-    pub(crate) async fn open(&self) -> Result<(Vec<EndpointSlice>, SliceWatch), UserError> {
-        let late = |_| {
+    pub(crate) async fn open(&mut self) -> Result<(Vec<EndpointSlice>, SliceWatch), UserError> {
+        if let Some(retry_at) = self.retry_at {
+            sleep_until(retry_at).await;
+        }
+        timeout(OPEN_WITHIN, self.list_and_watch()).await.unwrap_or_else(|_| {
             Err(UserError::new(format!("{} has not answered within {OPEN_WITHIN:?}", self.server)))
-        };
-        timeout(OPEN_WITHIN, self.list_and_watch()).await.unwrap_or_else(late)
+        })
     }
 
-    async fn list_and_watch(&self) -> Result<(Vec<EndpointSlice>, SliceWatch), UserError> {
+    async fn list_and_watch(&mut self) -> Result<(Vec<EndpointSlice>, SliceWatch), UserError> {
         let authority = Certificate::from_pem(self.read("ca.crt")?);
         let tls = ClientTlsConfig::new().ca_certificate(authority);
         let connected = Connector::default().with_tls(tls).connect(&self.server).await;
@@ -78,7 +82,7 @@ impl SliceClient {
             UserError::new(format!("cannot connect to {}: {}", self.server, chain(&error)))
                 .try_this("check that the API server runs, and that network policies let the agent reach it")
         })?;
-        let body = read_all(self.get(&channel, &self.list).await?).await?;
+        let body = read_all(self.get(&channel, &self.list.clone()).await?).await?;
         let list: SliceList = parse(&body)?;
         let version = list.metadata.resource_version;
         let watch = format!("{}&watch=1&resourceVersion={version}", self.list);
@@ -87,22 +91,25 @@ impl SliceClient {
         Ok((list.items.unwrap_or_default(), watch))
     }
 
-    async fn get(&self, channel: &Channel, path: &str) -> Result<Body, UserError> {
+    async fn get(&mut self, channel: &Channel, path: &str) -> Result<Body, UserError> {
         let token = self.read("token")?;
         let request = Request::get(path)
             .header(ACCEPT, "application/json")
+            .header(USER_AGENT, concat!("mandoline-agent/", env!("CARGO_PKG_VERSION")))
             .header(AUTHORIZATION, [b"Bearer ", token.trim_ascii()].concat())
             .body(Body::empty())
             .map_err(|error| UserError::new(format!("{}: {error}", self.account.display())))?;
         let response = channel.clone().oneshot(request).await.map_err(|error| broken(&error))?;
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
         if status == StatusCode::OK {
-            return Ok(body);
+            return Ok(response.into_body());
         }
-        let reason =
-            serde_json::from_slice::<ApiStatus>(&read_all(body).await?).unwrap_or_default();
-        let refusal =
-            UserError::new(format!("the API server answers {status}: {}", reason.message));
+        let seconds =
+            response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+        let pause = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
+        self.retry_at = pause.map(|pause| Instant::now() + pause);
+        let reason = reason_in(&read_all(response.into_body()).await?);
+        let refusal = UserError::new(format!("the API server answers {status}: {reason}"));
         Err(match status {
             StatusCode::UNAUTHORIZED => refusal.try_this(format!(
                 "write a valid token to {}",
@@ -149,6 +156,12 @@ impl SliceWatch {
     }
 }
 
+/// Returns the reason of a refusal. The server's limit on requests gives it as plain text.
+fn reason_in(body: &[u8]) -> String {
+    let plain = |_| String::from_utf8_lossy(&body[..body.len().min(REASON_MAX)]).trim().to_owned();
+    serde_json::from_slice(body).map_or_else(plain, |status: ApiStatus| status.message)
+}
+
 async fn read_all(body: Body) -> Result<Vec<u8>, UserError> {
     let body = Limited::new(body, ANSWER_MAX).collect().await;
     Ok(body.map_err(|error| broken(&*error))?.to_bytes().into())
@@ -171,3 +184,7 @@ const RULE: &str =
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 /// The most bytes of an answer. 100,000 endpoints have about 50 MB.
 const ANSWER_MAX: usize = 64 << 20;
+/// The longest pause that a server can ask for. Meanwhile no new pod becomes a task.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+/// The bytes of a reason that fit into a line of the log.
+const REASON_MAX: usize = 200;

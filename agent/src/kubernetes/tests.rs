@@ -36,6 +36,7 @@ async fn follow(answers: impl IntoIterator<Item = Answer>) -> (ServicePods, Temp
     let answer = move |request: Request| {
         let is_watch = request.uri().query().unwrap().contains("&watch=1&resourceVersion=7");
         assert_eq!(request.headers()["authorization"], "Bearer sesame");
+        assert!(request.headers()["user-agent"].as_bytes().starts_with(b"mandoline-agent/"));
         let answer = answers.lock().unwrap().pop_front();
         async move {
             let (status, body) = match answer {
@@ -48,7 +49,8 @@ async fn follow(answers: impl IntoIterator<Item = Answer>) -> (ServicePods, Temp
                 }
                 None => std::future::pending().await,
             };
-            http::Response::builder().status(status).body(body).unwrap()
+            let head = http::Response::builder().status(status);
+            if status == 429 { head.header("retry-after", "20") } else { head }.body(body).unwrap()
         }
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -125,7 +127,10 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
             Answer::Close(403, String::new()),
             "{apiGroups: [discovery.k8s.io], resources: [endpointslices]",
         ),
-        (Answer::Close(401, "<html>".to_owned()), "401 Unauthorized: ; write a valid token to"),
+        (
+            Answer::Close(401, "<html>".to_owned()),
+            "401 Unauthorized: <html>; write a valid token to",
+        ),
     ];
     let check = async |(bad, says): (Answer, &str)| {
         let (one, two) = (slice("x", &json!([pod(0)])), slice("x", &json!([pod(0), pod(1)])));
@@ -140,6 +145,18 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
         assert!(said.starts_with("service default/kv: ") && said.contains(says), "{said}");
     };
     futures_util::future::join_all(cases.map(check)).await;
+}
+
+#[tokio::test]
+async fn a_server_that_asks_for_a_pause_gets_it() {
+    let (mut pods, _account) = follow([Answer::Close(429, "Too many requests\n".to_owned())]).await;
+    let asked = Instant::now();
+    let refusal = pods.client.open().await.err().unwrap().line();
+    assert!(refusal.ends_with("429 Too Many Requests: Too many requests"), "{refusal}");
+    tokio::time::pause();
+    // The server has no further answer, so this ends with the timeout of 10 s.
+    assert!(pods.client.open().await.is_err());
+    assert!(asked.elapsed() >= Duration::from_secs(20));
 }
 
 #[tokio::test]
