@@ -25,6 +25,11 @@ use crate::server_entry::ServerEntry;
 
 /// The shortest time between two checks or reads. It prevents a flood of them after a typo in an option.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// The kernel accepts a connection at once, however busy the server is.
+const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// A late server is not dead, and the busiest one would lose its keys. SGLang's check always takes over a second, and vLLM's
+/// takes some under load.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Timeout for questions to assigners.
 const ASK_WITHIN: Duration = Duration::from_secs(5);
 
@@ -94,9 +99,9 @@ pub(crate) struct HealthArgs {
     /// Time between two health checks of a server
     #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
     every: HumanDuration,
-    /// Timeout of a health check
-    #[arg(long, env = "MANDOLINE_WITHIN", default_value = "1s", value_name = "DURATION")]
-    within: HumanDuration,
+    /// Timeout of a health check [default: 1s for tcp, else 5s]
+    #[arg(long, env = "MANDOLINE_WITHIN", value_name = "DURATION")]
+    within: Option<HumanDuration>,
     /// Successful checks in a row that make a server healthy
     #[arg(long, env = "MANDOLINE_HEALTHY_AFTER", default_value_t = 1, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     healthy_after: u32,
@@ -115,10 +120,12 @@ impl HealthArgs {
             true => HealthCheck::Grpc(String::new()),
             false => HealthCheck::Connect,
         };
+        let check = self.health.clone().unwrap_or(usual);
+        let within = if check == HealthCheck::Connect { CONNECT_WITHIN } else { ANSWER_WITHIN };
         HealthCheckSchedule {
-            check: self.health.clone().unwrap_or(usual),
+            check,
             every: self.every.0.max(MIN_INTERVAL),
-            timeout: self.within.0.max(MIN_INTERVAL),
+            timeout: self.within.map_or(within, |given| given.0).max(MIN_INTERVAL),
             thresholds: HealthThresholds {
                 healthy_after: self.healthy_after,
                 unhealthy_after: self.unhealthy_after,

@@ -83,7 +83,13 @@ impl Registrar {
     /// Checks the server's health. Before it gets keys, its hook has to work, too.
     async fn check(&self) -> Result<(), String> {
         let HealthCheckSchedule { check, timeout, .. } = &self.setup.health;
-        check.probe(&self.entry.address, *timeout).await?;
+        let began = Instant::now();
+        check.probe(&self.entry.address, *timeout).await.map_err(|why| {
+            match began.elapsed() >= *timeout {
+                true => format!("{why}; if the server is only slow, raise --within"),
+                false => why,
+            }
+        })?;
         match &self.setup.gate {
             Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
             _ => Ok(()),
