@@ -23,6 +23,12 @@ impl ServerEntry {
         Self { name, address, labels: Vec::new(), process: None }
     }
 
+    /// Returns the key of a label whose value is an address.
+    pub(crate) fn label_like_a_task(&self) -> Option<&str> {
+        let label = self.labels.iter().find(|label| label.value.parse::<Address>().is_ok())?;
+        Some(&label.key)
+    }
+
     /// Returns the server's own capacity, from its label `capacity`.
     pub(crate) fn capacity(&self) -> Result<Option<f64>, String> {
         let Some(Label { value, .. }) = self.labels.iter().rfind(|label| label.key == "capacity")
@@ -86,6 +92,13 @@ pub(crate) fn name_from_address(address: &Address) -> Result<TaskName, NameError
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_task_in_a_line_is_noticed() {
+        let entry = |line: &str| line.parse::<ServerEntry>().unwrap();
+        assert_eq!(entry("a=h:1 b=h:2").label_like_a_task(), Some("b"));
+        assert_eq!(entry("a=h:1 zone=a capacity=2").label_like_a_task(), None);
+    }
 
     #[test]
     fn a_label_gives_a_server_its_own_capacity() {

@@ -15,6 +15,7 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use tracing::warn;
 
 use crate::ip_family::FamilyChooser;
 use crate::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
@@ -24,7 +25,7 @@ use crate::server_entry::{ServerEntry, name_from_address};
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct ServerArgs {
-    /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT or HOST:PORT
+    /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT, tcp://HOST:PORT or HOST:PORT
     #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate"])]
     pub(crate) server: Option<ServerUrl>,
     /// A list of servers
@@ -101,7 +102,7 @@ fn take_names(taken: &mut BTreeMap<String, String>, entry: &ServerEntry) -> Resu
 /// Reads a file with one task per line, each followed by its labels. Skips blank lines and comments after `#`.
 fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
     let (mut entries, mut taken) = (Vec::new(), BTreeMap::new());
-    for (index, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
         let line = line.split_once('#').map_or(line, |(before, _)| before).trim();
         if line.is_empty() {
             continue;
@@ -188,6 +189,9 @@ impl ServerFile {
     fn open(path: &Path) -> Result<(Self, Vec<ServerEntry>), UserError> {
         let text = yaml_file::read_text(path)?;
         let entries = parse_file(&text, &path.display().to_string())?;
+        for label in entries.iter().filter_map(ServerEntry::label_like_a_task) {
+            warn!(file = %path.display(), label, "A label looks like a second task: write one task per line");
+        }
         Ok((Self { path: path.to_owned(), last: text }, entries))
     }
 
@@ -289,6 +293,7 @@ mod tests {
         assert_eq!(shown, ["kv-0=10.0.0.7:9000", "kv-1=[::1]:9001"]);
         let labels: Vec<&str> = entries[0].labels.iter().map(|label| &*label.value).collect();
         assert_eq!(labels, ["eu", "y,z", "a"], "in the order of their keys");
+        assert_eq!(parse_file(&text.replace('\n', "\r"), "tasks.txt").unwrap(), entries);
     }
 
     #[test]

@@ -59,6 +59,9 @@ pub enum InputProblem {
     /// A line is longer than `LINE_MAX_BYTES`.
     #[error("the line is longer than {LINE_MAX_BYTES} bytes: give a trace or an access log")]
     Long,
+    /// The lines end as on old Macs.
+    #[error("the lines end in CR alone: convert them, such as with `tr '\\r' '\\n'`")]
+    CarriageReturns,
     /// A line does not end within `ENDLESS_BYTES`.
     #[error("the line does not end within a gigabyte: give a trace or an access log")]
     Endless,
@@ -239,7 +242,12 @@ impl InputLines {
                 }
                 LineRead::Line => {
                     let text = line.bytes.trim_ascii();
-                    if !text.is_empty() && (text[0] != b'#' || line.names_columns()) {
+                    if line.number == 1 && !line.bytes.ends_with(b"\n") && text.contains(&b'\r') {
+                        return Err(self.error(None, InputProblem::CarriageReturns));
+                    }
+                    let is_row =
+                        || SPREADSHEET_ERRORS.iter().any(|it| text.starts_with(it.as_bytes()));
+                    if !text.is_empty() && (text[0] != b'#' || line.names_columns() || is_row()) {
                         return Ok(true);
                     }
                 }
@@ -269,6 +277,10 @@ impl InputLines {
         Ok(if is_endless { LineRead::Endless } else { LineRead::Line })
     }
 }
+
+/// A spreadsheet writes these in place of a value. A row that begins with one is no comment.
+const SPREADSHEET_ERRORS: [&str; 7] =
+    ["#N/A", "#VALUE!", "#REF!", "#DIV/0!", "#NAME?", "#NUM!", "#NULL!"];
 
 /// The result of reading a line.
 enum LineRead {

@@ -73,10 +73,25 @@ fn each_format_has_its_sessions_times_and_prefixes() {
 }
 
 #[test]
+fn sessions_behind_a_long_system_prompt_are_told_apart_by_their_ids() {
+    let trace = |field: &str| {
+        let line = |n: u64| {
+            let row = json!({"timestamp": n, field: n / 4, "input_length": 1536, "output_length": 9, "hash_ids": [0, 1, n]});
+            format!("{row}\n")
+        };
+        results((0..200).map(line).collect::<String>(), &["--policy", "ring"])
+    };
+    let (named, unnamed) = (trace("session_id"), trace("other"));
+    assert_eq!((&named["sessions"], &named["warnings"]), (&json!(50), &json!([])));
+    assert!(unnamed["warnings"].to_string().contains("one session has 200"), "{unnamed}");
+}
+
+#[test]
 fn untidy_files_give_the_same_results() {
     let reversed = |line: &str| line.rsplit(',').collect::<Vec<_>>().join(",") + "\n";
     let quoted = |line: &str| format!("\"{}\"\n", line.replace(',', "\",\"").replace('-', ","));
     let mut variants = vec![
+        (MOONCAKE, MOONCAKE.replace("[0, 1", "[0.0, 1.0").into_bytes()),
         (BURST_GPT, BURST_GPT.lines().map(reversed).collect::<String>().into_bytes()),
         (BURST_GPT, BURST_GPT.lines().map(quoted).collect::<String>().into_bytes()),
         (BURST_GPT, BURST_GPT.replace('\n', "\n,,,,,,,\n").replace(',', ";").into_bytes()),
@@ -176,6 +191,9 @@ fn bad_input_is_refused_with_its_line() {
         (MOONCAKE.replace("[7]", &format!("{:?}", [7; 400_000])), ":4: the line is longer than"),
         (BAILIAN.replace("64", "2048"), ":3: 4 hash_ids do not fit 2048 tokens"),
         (format!("{BAILIAN}{MOONCAKE}"), ":7: chat_id is missing"),
+        (MOONCAKE.replace("[7]", "[7.5]"), ":4: `hash_ids` is not valid"),
+        (BURST_GPT.replace('\n', "\r"), "trace: the lines end in CR alone"),
+        (BURST_GPT.replace("19440111.0", "#VALUE!"), ":3: the timestamp is not valid"),
         (BURST_GPT.replace(",100,", ",1e99,"), ":6: `Request tokens` is not valid"),
         (BURST_GPT.replace("500,0", "500,none"), ":4: `Response tokens` is not valid"),
         (BURST_GPT.replace(",API log", ""), ":3: the row has 7 columns: give 8"),

@@ -174,6 +174,12 @@ fn warnings(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> Vec<St
     if trace.session_count() == trace.request_count() {
         warnings.push("no session has a second request. Give a trace with sessions.".to_owned());
     }
+    let largest = trace.largest_session();
+    if largest >= HUGE_SESSION_MIN && largest * 4 > trace.request_count() && !args.heavy {
+        warnings.push(format!(
+            "one session has {largest} of the requests. If they only share a system prompt, give each line a `session_id`."
+        ));
+    }
     if trace.failed > 0 {
         warnings.push(format!("{} failed request(s) of the trace are left out.", trace.failed));
     }
@@ -211,3 +217,5 @@ const HITS_WORTH_ROUTING: f64 = 0.02;
 const OVERLOADED: f64 = 0.9;
 /// Leaves room for bursts.
 const UTILIZATION_ADVISED: f64 = 0.6;
+/// A real conversation seldom has more turns.
+const HUGE_SESSION_MIN: usize = 100;

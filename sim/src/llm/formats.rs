@@ -8,6 +8,7 @@ use std::time::Duration;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::time::Time;
 use serde::Deserialize;
+use serde_json::{Number, Value};
 
 use crate::input_lines::{InputError, InputLine, InputLines, InputProblem};
 use crate::llm::trace::{LlmTrace, TraceRequest, TraceSize, combine};
@@ -124,7 +125,9 @@ struct JsonRow {
     timestamp: f64,
     input_length: f64,
     output_length: f64,
-    hash_ids: Vec<u64>,
+    hash_ids: Vec<Number>,
+    /// Benchmark tools add it to the lines of Mooncake, as a text or a number.
+    session_id: Option<Value>,
     chat_id: Option<u64>,
     /// -1 in a first turn.
     parent_chat_id: Option<i64>,
@@ -138,10 +141,13 @@ impl JsonRow {
         })
     }
 
-    /// The first block is often a system prompt that all sessions share, so a session is the first two.
+    /// The first block is often a system prompt that all sessions share. So without an id, a session is the first two.
     fn mooncake(&self) -> Result<Row, RowError> {
         let mut request = self.request(self.timestamp / 1_000.0, MOONCAKE_BLOCK_TOKENS)?;
-        request.session = request.blocks.iter().take(2).next_back().copied().unwrap_or(0);
+        request.session = match &self.session_id {
+            Some(id) => SliceKey::of(id.to_string().as_bytes()).0,
+            None => request.blocks.iter().take(2).next_back().copied().unwrap_or(0),
+        };
         Ok(Row { request, parent: None })
     }
 
@@ -162,8 +168,10 @@ impl JsonRow {
                 format!("{given} hash_ids do not fit {prompt_tokens} tokens: {hint}").into()
             );
         }
-        let chained = self.hash_ids.iter().scan(0, |prefix, id| {
-            *prefix = combine(*prefix, *id);
+        let ids: Option<Vec<u64>> = self.hash_ids.iter().map(whole_number).collect();
+        let ids = ids.ok_or("`hash_ids` is not valid: give whole numbers from 0")?;
+        let chained = ids.into_iter().scan(0, |prefix, id| {
+            *prefix = combine(*prefix, id);
             Some(*prefix)
         });
         Ok(TraceRequest {
@@ -243,6 +251,12 @@ fn cells(row: &str, separator: char) -> Vec<&str> {
         c == separator && !is_quoted
     });
     cells.map(|cell| cell.trim().trim_matches('"')).collect()
+}
+
+/// Programs for tables write 7 as `7.0`.
+fn whole_number(number: &Number) -> Option<u64> {
+    let as_float = || number.as_f64().filter(|it| *it >= 0.0 && it.fract() == 0.0);
+    number.as_u64().or_else(|| as_float().map(|it| it as u64))
 }
 
 fn time(seconds: f64) -> Result<Time, RowError> {

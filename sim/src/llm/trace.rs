@@ -1,6 +1,6 @@
 //! A trace of LLM requests: their times, their sessions, and their prompts as blocks of tokens.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
@@ -39,6 +39,13 @@ impl LlmTrace {
     /// Returns the number of sessions.
     pub fn session_count(&self) -> usize {
         self.sessions().len()
+    }
+
+    /// Returns the number of requests in the largest session.
+    pub fn largest_session(&self) -> usize {
+        let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+        self.requests.iter().for_each(|request| *counts.entry(request.session).or_default() += 1);
+        counts.into_values().max().unwrap_or(0)
     }
 
     /// Returns the time from the first request to the last.
