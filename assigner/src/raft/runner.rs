@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mandoline_core::command::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config as OpenraftConfig, SnapshotPolicy};
+use openraft::{Config as OpenraftConfig, RaftMetrics, SnapshotPolicy};
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, watch};
 
 use crate::raft::adaptive_timings::AdaptiveTimings;
@@ -27,6 +27,8 @@ pub(crate) type Raft = openraft::Raft<Types, BorrowedStateMachine>;
 pub(crate) struct RaftRunner {
     /// Raft, once the node has an identity. `None` also for a moment while another Raft replaces it.
     current: watch::Sender<Option<Raft>>,
+    /// What the Raft before knew when it ended.
+    last_metrics: Mutex<Option<RaftMetrics<Types>>>,
     timings: Mutex<AdaptiveTimings>,
     snapshots: SnapshotSchedule,
     log: RaftLog,
@@ -52,6 +54,7 @@ impl RaftRunner {
     ) -> Self {
         Self {
             current: watch::Sender::new(None),
+            last_metrics: Mutex::new(None),
             timings: Mutex::new(AdaptiveTimings::new(timings)),
             snapshots,
             log,
@@ -89,6 +92,8 @@ impl RaftRunner {
 
     /// Ends Raft, so that another one can replace it.
     pub(crate) async fn end(&self) -> Result<(), RunnerError> {
+        let metrics = self.metrics();
+        *self.last_metrics.lock().unwrap_or_else(PoisonError::into_inner) = metrics;
         // Subscribers lose sight of this Raft first, so its end does not count as the end of the node.
         let Some(raft) = self.current.send_replace(None) else { return Ok(()) };
         raft.shutdown().await.map_err(|error| RunnerError(error.to_string()))
@@ -97,6 +102,15 @@ impl RaftRunner {
     /// Returns Raft, if it runs.
     pub(crate) fn current(&self) -> Option<Raft> {
         self.current.borrow().clone()
+    }
+
+    /// Returns what Raft knows. While another replaces it, or has not named the members yet, returns what it knew last.
+    pub(crate) fn metrics(&self) -> Option<RaftMetrics<Types>> {
+        let current = self.current().map(|raft| raft.metrics().borrow_watched().clone());
+        if current.as_ref().is_some_and(|it| it.membership_config.nodes().next().is_some()) {
+            return current;
+        }
+        self.last_metrics.lock().unwrap_or_else(PoisonError::into_inner).clone().or(current)
     }
 
     /// Waits until Raft runs.

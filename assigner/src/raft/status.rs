@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mandoline_core::command::{ClusterId, NodeId};
 use openraft::RaftMetrics;
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::raft::Consensus;
@@ -95,10 +94,9 @@ impl Consensus {
             foreign_call: self.node.foreign_calls.latest(),
             members: Vec::new(),
         };
-        let Some(raft) = self.node.raft.current() else {
+        let Some(metrics) = self.node.raft.metrics() else {
             return status;
         };
-        let metrics = raft.metrics().borrow_watched().clone();
         status.term = metrics.current_term;
         status.last_log = metrics.last_log_index;
         status.snapshot = metrics.snapshot.map(|id| id.index);

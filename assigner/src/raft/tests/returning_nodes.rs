@@ -43,6 +43,16 @@ fn voters(node: &Running) -> Vec<u64> {
 }
 
 #[tokio::test]
+async fn a_node_names_the_members_while_its_raft_is_replaced() {
+    let cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let follower = cluster.node((cluster.leader().await + 1) % 3);
+    until("the follower to know all members", || voters(follower).len() == 3).await;
+    let _replacing = follower.consensus.node.raft.lock().await;
+    follower.consensus.node.raft.end().await.unwrap();
+    assert_eq!(voters(follower), [1, 2, 3]);
+}
+
+#[tokio::test]
 async fn a_node_that_lost_its_disk_and_joins_at_the_same_address_takes_its_own_place() {
     let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
