@@ -80,6 +80,14 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     }
     drop(dark);
 
+    let places = "const places = [...document.querySelectorAll('details')].find((it) => it.innerText.startsWith('Addresses'));
+        places.open = true;
+        return /kv-0\\t127.0.0.1:\\d+\\t.*\\t\\d+ (s|min)/.test(places.innerText)";
+    until_true(&browser, "the address and the age of a task", places);
+    let callers =
+        "return /Proxies and callers\\s+1\\b/i.test(document.querySelector('.facts').innerText)";
+    until_true(&browser, "the number of proxies", callers);
+
     command(&["task", "drain", "kv-0"]);
     let drained =
         "return document.querySelector('.rounds summary').innerText.endsWith('task stops')";

@@ -69,6 +69,8 @@ impl AlarmCollector {
         let revocation_problem = self.tls.as_ref().and_then(|tls| tls.revocation_problem());
         let mut findings = access_findings(&self.guard, revocation_problem, &status);
         findings.extend(relay_findings(self.sessions.relayed(), &self.consensus.state(), &status));
+        let state = self.consensus.state();
+        let exclusive = state.jobs.values().filter(|job| job.assignment.is_exclusive());
         findings.extend(node_findings(&NodeFacts {
             status,
             hears_leader: self.consensus.hears_leader(),
@@ -77,6 +79,7 @@ impl AlarmCollector {
             certificate_days: self.tls.as_ref().and_then(|tls| tls.days_left()),
             disk,
             descriptors,
+            shortest_lease: exclusive.map(|job| job.spec.lease).min(),
         }));
         findings.extend(caller_findings(self.hub.lagging_watchers()));
         if leads {

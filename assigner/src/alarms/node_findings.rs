@@ -34,6 +34,8 @@ pub(super) struct NodeFacts {
     pub(super) disk: Option<(u64, u64)>,
     /// The used and the allowed file descriptors.
     pub(super) descriptors: Option<(u64, u64)>,
+    /// The shortest lease of all exclusive jobs.
+    pub(super) shortest_lease: Option<Duration>,
 }
 
 /// Returns the findings of a node.
@@ -103,10 +105,14 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, advice);
     } else if write >= SLOW_DISK {
         let what = format!("the disk of {me} takes {:.1} s for a write", write.as_secs_f64());
-        let lease = (write * WRITES_PER_LEASE).as_secs_f64().ceil();
-        let advice = format!(
-            "give its data directory a faster disk. If most nodes have such a disk, exclusive jobs need a lease of {lease} s"
-        );
+        let needed = write * WRITES_PER_LEASE;
+        let mut advice = "give its data directory a faster disk".to_owned();
+        if facts.shortest_lease.is_some_and(|lease| lease < needed) {
+            let seconds = needed.as_secs_f64().ceil();
+            advice += &format!(
+                ". If most nodes have such a disk, exclusive jobs need a lease of at least {seconds} s"
+            );
+        }
         add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, &advice);
     }
     if let Some((used, allowed)) = facts.descriptors
@@ -238,6 +244,18 @@ pub(super) mod tests {
             certificate_days: Some(14),
             disk: Some((2 << 30, 1 << 40)),
             descriptors: Some((800, 1_024)),
+            shortest_lease: None,
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_asks_for_a_longer_lease_only_if_a_job_has_a_shorter_one() {
+        for (lease, is_asked) in [(None, false), (Some(12), false), (Some(11), true)] {
+            let mut facts =
+                NodeFacts { shortest_lease: lease.map(Duration::from_secs), ..healthy() };
+            facts.status.write_time = Duration::from_secs(2);
+            let slow = node_findings(&facts).into_iter().find(|it| it.kind == AlarmKind::DiskSlow);
+            assert_eq!(slow.unwrap().advice.contains("a lease of at least 12 s"), is_asked);
         }
     }
 

@@ -115,6 +115,7 @@ async fn own_data(
         let measured = context.leader.measurements(name.clone()).await;
         let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
         let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
+        let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
         let columns = context.heat.columns_after(&name, heat_after);
         let cells = |loads: &mut dyn Iterator<Item = Load>| -> Value {
             loads.map(|load| round(load.units())).collect()
@@ -140,6 +141,7 @@ async fn own_data(
         let described = described.await.map_err(|_| Status::internal("the planner panicked"))?;
         page["job"] = described.map_err(|error| refused(&error))?;
         page["job"]["heat"] = heat;
+        page["job"]["callers"] = callers.into();
     }
     let cost = began.elapsed();
     let by_leader = context.consensus.role().borrow().leader_term().is_some();
@@ -303,6 +305,9 @@ fn describe(
         json!({
             "name": task.info.name.as_str(),
             "address": task.info.address.as_str(),
+            "zone": task.info.labels.get("zone"),
+            "revision": task.info.revision,
+            "began": job.began.get(session).map(|began| began.as_millis()),
             "slices": counts.get(session).copied().unwrap_or_default(),
             "keys": round(key_shares[session]),
             "load": known.map(|known| round(known.load.units())),

@@ -13,8 +13,8 @@ const REASONS = ["#3b78b5", "#e08a1e", "#7a5aa6", "#2f9e77", "#c94f4f", "#8a8f3c
 /** The space for the axes: their names and labels. */
 const LEFT = 58;
 const BOTTOM = 20;
-/** A new cluster has an axis of this many minutes. */
-const MINUTES_MIN = 15;
+/** A new cluster has an axis of this many minutes. A longer one would be mostly empty at the first look. */
+const MINUTES_MIN = 3;
 const MINUTES_MAX = 360;
 
 /** @param {string} colour */
@@ -271,7 +271,7 @@ function drawMarked(context, { key, place }, wide, high, style) {
  * @param {number} y
  */
 function drawTimes(context, { start, length }, wide, y) {
-  const step = length <= 60 ? 10 : 60;
+  const step = length <= 10 ? 1 : length <= 60 ? 10 : 60;
   const first = Math.ceil(start / step) * step;
   for (let minute = first; minute < start + length; minute += step) {
     const x = LEFT + ((minute - start) / length) * wide;
@@ -340,8 +340,9 @@ export function drawBusiest(canvas, ratios, axis) {
  * @param {HTMLCanvasElement} canvas
  * @param {number[]} curve
  * @param {number | null} ceiling
+ * @param {string[]} names Those of the first tasks.
  */
-export function drawCurve(canvas, curve, ceiling) {
+export function drawCurve(canvas, curve, ceiling, names) {
   const drawing = begin(canvas);
   if (!drawing) return;
   const { context, width, height, style } = drawing;
@@ -363,6 +364,11 @@ export function drawCurve(canvas, curve, ceiling) {
   if (ceiling !== null) line(ceiling, `${Math.round(ceiling * 100)} %`, -3);
   line(1, "100 %", 11);
   context.fillStyle = style.getPropertyValue("--quiet");
-  context.fillText("tasks, the busiest first", LEFT, height - 5);
+  const fits = (/** @type {string} */ name) => context.measureText(name).width < bar - 4;
+  if (names.length === curve.length && names.every(fits)) {
+    for (const [index, name] of names.entries()) context.fillText(name, LEFT + index * bar, height - 5);
+  } else {
+    context.fillText("tasks, the busiest first, as in the table", LEFT, height - 5);
+  }
   nameAxis(context, "of the mean load", high - 10);
 }

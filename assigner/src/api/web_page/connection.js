@@ -11,14 +11,15 @@
  * @typedef {[reason: string, moves: number][]} Reasons
  * @typedef {{generation: string, at: number, by: string, moves: number, reasons: Reasons, load: number}} Round
  * @typedef {{name: string, address: string, slices: number, load: number | null, of_mean: number | null,
- *   keys?: number, draining: boolean, connected: boolean, avoided_by: number}} Task
+ *   keys?: number, draining: boolean, connected: boolean, avoided_by: number, zone?: string | null,
+ *   revision?: string, began?: number | null}} Task
  * @typedef {[minute: number, loads: number[], busiest?: number | null]} HeatColumn
  * @typedef {{key: string, load: number, share: number, tasks: string[]}} HotKey
  * @typedef {{name: string, what: string, advice: string}} Hint
  * @typedef {{name: string, version: number, generation: string, tasks: number, slices: number, unserved: number,
  *   frozen: boolean, load: number, hold: string | null, next_moves: number | null, next_reasons?: Reasons | null,
  *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds?: Round[],
- *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[],
+ *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[], callers?: number | null,
  *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[]}} Job
  * @typedef {{cluster: string | null, leader: number | null, at: number, nodes: Node[], jobs: JobLine[],
  *   pauses: Pause[], alarms: Alarm[], job?: Job}} ClusterData

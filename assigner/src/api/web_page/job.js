@@ -85,6 +85,8 @@ export class JobView {
     this.curve = element("canvas", { class: "curve", role: "img" });
     this.band = element("p");
     this.tasks = new Table("Busiest tasks", ["Task", "State", "Of the mean#", "Load per second#", "Keys#", "Slices#"]);
+    this.places = new Table("The same tasks", ["Task", "Address", "Zone", "Revision", "Age#"]);
+    const places = element("details", {}, element("summary", {}, "Addresses and versions"), this.places.element);
     this.busiest = element("canvas", { class: "busiest", role: "img" });
     /** The load of the busiest task over the mean, by minute.
      * @type {Map<number, number>} */
@@ -109,7 +111,7 @@ export class JobView {
         this.marks,
         this.legend,
       ),
-      section("Load of the tasks", { class: "wide" }, this.curve, this.band, this.busiest, this.tasks.element),
+      section("Load of the tasks", { class: "wide" }, this.curve, this.band, this.busiest, this.tasks.element, places),
       this.hotSection,
       this.rounds.element,
     ];
@@ -137,6 +139,15 @@ export class JobView {
         orUnknown(task.load),
         task.keys === undefined ? "unknown" : percent(task.keys),
         number(task.slices),
+      ]),
+    );
+    this.places.update(
+      job.busiest.map(({ name, address, zone, revision, began }) => [
+        name,
+        address,
+        zone ?? "",
+        revision ?? "",
+        began ? length(Math.max(data.at - began, 0) / 1_000) : "unknown",
       ]),
     );
     const hot = job.hot ?? [];
@@ -177,7 +188,7 @@ export class JobView {
     setText(this.most, `${number(this.heat.most)} per second`);
     const since = this.heat.recordedSince();
     this.gap.hidden = since === null;
-    if (since !== null) setText(this.since, `no data before ${minuteText(since)}: a new leader begins anew`);
+    if (since !== null) setText(this.since, `no data before ${minuteText(since)}: the job or the leader is new`);
   }
 
   /**
@@ -190,6 +201,7 @@ export class JobView {
       "Load per second": number(job.load),
       Tasks: number(job.tasks),
       Slices: number(job.slices),
+      "Proxies and callers": orUnknown(job.callers ?? null),
     };
     for (const [index, [name, value]] of Object.entries(facts).entries()) {
       const fact = this.facts.children[index];
@@ -218,7 +230,8 @@ export class JobView {
     const reasons = [...new Set(marks.map(([, reason]) => reason))].sort();
     drawMarks(this.marks, marks, reasons, this.heat.axis);
     drawBusiest(this.busiest, this.busiestByMinute, this.heat.axis);
-    drawCurve(this.curve, this.job.curve, this.job.ceiling);
+    const names = this.job.busiest.map((task) => task.name);
+    drawCurve(this.curve, this.job.curve, this.job.ceiling, names);
     if (this.legend.dataset.reasons === reasons.join()) return;
     this.legend.dataset.reasons = reasons.join();
     this.legend.replaceChildren(
