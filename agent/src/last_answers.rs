@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mandoline_core::task::Address;
-use mandoline_proxy::llm::server_load;
+use mandoline_proxy::llm::server_load::MetricsPage;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -20,8 +20,9 @@ pub(crate) async fn wait_for_answers(server: &Address, within: Duration) {
 
 async fn until_idle(server: &Address) -> Result<(), String> {
     let (mut logged, mut failures) = (0, 0);
+    let mut page = MetricsPage::default();
     loop {
-        let load = server_load::ask(server, None).await;
+        let load = page.read(server, None).await;
         match load
             .and_then(|load| load.requests().ok_or_else(|| "it counts no requests".to_owned()))
         {

@@ -123,6 +123,31 @@ impl JsonReader for NoJson {
     }
 }
 
+/// Takes what cannot be read for missing. `llm-session` only guesses at a session, so the model server judges the body.
+struct LenientJson<'a>(&'a dyn JsonReader);
+
+impl LenientJson<'_> {
+    /// An empty text keeps its error, by which callers find out whether a recipe gets as far as the body.
+    const fn soften(json: &[u8], error: KeyError) -> KeyError {
+        if json.is_empty() { error } else { KeyError::NoKey }
+    }
+}
+
+impl JsonReader for LenientJson<'_> {
+    fn field(&self, json: &[u8], path: &[Box<str>]) -> Result<Vec<u8>, KeyError> {
+        self.0.field(json, path).map_err(|error| Self::soften(json, error))
+    }
+
+    fn conversation(&self, json: &[u8]) -> Result<SliceKey, KeyError> {
+        self.0.conversation(json).map_err(|error| Self::soften(json, error))
+    }
+}
+
+/// Returns the key that `llm-session` gives a request with this method if it finds no session.
+pub fn key_without_session(method: &str) -> SliceKey {
+    SliceKey::of(&hex(SliceKey::of(method.as_bytes())))
+}
+
 impl KeyRecipe {
     /// Builds the key. Allocates only to decode, join or format.
     pub fn key<'a, H: Headers + ?Sized>(
@@ -164,7 +189,7 @@ impl KeyRecipe {
                 json.field(&part.find(&whole.parts)?, &pointer.0).map(Cow::Owned)
             }
             Self::Conversation => json.conversation(whole.body.ok_or(KeyError::NoKey)?).map(hex),
-            Self::LlmSession(recipe) => recipe.build(whole, json),
+            Self::LlmSession(recipe) => recipe.build(whole, &LenientJson(json)),
             Self::Text(text) => Ok(text.as_bytes().into()),
             Self::Hash(recipe) => Ok(hex(SliceKey::of(&recipe.build(whole, json)?))),
             Self::Lower(recipe) => Ok(lower_case(recipe.build(whole, json)?)),

@@ -4,15 +4,15 @@
 //! tokens. If the owner's load is above the job's cap, the request goes to another server in the key's own order. That
 //! server must compute the whole prompt again, so the more is cached, the longer the queue must be.
 //!
-//! A router cannot see what is cached. It compares the servers' reports with its own requests, and learns whether it is
-//! the only router:
-//!
-//! * *Among others*, it takes each prompt for cached at the owner, and remembers nothing. So all routers agree.
-//! * *Alone*, it knows all turns. A new session has nothing to lose, so it leaves its owner sooner, and a long one
-//!   even below the cap. The session then stays with its server, until the cache there has forgotten it or its slice moves.
+//! A router cannot see what is cached. What it may assume depends on whether other routers send requests, too. So there
+//! are two policies: `among_others` and `alone`.
 
 mod server_state;
 mod placements;
+mod own_share;
+mod queues;
+mod among_others;
+mod alone;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +21,10 @@ use std::sync::Arc;
 use crate::assignment::Assignment;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
+use crate::llm_router::alone::CachedAt;
+use crate::llm_router::own_share::OwnShare;
 use crate::llm_router::placements::{Placement, Placements};
+use crate::llm_router::queues::{OWNER, Queues};
 use crate::llm_router::server_state::ServerState;
 use crate::region::REGION;
 use crate::spill::mix;
@@ -37,11 +40,11 @@ pub struct LlmRouter {
     /// The assignment whose tasks are in `servers`.
     generation: Generation,
     placements: Placements,
-    /// The recent reports of busy servers, and the sum of this router's shares of their requests.
-    reported: f64,
-    reported_own: f64,
+    own_share: OwnShare,
     /// The tokens of a usual prompt.
     mean_prompt: u64,
+    /// The requests without a session so far.
+    turn: usize,
 }
 
 /// A request to a model, as far as a router knows it before the answer.
@@ -51,6 +54,19 @@ pub struct Prompt {
     pub key: SliceKey,
     /// Its length in tokens, estimated.
     pub tokens: u64,
+    /// What it needs of its server.
+    pub affinity: Affinity,
+}
+
+/// What ties a request to a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Affinity {
+    /// Nothing, since the request has no session.
+    None,
+    /// The cache. Another server is slower, but can answer.
+    Cache,
+    /// What the server stores for later requests of the session. Another server cannot answer these.
+    Storage,
 }
 
 /// The server for a request.
@@ -70,8 +86,6 @@ pub struct LlmCall {
     server: SessionId,
     /// Zero from the first token on.
     queued_tokens: u64,
-    /// The tokens that the prompt probably adds to the server's cache.
-    new_tokens: u64,
 }
 
 impl LlmCall {
@@ -101,76 +115,42 @@ impl TokenUsage {
 }
 
 impl LlmRouter {
-    /// Chooses a server among those that `may_use` accepts.
+    /// Chooses a server among those that `may_use` accepts. `is_alone` overrides the guess whether this router gets all
+    /// turns of its sessions.
     pub fn choose(
-        &self,
+        &mut self,
         now: Time,
         assignment: &Assignment,
         prompt: Prompt,
+        is_alone: Option<bool>,
         may_use: impl Fn(&Task) -> bool,
     ) -> Option<ServerChoice> {
         let mut order = key_order(assignment, prompt.key);
         order.retain(|task| may_use(task));
-        let is_avoided = |task: &Arc<Task>| self.server(task.session).is_avoided(now);
-        let task = match assignment.spill {
-            None => *order.first()?,
-            Some(cap) => {
-                if !order.iter().all(|task| is_avoided(task)) {
-                    order.retain(|task| !is_avoided(task));
+        let cap = assignment.spill.map(|cap| f64::from(cap.millionths()) / 1e6);
+        let chosen = match (cap, prompt.affinity) {
+            (None, _) | (_, Affinity::Storage) => OWNER,
+            (Some(_), Affinity::None) => {
+                self.turn = self.turn.wrapping_add(1);
+                keep_if_any(&mut order, |task| !self.server(task.session).is_failing(now));
+                self.queues(now, &order)?.shortest(self.turn)
+            }
+            (Some(cap), Affinity::Cache) => {
+                keep_if_any(&mut order, |task| !self.server(task.session).is_avoided(now));
+                let home = order.first()?.session;
+                order.retain(|it| it.session == home || !self.server(it.session).is_failing(now));
+                let queues = self.queues(now, &order)?;
+                if is_alone.unwrap_or_else(|| self.own_share.is_alone()) {
+                    let cached = self.cached_at(assignment, prompt.key, &order);
+                    alone::choose(&queues, cap, prompt.tokens, cached)
+                } else {
+                    among_others::choose(&queues, cap, prompt.tokens)
                 }
-                let cap = f64::from(cap.millionths()) / 1e6;
-                self.stay_or_spill(
-                    now,
-                    cap,
-                    &order,
-                    prompt,
-                    self.placement(assignment, prompt.key),
-                )?
             }
         };
+        let task = *order.get(chosen)?;
         let is_spilled = assignment.slices.get(prompt.key).1.replicas.of(task.session).is_none();
         Some(ServerChoice { task: Arc::clone(task), is_spilled, load: self.load(now, task) as u64 })
-    }
-
-    /// Returns the session's server, or another one if that is worth the loss of the cache.
-    fn stay_or_spill<'a>(
-        &self,
-        now: Time,
-        cap: f64,
-        order: &[&'a Arc<Task>],
-        prompt: Prompt,
-        placement: Option<Placement>,
-    ) -> Option<&'a Arc<Task>> {
-        if order.is_empty() {
-            return None;
-        }
-        let loads: Vec<f64> = order.iter().map(|task| self.load(now, task)).collect();
-        let mean = loads.iter().sum::<f64>() / loads.len() as f64;
-        let may_wait =
-            |slack: u64, worth: u64| cap * mean + (slack + worth.min(WORTH_MAX_TOKENS)) as f64;
-        if !self.is_alone() {
-            let stays =
-                loads[0] <= may_wait(SHARED_SLACK_TOKENS, prompt.tokens * MAYBE_CACHED_WORTH);
-            let next = loads.iter().position(|load| stays || *load <= mean);
-            return Some(order[next.unwrap_or(0)]);
-        }
-        let short = loads.iter().copied().fold(mean, f64::min) + SHORT_QUEUE_TOKENS;
-        let placed = placement.and_then(|placement| {
-            let place = order.iter().position(|task| task.session == placement.server)?;
-            Some((place, placement.tokens.min(prompt.tokens)))
-        });
-        let (home, limit) = match placed {
-            Some((home, cached)) => (home, may_wait(ALONE_SLACK_TOKENS, cached * CACHED_WORTH)),
-            None if prompt.tokens > LONG_TOKENS => (0, short),
-            None => (0, may_wait(ALONE_SLACK_TOKENS, 0)),
-        };
-        if loads[home] <= limit.max(short) {
-            return Some(order[home]);
-        }
-        // The prompt will push others out of a cache, and sessions with several turns are the likeliest to come back. With
-        // more than two choices, all prompts that are being uploaded at one moment would go to the same server.
-        let free = order.iter().zip(loads).filter(|(_, load)| *load <= short).take(2);
-        free.map(|(task, _)| *task).min_by_key(|task| self.server(task.session).later_turn_tokens)
     }
 
     /// Records that a request is sent to a server.
@@ -182,22 +162,38 @@ impl LlmRouter {
         self.mean_prompt = self.mean_prompt - self.mean_prompt / 16 + prompt.tokens / 16;
         let state = self.servers.entry(server).or_default();
         state.begin(queued_tokens, new_tokens);
-        if self.placements.find(prompt.key).is_some() {
-            state.note_later_turn(prompt.tokens);
+        if prompt.affinity != Affinity::None {
+            let (owner, tokens) = (owner(assignment, prompt.key), prompt.tokens);
+            let placement = Placement { server, owner, tokens, filled: state.filled };
+            self.placements.note(prompt.key, placement);
         }
-        let (owner, tokens) = (owner(assignment, prompt.key), prompt.tokens);
-        self.placements.note(prompt.key, Placement { server, owner, tokens, filled: state.filled });
-        LlmCall { server, queued_tokens, new_tokens }
+        LlmCall { server, queued_tokens }
     }
 
     /// Records that a server has begun to answer, so the request has left its queue.
     pub fn answered(&mut self, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
-            state.failures = 0;
+            state.succeed();
         }
     }
 
-    /// Records that a server cannot be reached, or cannot serve. After some failures in a row it is avoided for a while.
+    /// Records that a server has taken a request for invalid. Several in a row count as [`Self::refused`], since the server
+    /// may have a shorter context than the others.
+    pub fn rejected(&mut self, now: Time, call: &mut LlmCall) {
+        if let Some(state) = self.dequeue(call) {
+            state.reject(now);
+        }
+    }
+
+    /// Records that a server has answered with an error. It keeps its own sessions, since the request may be to blame. But
+    /// it gets no others for a while, though its queue is short.
+    pub fn refused(&mut self, now: Time, call: &mut LlmCall) {
+        if let Some(state) = self.dequeue(call) {
+            state.refuse(now);
+        }
+    }
+
+    /// Records that a server cannot be reached, or cannot serve. After some failures in a row its own sessions avoid it, too.
     pub fn failed(&mut self, now: Time, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
             state.fail(now);
@@ -205,12 +201,9 @@ impl LlmRouter {
     }
 
     /// Records the end of a request.
-    pub fn end(&mut self, mut call: LlmCall, usage: Option<TokenUsage>) {
-        let Some(state) = self.dequeue(&mut call) else { return };
-        state.in_flight = state.in_flight.saturating_sub(1);
-        if let Some(TokenUsage { prompt, cached: Some(cached), .. }) = usage {
-            let computed = prompt.saturating_sub(cached);
-            state.filled = (state.filled + computed).saturating_sub(call.new_tokens);
+    pub fn end(&mut self, mut call: LlmCall) {
+        if let Some(state) = self.dequeue(&mut call) {
+            state.in_flight = state.in_flight.saturating_sub(1);
         }
     }
 
@@ -218,17 +211,22 @@ impl LlmRouter {
     pub fn report(&mut self, now: Time, server: SessionId, load: ServerLoad) {
         let state = self.servers.entry(server).or_default();
         state.report(now, load);
-        if let Some(requests) = load.requests().filter(|requests| *requests > 0) {
-            // Each report has one vote, so one wrong server does not decide.
-            let own = state.in_flight.min(requests) as f64 / requests as f64;
-            self.reported = self.reported * REPORT_DECAY + 1.0;
-            self.reported_own = self.reported_own * REPORT_DECAY + own;
-        }
+        self.own_share.record(state.in_flight, load.requests().unwrap_or(0));
     }
 
-    /// Returns true if the servers' reports show that no other router sends them requests.
-    pub fn is_alone(&self) -> bool {
-        self.reported >= REPORTED_MIN && self.reported_own >= ALONE_SHARE * self.reported
+    fn queues(&self, now: Time, order: &[&Arc<Task>]) -> Option<Queues> {
+        Queues::new(order.iter().map(|task| self.load(now, task)).collect())
+    }
+
+    fn cached_at(
+        &self,
+        assignment: &Assignment,
+        key: SliceKey,
+        order: &[&Arc<Task>],
+    ) -> Option<CachedAt> {
+        let placement = self.placement(assignment, key)?;
+        let server = order.iter().position(|task| task.session == placement.server)?;
+        Some(CachedAt { server, tokens: placement.tokens })
     }
 
     /// Returns the last turn of a session, if its server still has it and its slice has not moved since.
@@ -241,8 +239,7 @@ impl LlmRouter {
 
     /// Returns the tokens that wait at a server, for each unit of its capacity.
     fn load(&self, now: Time, task: &Task) -> f64 {
-        let others_prompt = (!self.is_alone()).then_some(self.mean_prompt);
-        let tokens = self.server(task.session).load(now, others_prompt);
+        let tokens = self.server(task.session).load(now, self.mean_prompt);
         tokens as f64 * 1_000.0 / f64::from(task.info.capacity.thousandths())
     }
 
@@ -281,32 +278,19 @@ pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
     order
 }
 
+/// Keeps the good servers. If none is good, none is better than another, so all stay.
+fn keep_if_any(order: &mut Vec<&Arc<Task>>, is_good: impl Fn(&Task) -> bool) {
+    if order.iter().any(|task| is_good(task)) {
+        order.retain(|task| is_good(task));
+    }
+}
+
 fn owner(assignment: &Assignment, key: SliceKey) -> Option<SessionId> {
     assignment.slices.get(key).1.replicas.as_slice().first().map(|replica| replica.session)
 }
 
 /// The tokens in one unit of load. The planner expects the noise of counted events, so a unit is a long prompt.
 const UNIT_TOKENS: f64 = 10_000.0;
-/// The queue above the cap that is no reason to leave a server: half a second of a usual server's work.
-const ALONE_SLACK_TOKENS: u64 = 4_000;
-/// The same among other routers, whose requests are known only late and only by their number.
-const SHARED_SLACK_TOKENS: u64 = 16_000;
-/// A queue counts as short up to this length above the shortest one. In `sim llm`, a wider margin delays first tokens.
-const SHORT_QUEUE_TOKENS: f64 = 6_000.0;
-/// A longer new prompt needs seconds by itself. So it stays with its owner only if the queue there is short.
-const LONG_TOKENS: u64 = 30_000;
-/// The tokens that may wait for each cached one. With less, `sim llm` shows fewer hits and hardly faster answers.
-const CACHED_WORTH: u64 = 64;
-/// The same for a token that may be cached or not.
-const MAYBE_CACHED_WORTH: u64 = 8;
-/// Half a minute of a usual server's work. In a longer queue, other prompts may push the session out of the cache anyway.
-const WORTH_MAX_TOKENS: u64 = 1 << 18;
-/// A router with this share of all requests is alone. Each of two has a half.
-const ALONE_SHARE: f64 = 0.75;
-/// The reports that are needed to tell.
-const REPORTED_MIN: f64 = 30.0;
-/// The last two hundred reports count.
-const REPORT_DECAY: f64 = 0.995;
 
 #[cfg(test)]
 mod tests;

@@ -59,6 +59,12 @@ static_resources:
         metadata_key:
           key: envoy.lb
           path: [{key: x-gateway-destination-endpoint}]
+      # vLLM closes an idle connection after 5 s. A request that is sent just then would fail.
+      typed_extension_protocol_options:
+        envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+          "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+          explicit_http_config: {http_protocol_options: {}}
+          common_http_protocol_options: {idle_timeout: 4s}
       # By default only 1,024 answers may be in progress.
       circuit_breakers: &many_answers
         thresholds: [{max_connections: 20000, max_pending_requests: 20000, max_requests: 20000}]

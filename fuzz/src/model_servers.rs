@@ -13,9 +13,6 @@ use crate::common::pieces;
 pub(crate) fn check(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     let load = from_page(&text).or_else(|_| from_header(&text));
-    if let Ok(load) = &load {
-        assert!(load.cache_used.is_none_or(|share| (0.0..=1.0).contains(&share)), "{load:?}");
-    }
     let usage = usage(input);
     if let Some(usage) = usage {
         assert!(usage.cached.is_none_or(|cached| cached <= usage.prompt), "{usage:?}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::command::EndReason;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::llm_router::{LlmRouter, Prompt};
+use mandoline_core::llm_router::{Affinity, LlmRouter, Prompt};
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::{Band, BandOf, Consistency, JobSpec, Ratio, Spill};
@@ -178,12 +178,12 @@ impl Chats {
             let assignment = Arc::clone(job.assignment());
             let key = self.keys[self.prng.random_range(0..self.keys.len())];
             let router = &mut self.routers[self.prng.random_range(0..2)];
-            let prompt = Prompt { key, tokens: 4_000 };
+            let prompt = Prompt { key, tokens: 4_000, affinity: Affinity::Cache };
             let server =
-                router.choose(job.now(), &assignment, prompt, |_| true).unwrap().task.session;
+                router.choose(job.now(), &assignment, prompt, None, |_| true).unwrap().task.session;
             let mut call = router.begin(&assignment, prompt, server);
             router.answered(&mut call);
-            router.end(call, None);
+            router.end(call);
             job.request(key, ONE);
             let before = self.servers.insert(key, server).filter(|before| *before != server);
             changes.extend(before.map(|before| (before, server)));

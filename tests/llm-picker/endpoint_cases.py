@@ -84,6 +84,20 @@ def e6(c: Cluster) -> str:
     return f"three 502 in a row: avoided for {AVOIDED_FOR} s; a 200 between them begins the count again"
 
 
+def failing(c: Cluster) -> str:
+    gateway, broken = c.gateways["a"], c.servers[0]
+
+    def without_session() -> list[str]:
+        return [gateway.ask(body=b"{}").received.server for _ in range(12)]
+
+    for status in (500, 429, 404):
+        until("all servers get requests", lambda: gateway.places() and len(set(without_session())) == len(c.servers))
+        broken.status = status
+        assert without_session().count(broken.address) <= 1
+        broken.status = 200
+    return "requests without a session take all servers, but none whose last answer was 500, 429 or 404"
+
+
 def e7(c: Cluster) -> str:
     c.servers[0].health = 503
     c.spread(c.servers[1:])

@@ -12,6 +12,8 @@ from cluster import Cluster
 from picker import PROCESSOR, Picker, echoed, head, kinds, piece
 from servers import EVENTS, NOT_JSON, RECEIVED
 
+# No key has so many bytes.
+TOO_LONG = {"x-session-token": "x" * 9_000}
 POST = {":method": "POST", ":path": "/v1/chat/completions"}
 
 
@@ -204,32 +206,32 @@ def n2(c: Cluster) -> str:
 
 
 def e1(c: Cluster) -> str:
-    answer = c.gateways["b"].ask({"x-request-id": "mine"}, b"{")
+    answer = c.gateways["b"].ask({"x-request-id": "mine"} | TOO_LONG)
     error = answer.refusal(400, "bad_key")["error"]
     assert answer.headers["x-request-id"] == "mine" and set(error) == {"message", "type", "code"}
     # This listener makes no ids.
-    assert len({c.gateways["b"].ask(body=b"{").headers["x-request-id"] for _ in range(2)} - {None}) == 2
+    assert len({c.gateways["b"].ask(TOO_LONG).headers["x-request-id"] for _ in range(2)} - {None}) == 2
 
-    def grpc_status(picker: Picker, body: bytes) -> Any:
-        (refusal,) = picker.play({"request_headers": head(POST)}, {"request_body": piece(body, is_end=True)})
+    def grpc_status(picker: Picker, body: bytes, more: dict[str, str]) -> Any:
+        (refusal,) = picker.play({"request_headers": head(POST | more)}, {"request_body": piece(body, is_end=True)})
         return refusal.immediate_response.grpc_status.status
 
     options = c.pickers["options"]
     with c.gateways["options"].paused({}, chat("x" * 400_000), "/queued"):
-        statuses = [grpc_status(options, body) for body in (b"{", chat("x" * 400_000))]
-    assert [*statuses, grpc_status(c.pickers["empty"], chat())] == [3, 8, 14]
+        statuses = [grpc_status(options, b"{}", TOO_LONG), grpc_status(options, chat("x" * 400_000), {})]
+    assert [*statuses, grpc_status(c.pickers["empty"], chat(), {})] == [3, 8, 14]
     return "JSON with message, type and code; the request's id or a new one; grpcio: grpc_status 3, 8, 14"
 
 
 def e2(c: Cluster) -> str:
-    assert c.gateways["a"].ask(body=b"no json").refusal(400, "bad_key")["error"]["type"] == "invalid_request_error"
+    assert c.gateways["a"].ask(TOO_LONG).refusal(400, "bad_key")["error"]["type"] == "invalid_request_error"
     c.gateways["options"].ask({"x-gateway-model-name-rewrite": "new"}, b"{}").refusal(400, "no_model")
-    assert c.gateways["a"].ask(session("e2"), b"no json").server and c.gateways["a"].ask(body=b"{}").server
-    return "400 only if the picker needs the JSON or the model"
+    assert c.gateways["a"].ask(session("e2"), b"no json").server and c.gateways["a"].ask(body=b"no json").server
+    return "400 only for a session header that is no key, or a model that cannot be replaced"
 
 
 def e3(c: Cluster) -> str:
-    error = c.gateways["a"].ask(body=b"{", path="/v1/messages?beta=true").refusal(400, "bad_key")
+    error = c.gateways["a"].ask(TOO_LONG, path="/v1/messages?beta=true").refusal(400, "bad_key")
     assert (error["type"], error["error"]["type"]) == ("error", "invalid_request_error") and error["error"]["message"]
     return "Anthropic's form, also with a query"
 

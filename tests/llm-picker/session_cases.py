@@ -1,5 +1,6 @@
 """The cases about sessions. The assignment is frozen. Each case has enough sessions that chance cannot pass it."""
 
+import gzip
 import json
 import re
 from collections.abc import Callable
@@ -35,6 +36,13 @@ def a2(c: Cluster) -> str:
     assert again == [answer.server for answer in first]
     assert c.gateways["a"].ask({"x-session-token": "dam aged!"}).server
     return "the token leads to the same server through the other picker; a damaged one is a new session"
+
+
+def compressed(c: Cluster) -> str:
+    plain = c.gateways["a"].ask(body=chat("compressed"))
+    packed = c.gateways["a"].ask({"content-encoding": "gzip"}, gzip.compress(chat("compressed")))
+    assert (packed.server, packed.headers["x-session-token"]) == (plain.server, plain.headers["x-session-token"])
+    return "a compressed body has the session of its content"
 
 
 def a3(c: Cluster) -> str:

@@ -32,6 +32,7 @@ pub(super) struct Endpoints {
     pub(super) max_staleness: Option<Duration>,
     pub(super) was_stale: AtomicBool,
     pub(super) max_queue_tokens: Option<u64>,
+    pub(super) is_alone: Option<bool>,
     pub(super) fallbacks: usize,
 }
 
@@ -70,10 +71,11 @@ impl Endpoints {
         let is_allowed =
             |at: &SocketAddr| held.candidates.as_ref().is_none_or(|all| all.contains(at));
         let usable = |task: &Task| endpoint(task).filter(is_allowed);
-        let mut request = LlmRequest::new(Arc::clone(&self.job), key, held.body_bytes());
+        let mut request =
+            LlmRequest::new(Arc::clone(&self.job), &held.head, key, held.body_bytes());
         // Until a good response arrives.
         request.has_failed = true;
-        let choice = request.choose(|task| usable(task).is_some());
+        let choice = request.choose(self.is_alone, |task| usable(task).is_some());
         let choice = choice.ok_or_else(|| why_no_endpoint(&assignment))?;
         if self.max_queue_tokens.is_some_and(|most| choice.load > most) {
             return Err(Refusal::QueueFull);

@@ -292,8 +292,17 @@ mod tests {
     }
 
     #[test]
+    fn a_body_without_a_session_reaches_a_server_and_gets_no_token() {
+        check(vec![
+            (head(&[], false), ""),
+            (body("{", true), "route, <{> end"),
+            (Request::ResponseHeaders(HttpHeaders::default()), "response"),
+        ]);
+    }
+
+    #[test]
     fn a_refused_request_gets_no_echo() {
-        check(vec![(head(&[], false), ""), (body("{", true), "400 bad_key")]);
+        check(vec![(head(&[SESSION, SESSION], false), ""), (body("{", true), "400 bad_key")]);
         check(vec![
             (head(&[], false), ""),
             (body(CHAT, false), ""),

@@ -1,10 +1,13 @@
 //! The body of a request that waits for its endpoint, and the limits on such bodies.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use http::HeaderMap;
+use http::header::CONTENT_ENCODING;
 use mandoline_input::units::ByteSize;
+use mandoline_proxy::stages::compression::decoder::decode;
 use serde::Deserialize;
 
 use crate::picker::refusal::Refusal;
@@ -15,11 +18,13 @@ pub(super) struct BodyBudget {
     one: ByteSize,
     all: ByteSize,
     used_bytes: AtomicU64,
+    /// A decompressed body is not counted, so there is one at a time.
+    decoding: Mutex<()>,
 }
 
 impl BodyBudget {
     pub(super) fn new(one: ByteSize, all: ByteSize) -> Arc<Self> {
-        Arc::new(Self { one, all, used_bytes: AtomicU64::new(0) })
+        Arc::new(Self { one, all, used_bytes: AtomicU64::new(0), decoding: Mutex::new(()) })
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -51,6 +56,17 @@ impl HeldBody {
         self.counted_bytes += more;
         self.bytes.extend_from_slice(piece);
         Ok(())
+    }
+
+    /// Calls `look` with the content, decompressed if that is possible.
+    pub(super) fn with_content<T>(&self, headers: &HeaderMap, look: impl FnOnce(&[u8]) -> T) -> T {
+        if !headers.contains_key(CONTENT_ENCODING) {
+            return look(&self.bytes);
+        }
+        let _turn = self.budget.decoding.lock().unwrap_or_else(PoisonError::into_inner);
+        let most = usize::try_from(self.budget.one.0).unwrap_or(usize::MAX);
+        let decoded = decode(headers, &self.bytes, most).ok().flatten();
+        look(decoded.as_deref().unwrap_or(&self.bytes))
     }
 
     /// Replaces the value of the field `model`. All other bytes stay, since the order of fields can be part of a prompt.

@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, HOST, UPGRADE};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, HOST, UPGRADE};
 use http::request::Parts;
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::key_recipe::key_without_session;
+use mandoline_core::key_source::KeyError;
 use mandoline_proto::external::envoy_ext_proc::HeaderMutation;
 use mandoline_proxy::llm::request::is_upload;
 
@@ -76,22 +78,43 @@ impl HeldRequest {
 
     /// Finds the session, and replaces the model if a header asks for that. Both may parse the body.
     pub(super) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
-        let (input, key) = (self.key_input(), &rules.key);
-        let has_body = input.body.is_some();
-        // Other recipes do not take a token back, and their keys may be no hashes.
-        let session = if has_body && key.needs_body(&input) && key.to_string() == "llm-session" {
-            let token = key.bytes_in(&input).map_err(Refusal::BadKey)?;
-            LlmSession { key: SliceKey::of(&token), token: Some(token.into()) }
-        } else {
-            let key = key.find_in(&input).map_err(Refusal::BadKey)?;
-            LlmSession { key: self.root_of(key, rules), token: None }
+        let has_body = !self.body.as_ref().is_empty();
+        let session = match has_body && rules.key.needs_body(&self.key_input()) {
+            true => self.session_in_body(&rules.key),
+            false => rules.key.find_in(&self.key_input()).map(|key| self.by_head(key, rules)),
         };
+        let session = session.map_err(Refusal::BadKey)?;
         if let Some(name) = self.new_model.as_ref().filter(|_| has_body) {
             self.body.replace_model(name)?;
             let length = self.body.as_ref().len().to_string();
             self.changes.set_headers.push(set_header(CONTENT_LENGTH.as_str(), length));
         }
         Ok(session)
+    }
+
+    /// Returns true if `prepare` takes so long that it would delay the tokens of other streams.
+    pub(super) fn is_slow_to_prepare(&self) -> bool {
+        self.body.as_ref().len() > LONG_BODY_BYTES
+            || self.head.headers.contains_key(CONTENT_ENCODING)
+    }
+
+    fn session_in_body(&self, recipe: &KeyFrom) -> Result<LlmSession, KeyError> {
+        self.body.with_content(&self.head.headers, |content| {
+            let body = Some(content).filter(|content| !content.is_empty());
+            let input = KeyInput { body, ..self.key_input() };
+            // Other recipes do not take a token back, and their keys may be no hashes.
+            if recipe.to_string() != "llm-session" {
+                return Ok(LlmSession { key: recipe.find_in(&input)?, token: None });
+            }
+            let token = recipe.bytes_in(&input)?;
+            let key = SliceKey::of(&token);
+            let has_session = key != key_without_session(self.head.method.as_str());
+            Ok(LlmSession { key, token: has_session.then(|| token.into()) })
+        })
+    }
+
+    fn by_head(&mut self, key: SliceKey, rules: &RequestRules) -> LlmSession {
+        LlmSession { key: self.root_of(key, rules), token: None }
     }
 
     /// Returns the root of a sub-agent, and remembers its parent. If a request names a parent, `key` is the parent's key.
@@ -135,6 +158,8 @@ fn is_reserved(name: &str) -> bool {
     name.starts_with(DESTINATION) || name == MODEL_REWRITE || names_a_server
 }
 
+/// A longer body takes a millisecond or more to parse.
+const LONG_BODY_BYTES: usize = 256 << 10;
 const PARENT: &str = "x-parent-session-id";
 const MODEL_REWRITE: &str = "x-gateway-model-name-rewrite";
 

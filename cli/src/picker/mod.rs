@@ -89,6 +89,10 @@ pub(crate) struct PickerArgs {
     /// Answer 429 if more tokens than this wait at the chosen server [default: no limit]
     #[arg(long, env = "MANDOLINE_MAX_QUEUE", value_name = "TOKENS")]
     max_queue: Option<u64>,
+    /// Whether all turns of an LLM session pass this picker, which may then place sessions away from their owners
+    /// [default: a guess, by the servers' metrics]
+    #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    llm_alone: Option<bool>,
     /// Further servers to name, for the gateway's retries; Envoy's ORIGINAL_DST takes none
     #[arg(long, env = "MANDOLINE_FALLBACKS", value_name = "N", default_value_t = 0)]
     fallbacks: usize,
@@ -184,6 +188,7 @@ fn start_picker(args: &PickerArgs, clerk: Clerk) -> Picker {
         max_staleness: args.max_staleness.map(|most| most.0),
         was_stale: false.into(),
         max_queue_tokens: args.max_queue,
+        is_alone: args.llm_alone,
         fallbacks: args.fallbacks,
     };
     Picker { rules, endpoints, streams: TaskTracker::new() }

@@ -84,7 +84,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::BadKey(error) => {
-                return write!(f, "cannot find the session, since {error}: send valid JSON without compression, or name the session once in a header");
+                return write!(f, "cannot find the session, since {error}: name it once, where the picker's --key looks for it");
             }
             Self::BodyTooLarge(limit) => {
                 return write!(f, "the body is longer than the picker's --max-body of {limit}: name the session in a header, or send less");

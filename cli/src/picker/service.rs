@@ -80,7 +80,7 @@ impl GatewayStream {
 
     fn pick(&mut self, mut request: HeldRequest, last: LastPart) -> Vec<ProcessingResponse> {
         let Picker { rules, endpoints, .. } = &*self.picker;
-        let session = match request.body.as_ref().len() > LONG_BODY_BYTES {
+        let session = match request.is_slow_to_prepare() {
             true => block_in_place(|| request.prepare(rules)),
             false => request.prepare(rules),
         };
@@ -98,6 +98,3 @@ impl GatewayStream {
         vec![refusal.response(head)]
     }
 }
-
-/// A longer body takes a millisecond or more to parse, which would delay the tokens of other streams.
-const LONG_BODY_BYTES: usize = 256 << 10;

@@ -65,6 +65,7 @@ impl ProxySettings {
         }
         config.admin = Some(local(args.admin, 7480));
         config.admin_hosts = args.access.known_host.clone().unwrap_or_default();
+        config.llm_alone = args.llm_alone;
         config.max_staleness = args.max_staleness.map(|HumanDuration(most)| most);
         config.workers = args.workers.unwrap_or(config.workers);
         config.id = self.id();

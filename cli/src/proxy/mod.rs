@@ -162,6 +162,10 @@ pub(crate) struct ProxyArgs {
     /// limit]
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
     max_staleness: Option<HumanDuration>,
+    /// Whether all turns of an LLM session pass this proxy, which may then place sessions away from their owners
+    /// [default: a guess, by the servers' metrics]
+    #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    llm_alone: Option<bool>,
     /// File for the last assignment, to start from if no assigner answers [default: none]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
     cache: Option<PathBuf>,

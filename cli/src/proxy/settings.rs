@@ -28,6 +28,7 @@ use crate::proxy::remote_texts::{KeptTexts, RemoteText, RemoteTexts};
 use crate::proxy::sections::FileSections;
 use crate::proxy::sections::names::suggest;
 use crate::proxy::sections::shield::ShieldSection;
+use crate::proxy::transport::TaskTlsSection;
 
 /// The time for a command to fetch the texts that a configuration names by URL.
 const LOOK_WITHIN: Duration = Duration::from_secs(30);
@@ -70,7 +71,7 @@ impl ProxyFile {
             overlay!(
                 args, from_file;
                 listen, admin, job, key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
-                hold_wait, hold_requests, hold_bytes, zone, max_staleness, id, handover,
+                hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover,
             );
             args.access.overlay(from_file.access);
             args.sections = from_file.sections;
@@ -218,12 +219,22 @@ impl ProxySettings {
         Some(DocumentCache::new(self.texts.folder.join(&section.cache)))
     }
 
-    /// Returns the files that the configuration names and that may change: scripts and keys.
+    /// Returns the files that the configuration names and that may change: scripts, keys and certificates.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let named = self.named_texts().filter_map(|named| self.texts.path(named));
         let headers = self.args.sections.verified_headers.iter();
         let signing_keys = headers.filter_map(|headers| headers.value.signing_key.as_ref());
-        named.chain(signing_keys.map(|file| self.texts.folder.join(file))).collect()
+        let others = signing_keys.chain(self.upstream_tls().flat_map(TaskTlsSection::files));
+        named.chain(others.map(|file| self.texts.folder.join(file))).collect()
+    }
+
+    /// Returns the settings for TLS to tasks, servers and services. Listeners follow their files themselves.
+    fn upstream_tls(&self) -> impl Iterator<Item = &TaskTlsSection> {
+        let FileSections { jobs, pools, lookups, auth, .. } = &self.args.sections;
+        let jobs = jobs.values().flat_map(|job| &job.value.transport.tls);
+        let pools = pools.values().flat_map(|pool| &pool.value.transport.tls);
+        let lookups = lookups.values().flat_map(|lookup| lookup.value.tls());
+        jobs.chain(pools).chain(lookups).chain(auth.values().flat_map(|method| method.value.tls()))
     }
 
     /// Returns the names of scripts, keys and lists of networks.

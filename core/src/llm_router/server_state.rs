@@ -11,8 +11,6 @@ pub struct ServerLoad {
     pub waiting: Option<u64>,
     /// The requests that it works on.
     pub running: Option<u64>,
-    /// The part of its cache that running requests need, from 0 to 1.
-    pub cache_used: Option<f64>,
     /// The size of its cache.
     pub cache_tokens: Option<u64>,
 }
@@ -33,16 +31,17 @@ pub(super) struct ServerState {
     queued_tokens: u64,
     /// The tokens that this router has put into the cache so far.
     pub(super) filled: u64,
-    /// The recent prompts of sessions that have had a turn before, up to the cache's size. The sum fades as the cache fills.
-    pub(super) later_turn_tokens: u64,
     cache_tokens: Option<u64>,
     /// The requests of other routers at the last report.
     others_waiting: u64,
     others_in_flight: u64,
-    cache_used: f64,
     report_ends: Time,
-    /// The failed requests in a row.
-    pub(super) failures: u32,
+    /// Its last answer was an error, which counts until then.
+    failing_until: Time,
+    /// The requests in a row that it has taken for invalid.
+    rejections: u32,
+    /// The requests in a row that it could not serve.
+    failures: u32,
     avoided_until: Time,
 }
 
@@ -52,12 +51,6 @@ impl ServerState {
         self.queued += 1;
         self.queued_tokens += queued_tokens;
         self.filled += new_tokens;
-        let kept = (1.0 - new_tokens as f64 / self.cache_tokens() as f64).max(0.0);
-        self.later_turn_tokens = (self.later_turn_tokens as f64 * kept) as u64;
-    }
-
-    pub(super) fn note_later_turn(&mut self, tokens: u64) {
-        self.later_turn_tokens = (self.later_turn_tokens + tokens).min(self.cache_tokens());
     }
 
     /// Takes a request out of the queue. Zero tokens mean that it has left already.
@@ -66,13 +59,35 @@ impl ServerState {
         self.queued_tokens = self.queued_tokens.saturating_sub(tokens);
     }
 
+    pub(super) const fn succeed(&mut self) {
+        (self.rejections, self.failures, self.failing_until) = (0, 0, Time::ZERO);
+    }
+
+    pub(super) fn refuse(&mut self, now: Time) {
+        self.failing_until = now + FAILING_FOR;
+    }
+
+    pub(super) fn reject(&mut self, now: Time) {
+        self.rejections = self.rejections.saturating_add(1);
+        if self.rejections >= FAILURES_MAX {
+            self.refuse(now);
+        }
+    }
+
     pub(super) fn fail(&mut self, now: Time) {
+        self.refuse(now);
         self.failures = self.failures.saturating_add(1);
         if self.failures >= FAILURES_MAX {
             self.avoided_until = now + AVOIDED_FOR;
         }
     }
 
+    /// Returns true if the server must get no requests but those of its own sessions.
+    pub(super) fn is_failing(&self, now: Time) -> bool {
+        now < self.failing_until
+    }
+
+    /// Returns true if even its own sessions go elsewhere.
     pub(super) fn is_avoided(&self, now: Time) -> bool {
         now < self.avoided_until
     }
@@ -82,7 +97,6 @@ impl ServerState {
         if let Some(requests) = load.requests() {
             self.others_in_flight = requests.saturating_sub(self.in_flight);
         }
-        self.cache_used = load.cache_used.unwrap_or(0.0);
         self.cache_tokens = load.cache_tokens.or(self.cache_tokens);
         self.report_ends = now + REPORT_LASTS;
     }
@@ -91,17 +105,13 @@ impl ServerState {
         self.cache_tokens.unwrap_or(USUAL_CACHE_TOKENS)
     }
 
-    /// Returns the tokens that wait. `others_prompt` is the length of a prompt of other routers, if there may be any.
-    pub(super) fn load(&self, now: Time, others_prompt: Option<u64>) -> u64 {
+    /// Returns the tokens that wait. Each request of other routers counts as a prompt of `usual_prompt` tokens.
+    pub(super) fn load(&self, now: Time, usual_prompt: u64) -> u64 {
         let own = self.queued_tokens + self.in_flight * REQUEST_TOKENS;
         if now >= self.report_ends {
             return own;
         }
-        let others = others_prompt.map_or(0, |prompt| {
-            self.others_waiting * prompt + self.others_in_flight * REQUEST_TOKENS
-        });
-        let pressure = ((self.cache_used - CACHE_FULL) / (1.0 - CACHE_FULL)).max(0.0);
-        let reported = others + (pressure * self.cache_tokens() as f64) as u64;
+        let reported = self.others_waiting * usual_prompt + self.others_in_flight * REQUEST_TOKENS;
         // A wrong report must not raise the mean of all servers without a bound.
         own + reported.min(REPORTED_TOKENS_MAX)
     }
@@ -109,15 +119,16 @@ impl ServerState {
 
 /// What a request counts for beside its prompt, since it makes all answers of its server slower.
 const REQUEST_TOKENS: u64 = 500;
-/// Above this use of its cache, a server will soon interrupt requests. A full cache counts as a queue of its size.
-const CACHE_FULL: f64 = 0.9;
 /// The cache of a server that does not name its size: a mid-size model on one large GPU.
 const USUAL_CACHE_TOKENS: u64 = 1 << 19;
-/// Two minutes of a usual server's work, and enough to make any request leave.
+/// Two minutes of a usual server's work.
 const REPORTED_TOKENS_MAX: u64 = 1 << 20;
 /// Routers ask every second, so a few lost reports do no harm.
 const REPORT_LASTS: Duration = Duration::from_secs(5);
-/// A server that fails at once has no queue, so without this rule it would attract requests.
+/// A server that fails at once has no queue, so it would attract requests. Its own sessions usually show that it works
+/// again. If it has none, one request in this time tries it.
+const FAILING_FOR: Duration = Duration::from_secs(30);
+/// One or two failures may be chance, or the fault of a client.
 const FAILURES_MAX: u32 = 3;
 /// Longer than health checks need to remove a dead server.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);

@@ -16,6 +16,7 @@ struct Job {
     router: LlmRouter,
     assignment: Assignment,
     now: Time,
+    is_alone: Option<bool>,
 }
 
 impl Job {
@@ -31,7 +32,8 @@ impl Job {
                 .tasks
                 .insert(SessionId(number), Arc::new(Task::new(SessionId(number), info)));
         }
-        let mut job = Self { router: LlmRouter::default(), assignment, now: Time::ZERO };
+        let mut job =
+            Self { router: LlmRouter::default(), assignment, now: Time::ZERO, is_alone: None };
         job.give_all_to(OWNER);
         job
     }
@@ -46,14 +48,9 @@ impl Job {
         for server in (1..=4).map(SessionId) {
             let call = job.router.begin(&job.assignment, prompt(0, 1), server);
             let cache_tokens = Some(CACHE_TOKENS);
-            let load = ServerLoad {
-                waiting: Some(0),
-                running: Some(routers),
-                cache_used: None,
-                cache_tokens,
-            };
+            let load = ServerLoad { waiting: Some(0), running: Some(routers), cache_tokens };
             (0..20).for_each(|_| job.router.report(job.now, server, load));
-            job.router.end(call, None);
+            job.router.end(call);
         }
         job.now += Duration::from_secs(60);
         job
@@ -65,12 +62,21 @@ impl Job {
             SliceMap::uniform(SliceAssignment { replicas, ..Default::default() });
     }
 
-    fn choose(&self, key: u64, tokens: u64) -> SessionId {
-        self.router
-            .choose(self.now, &self.assignment, prompt(key, tokens), |_| true)
-            .unwrap()
-            .task
-            .session
+    fn choose(&mut self, key: u64, tokens: u64) -> SessionId {
+        self.choose_for(prompt(key, tokens))
+    }
+
+    fn choose_for(&mut self, prompt: Prompt) -> SessionId {
+        let choice =
+            self.router.choose(self.now, &self.assignment, prompt, self.is_alone, |_| true);
+        choice.unwrap().task.session
+    }
+
+    /// Sends a request, and records its answer by `record`.
+    fn ask(&mut self, server: SessionId, record: fn(&mut LlmRouter, Time, &mut LlmCall)) {
+        let mut call = self.queue(server, 100);
+        record(&mut self.router, self.now, &mut call);
+        self.router.end(call);
     }
 
     /// Sends a request, which waits until its call is ended.
@@ -82,7 +88,7 @@ impl Job {
     fn turn(&mut self, key: u64, tokens: u64) -> SessionId {
         let server = self.choose(key, tokens);
         let call = self.router.begin(&self.assignment, prompt(key, tokens), server);
-        self.router.end(call, None);
+        self.router.end(call);
         server
     }
 
@@ -92,18 +98,29 @@ impl Job {
 }
 
 const fn prompt(key: u64, tokens: u64) -> Prompt {
-    Prompt { key: SliceKey(key), tokens }
+    Prompt { key: SliceKey(key), tokens, affinity: Affinity::Cache }
 }
+
+const NO_SESSION: Prompt = Prompt { affinity: Affinity::None, ..prompt(9, 100) };
 
 #[test]
 fn a_router_learns_whether_it_is_alone() {
-    assert!(!Job::shared().router.is_alone());
-    assert!(Job::with_share(1).router.is_alone());
-    assert!(!Job::with_share(2).router.is_alone());
+    assert!(!Job::shared().router.own_share.is_alone());
+    assert!(Job::with_share(1).router.own_share.is_alone());
+    assert!(!Job::with_share(2).router.own_share.is_alone());
     let mut job = Job::alone();
     let stuck = ServerLoad { waiting: Some(0), running: Some(9_999), ..ServerLoad::default() };
     (0..10).for_each(|_| job.router.report(job.now, OWNER, stuck));
-    assert!(job.router.is_alone(), "the other servers outvote a wrong one");
+    assert!(job.router.own_share.is_alone(), "the other servers outvote a wrong one");
+}
+
+#[test]
+fn a_setting_overrides_the_guess() {
+    for (mut job, is_alone) in [(Job::shared(), true), (Job::alone(), false)] {
+        job.is_alone = Some(is_alone);
+        let _call = job.queue(OWNER, 30_000);
+        assert_eq!(job.choose(2, 10_000) != OWNER, is_alone);
+    }
 }
 
 #[test]
@@ -123,9 +140,9 @@ fn alone_a_new_session_avoids_a_queue_and_a_cached_one_waits() {
 fn alone_a_long_new_prompt_avoids_a_queue_even_below_the_cap() {
     let mut job = Job::alone();
     assert_eq!([job.turn(1, 40_000), job.turn(1, 40_000)], [OWNER; 2]);
-    let _short = job.queue(OWNER, 5_000);
+    let _short = job.queue(OWNER, 1_000);
     assert_eq!(job.choose(2, 40_000), OWNER, "a short queue is no reason to leave");
-    let _calls = [(1, 14_000), (2, 20_001), (3, 20_002), (4, 1)]
+    let _calls = [(1, 10_000), (2, 20_001), (3, 20_002), (4, 1)]
         .map(|(server, tokens)| job.queue(SessionId(server), tokens));
     assert_eq!(job.choose(2, 10_000), OWNER);
     assert_eq!(job.choose(2, 40_000), SessionId(4));
@@ -133,33 +150,11 @@ fn alone_a_long_new_prompt_avoids_a_queue_even_below_the_cap() {
 }
 
 #[test]
-fn alone_a_spilled_prompt_spares_the_cache_of_conversations_until_they_have_faded() {
-    let mut job = Job::alone();
-    let _call = job.queue(OWNER, 30_000);
-    let next = job.second_in_order(7);
-    let send = |job: &mut Job, key, tokens| {
-        let call = job.router.begin(&job.assignment, prompt(key, tokens), next);
-        job.router.end(call, None);
-    };
-    send(&mut job, 1, 10_000);
-    assert_eq!(job.choose(7, 10_000), next, "most first turns are also the last");
-    send(&mut job, 1, 11_000);
-    assert_eq!(job.choose(7, 10_000), key_order(&job.assignment, SliceKey(7))[2].session);
-    send(&mut job, 2, CACHE_TOKENS);
-    assert_eq!(job.choose(7, 10_000), next);
-}
-
-#[test]
 fn alone_prompts_that_spill_at_one_moment_are_spread_by_their_keys() {
     let mut job = Job::alone();
     let _call = job.queue(OWNER, 30_000);
-    // Only server 4 has had no later turn.
-    for server in [2, 2, 3, 3] {
-        let call = job.router.begin(&job.assignment, prompt(server, 10_000), SessionId(server));
-        job.router.end(call, None);
-    }
     let servers: BTreeSet<SessionId> = (10..60).map(|key| job.choose(key, 10_000)).collect();
-    assert!(servers.len() > 1, "{servers:?}");
+    assert_eq!(servers.len(), 3, "{servers:?}");
 }
 
 #[test]
@@ -168,14 +163,14 @@ fn alone_a_session_stays_with_its_server_until_it_is_forgotten_or_moved() {
         let mut job = Job::alone();
         let call = job.queue(OWNER, 30_000);
         let other = job.turn(7, 10_000);
-        job.router.end(call, None);
+        job.router.end(call);
         assert_ne!(other, OWNER);
         assert_eq!(job.turn(7, 11_000), other);
         (job, other)
     };
     let (mut job, other) = spilled();
-    let call = job.queue(other, 100);
-    job.router.end(call, Some(TokenUsage { prompt: CACHE_TOKENS + 1, cached: Some(0), output: 0 }));
+    let call = job.queue(other, CACHE_TOKENS + 1);
+    job.router.end(call);
     assert_eq!(job.choose(7, 12_000), OWNER, "other prompts have filled the cache");
 
     let (mut job, other) = spilled();
@@ -194,31 +189,99 @@ fn among_others_only_a_long_queue_moves_a_request_and_all_routers_agree() {
         assert_eq!([one.turn(key, 10_000), two.turn(key, 10_000)], [one.second_in_order(key); 2]);
     }
     let [call, _] = calls;
-    one.router.end(call, None);
+    one.router.end(call);
     assert_eq!(one.choose(2, 10_000), OWNER);
 }
 
 #[test]
 fn a_report_counts_until_it_is_stale() {
-    let full = ServerLoad { cache_used: Some(0.99), ..ServerLoad::default() };
     let crowded = ServerLoad { waiting: Some(200), running: Some(100), ..ServerLoad::default() };
-    for load in [full, crowded] {
-        let mut job = Job::shared();
-        job.router.report(job.now, OWNER, load);
-        assert_ne!(job.choose(1, 1_000), OWNER, "{load:?}");
-        job.now += Duration::from_secs(5);
-        assert_eq!(job.choose(1, 1_000), OWNER, "{load:?}");
+    let mut job = Job::shared();
+    job.router.report(job.now, OWNER, crowded);
+    assert_ne!(job.choose(1, 1_000), OWNER);
+    job.now += Duration::from_secs(5);
+    assert_eq!(job.choose(1, 1_000), OWNER);
+}
+
+#[test]
+fn a_server_whose_answers_fail_gets_only_its_own_sessions() {
+    let failing = SessionId(2);
+    for mut job in [Job::shared(), Job::alone()] {
+        let _call = job.queue(OWNER, 400_000);
+        let gets_any = |job: &mut Job| {
+            let prompts = (0..40).flat_map(|key| [prompt(key, 100), NO_SESSION]);
+            prompts.into_iter().any(|prompt| job.choose_for(prompt) == failing)
+        };
+        job.ask(failing, LlmRouter::refused);
+        assert!(!gets_any(&mut job));
+        job.ask(failing, |router, _, call| router.answered(call));
+        assert!(gets_any(&mut job), "a good answer clears it");
+        (0..9).for_each(|_| job.ask(failing, LlmRouter::refused));
+        job.now += Duration::from_secs(30);
+        assert!(gets_any(&mut job), "it is tried again");
+        job.ask(failing, LlmRouter::refused);
+        job.give_all_to(failing);
+        assert_eq!(job.choose(1, 100), failing);
+    }
+}
+
+#[test]
+fn a_server_that_takes_requests_for_invalid_counts_as_failing_from_the_third_in_a_row() {
+    let mut job = Job::shared();
+    for gets_any in [true, true, false] {
+        job.ask(OWNER, LlmRouter::rejected);
+        assert_eq!((0..4).any(|_| job.choose_for(NO_SESSION) == OWNER), gets_any);
+    }
+}
+
+#[test]
+fn alone_a_session_returns_to_its_owner_from_a_server_that_fails() {
+    let mut job = Job::alone();
+    let call = job.queue(OWNER, 30_000);
+    let other = job.turn(7, 10_000);
+    job.router.end(call);
+    job.ask(other, LlmRouter::refused);
+    assert_eq!(job.choose(7, 11_000), OWNER);
+}
+
+#[test]
+fn a_request_that_needs_what_its_owner_has_stored_never_spills() {
+    for mut job in [Job::shared(), Job::alone()] {
+        let _call = job.queue(OWNER, 400_000);
+        (0..9).for_each(|_| job.ask(OWNER, LlmRouter::failed));
+        let stored = Prompt { affinity: Affinity::Storage, ..prompt(1, 100) };
+        assert_eq!(job.choose_for(stored), OWNER);
+    }
+}
+
+#[test]
+fn requests_without_a_session_take_the_shortest_queue_and_equal_ones_in_turn() {
+    let mut job = Job::shared();
+    let four: BTreeSet<SessionId> = (0..4).map(|_| job.choose_for(NO_SESSION)).collect();
+    assert_eq!(four.len(), 4);
+    let _calls = [1, 2, 4].map(|server| job.queue(SessionId(server), 1));
+    assert!((0..4).all(|_| job.choose_for(NO_SESSION) == SessionId(3)));
+    (1..=4).for_each(|server| job.ask(SessionId(server), LlmRouter::refused));
+    assert_eq!(job.choose_for(NO_SESSION), SessionId(3), "if all fail, the queue decides");
+}
+
+#[test]
+fn short_prompts_that_share_a_key_are_spread() {
+    for mut job in [Job::shared(), Job::alone()] {
+        let mut counts: BTreeMap<SessionId, u32> = BTreeMap::new();
+        for _ in 0..16 {
+            let server = job.choose(1, 250);
+            job.router.begin(&job.assignment, prompt(1, 250), server);
+            *counts.entry(server).or_default() += 1;
+        }
+        assert!(counts.values().all(|count| *count < 8), "{counts:?}");
     }
 }
 
 #[test]
 fn a_server_that_fails_is_avoided_for_a_while() {
     let mut job = Job::shared();
-    let fail = |job: &mut Job, server| {
-        let mut call = job.queue(server, 100);
-        job.router.failed(job.now, &mut call);
-        job.router.end(call, None);
-    };
+    let fail = |job: &mut Job, server| job.ask(server, LlmRouter::failed);
     (0..2).for_each(|_| fail(&mut job, OWNER));
     assert_eq!(job.choose(1, 100), OWNER);
     fail(&mut job, OWNER);
@@ -239,7 +302,8 @@ fn requests_spill_only_if_the_job_allows_it_and_only_to_servers_that_stay() {
     assert!((0..20).all(|key| job.choose(key, 100) == SessionId(4)));
     job.assignment.spill = None;
     assert_eq!(job.choose(1, 100), OWNER);
-    assert!(job.router.choose(job.now, &job.assignment, prompt(1, 100), |_| false).is_none());
+    assert_eq!(job.choose_for(NO_SESSION), OWNER);
+    assert!(job.router.choose(job.now, &job.assignment, prompt(1, 100), None, |_| false).is_none());
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub enum BodyError {
 }
 
 /// Takes a body off the front of a buffer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BodyReader {
     place: Place,
     // Bytes of chunk extensions that may still come.
@@ -122,6 +122,15 @@ impl BodyReader {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the data in the next bytes, and takes nothing. Returns `None` if the body ends in them, or is malformed.
+    pub fn peek(&self, bytes: &[u8]) -> Option<Vec<u8>> {
+        let (mut reader, mut buffer, mut data) = (self.clone(), BytesMut::from(bytes), Vec::new());
+        while let Some(frame) = reader.read(&mut buffer).ok()? {
+            data.extend_from_slice(frame.data_ref()?);
+        }
+        (!reader.is_over()).then_some(data)
     }
 
     /// Takes the trailers and the empty line behind them, once they are here.

@@ -78,6 +78,8 @@ pub struct ProxyConfig {
     pub limits: ProxyLimits,
     /// The oldest assignment that may still route requests; any age by default. See [`mandoline::Clerk::check_age`].
     pub max_staleness: Option<Duration>,
+    /// Whether this proxy gets all turns of its LLM sessions. By default it guesses, by the reports of the servers.
+    pub llm_alone: Option<bool>,
     /// The requests that no pause holds.
     pub exempt: PauseExemptions,
     /// The access log, if there is one.
@@ -123,6 +125,7 @@ impl ProxyConfig {
             timeouts: Timeouts::default(),
             limits: ProxyLimits::default(),
             max_staleness: None,
+            llm_alone: None,
             exempt: PauseExemptions::default(),
             access_log: None,
             forwarded: TrustedProxies::default(),

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::config::tls::UpstreamTls;
-use crate::llm::server_load;
+use crate::llm::server_load::MetricsPage;
 use crate::lock::lock;
 
 /// The model servers of one job. Requests to them are few and long, so all threads share one lock.
@@ -49,36 +49,48 @@ impl LlmJob {
         self.clock.now()
     }
 
-    async fn read_page(&self, task: &Task) -> Result<(), String> {
-        let asked = timeout(READ_WITHIN, server_load::ask(&task.info.address, self.tls.as_deref()));
+    async fn read_page(&self, task: &Task, page: &mut MetricsPage) -> Result<(), String> {
+        let asked = timeout(READ_WITHIN, page.read(&task.info.address, self.tls.as_deref()));
         let load = asked.await.map_err(|_| format!("it takes longer than {READ_WITHIN:?}"))??;
         self.router().report(self.now(), task.session, load);
         Ok(())
     }
 }
 
+/// The reads of one server's page.
+#[derive(Debug, Default)]
+struct PageReads {
+    page: MetricsPage,
+    /// When to ask again, if the last page was bad.
+    backoff: Option<Instant>,
+}
+
 async fn read_pages(job: Weak<LlmJob>, on_bad_page: impl Fn()) {
-    // The servers whose last page was bad, and when to ask each again.
-    let mut backoff: BTreeMap<SessionId, Instant> = BTreeMap::new();
+    let mut servers: BTreeMap<SessionId, PageReads> = BTreeMap::new();
     while let Some(job) = job.upgrade() {
         let tasks = job.clerk.assignment().map(|known| known.tasks.clone()).unwrap_or_default();
-        backoff.retain(|session, _| tasks.contains_key(session));
-        let is_due =
-            |task: &&Arc<Task>| backoff.get(&task.session).is_none_or(|at| *at <= Instant::now());
-        let due: Vec<&Arc<Task>> = tasks.values().filter(is_due).collect();
-        let results = join_all(due.iter().map(|task| job.read_page(task))).await;
-        for (task, result) in due.into_iter().zip(results) {
-            let was_bad = backoff.remove(&task.session).is_some();
-            let Err(error) = result else { continue };
-            on_bad_page();
-            backoff
-                .insert(task.session, Instant::now() + if was_bad { BACKOFF } else { READ_EVERY });
-            if !was_bad {
-                warn!(task = %task.info.name, %error, "The metrics page of a model server cannot be used, so only this router's requests count as its load: start llama.cpp with --metrics, SGLang with --enable-metrics");
-            }
-        }
+        servers = tasks.keys().map(|it| (*it, servers.remove(it).unwrap_or_default())).collect();
+        let all = tasks.values().zip(servers.values_mut());
+        let are_bad = join_all(all.map(|(task, reads)| reads.read_if_due(&job, task))).await;
+        are_bad.into_iter().filter(|is_bad| *is_bad).for_each(|_| on_bad_page());
         drop(job);
         sleep(READ_EVERY).await;
+    }
+}
+
+impl PageReads {
+    /// Returns true if it has read a bad page.
+    async fn read_if_due(&mut self, job: &LlmJob, task: &Task) -> bool {
+        if self.backoff.is_some_and(|until| Instant::now() < until) {
+            return false;
+        }
+        let was_bad = self.backoff.take().is_some();
+        let Err(error) = job.read_page(task, &mut self.page).await else { return false };
+        self.backoff = Some(Instant::now() + if was_bad { BACKOFF } else { READ_EVERY });
+        if !was_bad {
+            warn!(task = %task.info.name, %error, "The metrics page of a model server cannot be used, so only this router's requests count as its load: start llama.cpp with --metrics, SGLang with --enable-metrics");
+        }
+        true
     }
 }
 

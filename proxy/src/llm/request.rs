@@ -6,9 +6,12 @@ use http::header::{self, HeaderMap};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::llm_router::{LlmCall, Prompt, ServerChoice, TokenUsage};
+use mandoline_core::key_recipe::key_without_session;
+use mandoline_core::llm_router::{Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage};
 use mandoline_core::task::{SessionId, Task};
+use mandoline_core::time::Time;
 
+use crate::llm::first_token::{AnswerStart, FirstToken};
 use crate::llm::job::LlmJob;
 use crate::llm::server_load;
 use crate::llm::usage::UsageReader;
@@ -25,37 +28,45 @@ pub struct LlmRequest {
     server: Option<SessionId>,
     call: Option<LlmCall>,
     answer: UsageReader,
-    is_in_preamble: bool,
+    first_token: FirstToken,
+    /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what does not exist.
+    is_work: bool,
     /// Whether the request counts as failed in the load report.
     pub has_failed: bool,
 }
 
 impl LlmRequest {
     /// Begins a request. The length of its body stands in for its tokens until the server has counted them.
-    pub fn new(job: Arc<LlmJob>, key: SliceKey, body_bytes: Option<u64>) -> Self {
+    pub fn new(job: Arc<LlmJob>, head: &Parts, key: SliceKey, body_bytes: Option<u64>) -> Self {
         let tokens = body_bytes.map_or(USUAL_TOKENS, |bytes| (bytes / 4).min(ESTIMATE_MAX));
+        let affinity = affinity(head, key);
         Self {
             job,
-            prompt: Prompt { key, tokens },
+            prompt: Prompt { key, tokens, affinity },
             has_body_arrived: false,
             server: None,
             call: None,
             answer: UsageReader::default(),
-            is_in_preamble: false,
+            first_token: FirstToken::default(),
+            is_work: head.method == Method::POST && affinity != Affinity::Storage,
             has_failed: false,
         }
     }
 
-    /// Chooses a server among those that `may_use` accepts.
-    pub fn choose(&self, may_use: impl Fn(&Task) -> bool) -> Option<ServerChoice> {
+    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_core::llm_router::LlmRouter::choose).
+    pub fn choose(
+        &self,
+        is_alone: Option<bool>,
+        may_use: impl Fn(&Task) -> bool,
+    ) -> Option<ServerChoice> {
         let assignment = self.job.clerk.assignment()?;
-        self.job.router().choose(self.job.now(), &assignment, self.prompt, may_use)
+        self.job.router().choose(self.job.now(), &assignment, self.prompt, is_alone, may_use)
     }
 
     /// Records that the request goes to this server, in place of the one before.
     pub fn send(&mut self, server: SessionId) {
         if let Some(before) = self.call.take() {
-            self.job.router().end(before, None);
+            self.job.router().end(before);
         }
         self.server = Some(server);
         if self.has_body_arrived {
@@ -71,17 +82,18 @@ impl LlmRequest {
 
     /// Records that the server was not reached, or broke off before it answered.
     pub fn record_no_answer(&mut self) {
-        self.begin_call();
-        if let Some(call) = &mut self.call {
-            self.job.router().failed(self.job.now(), call);
-        }
+        self.record_error(LlmRouter::failed);
     }
 
     /// Records the head of the answer. Returns false if it has a load report that cannot be used.
     pub fn record_head(&mut self, status: StatusCode, headers: &HeaderMap) -> bool {
-        // Servers answer 500 to some bad requests, so that says nothing about the server.
-        if matches!(status.as_u16(), 502..=504) {
-            self.record_no_answer();
+        match status.as_u16() {
+            502..=504 => self.record_no_answer(),
+            429 | 500.. => self.record_error(LlmRouter::refused),
+            // The server may lack the model, or have another API key.
+            401 | 403 | 404 if self.is_work => self.record_error(LlmRouter::refused),
+            400.. if self.is_work => self.record_error(LlmRouter::rejected),
+            _ => {}
         }
         let (Some(report), Some(server)) = (headers.get("endpoint-load-metrics"), self.server)
         else {
@@ -94,9 +106,10 @@ impl LlmRequest {
     /// Records a piece of the answer's body. With the first token, the request has left the server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
         if let Some(call) = self.call.as_mut().filter(|call| call.is_queued()) {
-            self.is_in_preamble = ends_in_preamble(piece).unwrap_or(self.is_in_preamble);
-            if !self.is_in_preamble {
-                self.job.router().answered(call);
+            match self.first_token.read(piece) {
+                Some(AnswerStart::Token) => self.job.router().answered(call),
+                Some(AnswerStart::Error) => self.record_error(LlmRouter::refused),
+                None => {}
             }
         }
         self.answer.read(piece);
@@ -105,6 +118,13 @@ impl LlmRequest {
     /// Returns the tokens of the request, if the answer has named them so far.
     pub fn usage(&self) -> Option<TokenUsage> {
         self.answer.usage()
+    }
+
+    fn record_error(&mut self, record: fn(&mut LlmRouter, Time, &mut LlmCall)) {
+        self.begin_call();
+        if let Some(call) = &mut self.call {
+            record(&mut self.job.router(), self.job.now(), call);
+        }
     }
 
     /// Tells the router of the current attempt, unless the router knows it.
@@ -123,9 +143,14 @@ impl LlmRequest {
 
 impl Drop for LlmRequest {
     fn drop(&mut self) {
-        let (usage, Prompt { key, tokens }) = (self.usage(), self.arrived_prompt());
+        let (usage, Prompt { key, tokens, affinity }) = (self.usage(), self.arrived_prompt());
         if let Some(call) = self.call.take() {
-            self.job.router().end(call, usage);
+            self.job.router().end(call);
+        }
+        // It has taken the shortest queue, so a move of its slice would change nothing.
+        let may_spill = || self.job.clerk.assignment().is_some_and(|it| it.spill.is_some());
+        if affinity == Affinity::None && may_spill() {
+            return;
         }
         let cost = usage.unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();
         self.job.clerk.offer_at(key, cost).expect("the tokens have a bound");
@@ -141,16 +166,18 @@ pub(crate) fn is_inference(head: &Parts) -> bool {
     head.method == Method::POST && INFERENCE_PATHS.contains(&last)
 }
 
-/// Returns true if the beginning of an answer only says that the server has got the request.
-pub(crate) fn has_no_token(answer: &[u8]) -> bool {
-    answer.len() < PREAMBLE_MAX_BYTES && ends_in_preamble(answer) == Some(true)
-}
-
-/// Returns whether the last event in these bytes is one of `PREAMBLE_EVENTS`, if an event begins in them.
-fn ends_in_preamble(bytes: &[u8]) -> Option<bool> {
-    let mut lines = bytes.rsplit(|byte| *byte == b'\n').skip(1);
-    let name = lines.find_map(|line| line.strip_prefix(b"event:"))?.trim_ascii();
-    Some(PREAMBLE_EVENTS.iter().any(|event| event.as_bytes() == name))
+/// Returns what ties a request to a server.
+///
+/// A turn of the Responses API may name an earlier answer, which only one server has stored. No router knows whether a later
+/// turn will do so, and most bodies pass unread. So the path decides.
+fn affinity(head: &Parts, key: SliceKey) -> Affinity {
+    if head.uri.path().split('/').any(|segment| STORING_PATHS.contains(&segment)) {
+        Affinity::Storage
+    } else if key == key_without_session(head.method.as_str()) {
+        Affinity::None
+    } else {
+        Affinity::Cache
+    }
 }
 
 /// Returns true if the body is an upload of files, which has no session in it.
@@ -159,13 +186,26 @@ pub fn is_upload(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.eq_ignore_ascii_case(b"multipart/"))
 }
 
-/// The last segments of the paths in the APIs of OpenAI, Anthropic, SGLang and llama.cpp.
-const INFERENCE_PATHS: [&str; 6] =
-    ["completions", "responses", "messages", "embeddings", "generate", "completion"];
-/// The events of the Responses API that vLLM and SGLang send before the request has left their queue.
-const PREAMBLE_EVENTS: [&str; 3] = ["response.created", "response.queued", "response.in_progress"];
-/// Each of these events repeats the instructions and the tools, which have up to 100 kB.
-const PREAMBLE_MAX_BYTES: usize = 256 << 10;
+/// The last segments of the paths in the APIs of OpenAI, Anthropic, vLLM, SGLang and llama.cpp.
+const INFERENCE_PATHS: [&str; 16] = [
+    "completions",
+    "completion",
+    "responses",
+    "messages",
+    "generate",
+    "infill",
+    "embeddings",
+    "embedding",
+    "rerank",
+    "reranking",
+    "score",
+    "classify",
+    "pooling",
+    "tokenize",
+    "detokenize",
+    "count_tokens",
+];
+const STORING_PATHS: [&str; 2] = ["responses", "conversations"];
 /// The estimate for a body of unknown length.
 const USUAL_TOKENS: u64 = 4_000;
 /// A longer body has images in it, which have few tokens for their bytes.

@@ -6,14 +6,33 @@ use mandoline_core::task::Address;
 use crate::config::tls::UpstreamTls;
 use crate::upstreams::http_client::{ServiceUrl, http_get};
 
-/// Asks a server for its metrics page. The error says what is wrong with it.
-pub async fn ask(server: &Address, tls: Option<&UpstreamTls>) -> Result<ServerLoad, String> {
-    let mut page = fetch(server, "/metrics", tls).await?;
-    // TensorRT-LLM has JSON there.
-    if page.starts_with('[') {
-        page = fetch(server, "/prometheus/metrics", tls).await?;
+/// The metrics page of one server.
+#[derive(Clone, Copy, Debug)]
+pub struct MetricsPage {
+    path: &'static str,
+}
+
+impl Default for MetricsPage {
+    fn default() -> Self {
+        Self { path: "/metrics" }
     }
-    from_page(&page)
+}
+
+impl MetricsPage {
+    /// Asks the server for the page. The error says what is wrong with it.
+    pub async fn read(
+        &mut self,
+        server: &Address,
+        tls: Option<&UpstreamTls>,
+    ) -> Result<ServerLoad, String> {
+        let mut page = fetch(server, self.path, tls).await?;
+        // TensorRT-LLM has JSON at /metrics, and empties it with each read. So it is read only once.
+        if page.starts_with('[') {
+            self.path = "/prometheus/metrics";
+            page = fetch(server, self.path, tls).await?;
+        }
+        from_page(&page)
+    }
 }
 
 async fn fetch(server: &Address, path: &str, tls: Option<&UpstreamTls>) -> Result<String, String> {
@@ -34,10 +53,16 @@ pub fn from_page(page: &str) -> Result<ServerLoad, String> {
             continue;
         };
         let (labels, value) = rest.rsplit_once('}').unwrap_or(("", rest));
+        // SGLang writes the total with an empty priority, and then each part of it.
+        if label(labels, "priority").is_some_and(|priority| !priority.is_empty()) {
+            continue;
+        }
         let value = value.split_whitespace().next().and_then(|value| value.parse().ok());
         reading.add(name, value.unwrap_or(f64::NAN));
         if name == "cache_config_info" {
-            let label = |names: [&str; 2]| names.into_iter().find_map(|name| label(labels, name));
+            let label = |names: [&str; 2]| {
+                names.into_iter().find_map(|name| label(labels, name)?.parse().ok())
+            };
             reading.block_tokens = label(["block_size", "page_size"]);
             reading.blocks = label(["num_gpu_blocks", "num_pages"]);
         }
@@ -68,7 +93,6 @@ pub fn from_header(value: &str) -> Result<ServerLoad, String> {
 struct Reading {
     waiting: Option<f64>,
     running: Option<f64>,
-    cache_used: Option<f64>,
     block_tokens: Option<f64>,
     blocks: Option<f64>,
 }
@@ -83,12 +107,6 @@ impl Reading {
             "num_requests_running" | "num_running_reqs" | "requests_processing" => {
                 *self.running.get_or_insert(0.0) += value;
             }
-            "kv_cache_usage_perc"
-            | "gpu_cache_usage_perc"
-            | "token_usage"
-            | "kv_cache_utilization" => {
-                self.cache_used = Some(self.cache_used.map_or(value, |other| other.max(value)));
-            }
             "kv_cache_tokens_per_block" | "page_size" => self.block_tokens = Some(value),
             "kv_cache_max_blocks" | "num_pages" => self.blocks = Some(value),
             _ => {}
@@ -96,18 +114,16 @@ impl Reading {
     }
 
     fn load(&self) -> Result<ServerLoad, String> {
-        let within = |what: &str, value: Option<f64>, most: f64| match value {
-            Some(value) if !(0.0..=most).contains(&value) => {
+        let count = |what: &str, value: Option<f64>| match value {
+            Some(value) if !(0.0..=REQUESTS_MAX).contains(&value) => {
                 Err(format!("it says {value} for {what}"))
             }
-            value => Ok(value),
+            value => Ok(value.map(|value| value as u64)),
         };
-        let count = |what, value| within(what, value, REQUESTS_MAX).map(|n| n.map(|n| n as u64));
         let size = self.block_tokens.zip(self.blocks).map(|(tokens, blocks)| tokens * blocks);
         let load = ServerLoad {
             waiting: count("waiting requests", self.waiting)?,
             running: count("running requests", self.running)?,
-            cache_used: within("the share of its cache in use", self.cache_used, 1.0)?,
             cache_tokens: size.filter(|size| (1e3..1e11).contains(size)).map(|size| size as u64),
         };
         if load == ServerLoad::default() {
@@ -117,8 +133,11 @@ impl Reading {
     }
 }
 
-/// Returns the number in a label. The value of another label may look like a list of labels.
-fn label(labels: &str, name: &str) -> Option<f64> {
+/// Returns the value of a label. The value of another label may look like a list of labels.
+fn label(labels: &str, name: &str) -> Option<String> {
+    if !labels.contains(name) {
+        return None;
+    }
     let unescaped = labels.replace(r"\\", "").replace("\\\"", "");
     // Between the remaining quotes, names and values alternate.
     let mut parts = unescaped.split('"');
@@ -126,7 +145,7 @@ fn label(labels: &str, name: &str) -> Option<f64> {
         let before = parts.next()?;
         let value = parts.next()?;
         if before.trim_matches(['{', ',', '=', ' ']) == name {
-            return value.parse().ok();
+            return Some(value.to_owned());
         }
     }
 }
@@ -142,12 +161,8 @@ const REQUESTS_MAX: f64 = 100_000.0;
 mod tests {
     use super::*;
 
-    const LOAD: ServerLoad = ServerLoad {
-        waiting: Some(3),
-        running: Some(5),
-        cache_used: Some(0.25),
-        cache_tokens: Some(16_000),
-    };
+    const LOAD: ServerLoad =
+        ServerLoad { waiting: Some(3), running: Some(5), cache_tokens: Some(16_000) };
 
     #[test]
     fn the_pages_of_four_servers_are_read() {
@@ -164,11 +179,13 @@ vllm:cache_config_info{model=",block_size=\"2\"\\",mamba_block_size="4",block_si
             trtllm_kv_cache_utilization 0.25\ntrtllm_kv_cache_tokens_per_block 32\ntrtllm_kv_cache_max_blocks 500";
         let newer_sglang = sglang.replace("cache_config_info", "other")
             + "\nsglang:page_size 1\nsglang:num_pages 16000";
-        for page in [vllm, sglang, &newer_sglang, trtllm] {
+        let by_priority = sglang.replace("tp_rank", "priority=\"\",tp_rank")
+            + "\nsglang:num_queue_reqs{priority=\"0\"} 1\nsglang:num_queue_reqs{priority=\"7\"} 2";
+        for page in [vllm, sglang, &newer_sglang, &by_priority, trtllm] {
             assert_eq!(from_page(page), Ok(LOAD), "{page}");
         }
         let llama = from_page("llamacpp:requests_processing 5\nllamacpp:requests_deferred 3\n");
-        assert_eq!(llama, Ok(ServerLoad { cache_used: None, cache_tokens: None, ..LOAD }));
+        assert_eq!(llama, Ok(ServerLoad { cache_tokens: None, ..LOAD }));
     }
 
     #[test]
@@ -195,7 +212,6 @@ vllm:cache_config_info{model=",block_size=\"2\"\\",mamba_block_size="4",block_si
             ("vllm:num_requests_waiting NaN", "it says NaN for waiting requests"),
             ("vllm:num_requests_running -1", "it says -1 for running requests"),
             ("vllm:num_requests_running +Inf", "it says inf for running requests"),
-            ("vllm:kv_cache_usage_perc 73", "it says 73 for the share of its cache in use"),
             ("<html>", "it has no metrics of vLLM, SGLang, TensorRT-LLM or llama.cpp"),
         ] {
             assert_eq!(from_page(page), Err(says.to_owned()));

@@ -1,71 +1,114 @@
 //! Finds the numbers of tokens in the answer of a model server, while the answer passes.
 //!
-//! All APIs put them at the end of the answer, whether it is one JSON text or a stream of events. Only Anthropic's
-//! streams name the prompt at their beginning. Only the last `usage` counts, since a model's call of a tool may have one too.
+//! Most answers have them at their end. But Anthropic's streams name the prompt at their beginning, and SGLang repeats
+//! the tools and the instructions of a request after them. So the whole answer is searched. The last `usage` with numbers
+//! counts, since a model's call of a tool may have one too.
 
 use mandoline_core::llm_router::TokenUsage;
-use mandoline_core::text::parse_digits;
+use memchr::memmem;
+use serde::Deserialize;
 
-/// The beginning and the end of an answer.
+/// The numbers of an answer so far.
 #[derive(Debug, Default)]
 pub struct UsageReader {
-    kept: Vec<u8>,
+    /// The end of the answer, which may be the beginning of a field.
+    unread: Vec<u8>,
+    /// The tokens of the prompt, and of its cached part.
+    prompt: Option<(u64, Option<u64>)>,
+    output: Option<u64>,
+    /// From the `timings` of llama.cpp, which its streams have even without `usage`.
+    timed: Option<TokenUsage>,
 }
 
 impl UsageReader {
     /// Reads the next piece of the answer.
     pub fn read(&mut self, piece: &[u8]) {
-        let (first, rest) =
-            piece.split_at(HEAD_BYTES.saturating_sub(self.kept.len()).min(piece.len()));
-        self.kept.extend_from_slice(first);
-        self.kept.extend_from_slice(&rest[rest.len().saturating_sub(TAIL_BYTES)..]);
-        if self.kept.len() > HEAD_BYTES + 2 * TAIL_BYTES {
-            self.kept.drain(HEAD_BYTES..self.kept.len() - TAIL_BYTES);
+        let mut text = std::mem::take(&mut self.unread);
+        text.extend_from_slice(piece);
+        let mut starts: Vec<(usize, &[u8])> = Vec::new();
+        for name in [USAGE, TIMINGS] {
+            starts.extend(memmem::find_iter(&text, name).map(|start| (start, name)));
         }
+        starts.sort_unstable();
+        // A name may be cut, too.
+        let mut read = text.len().saturating_sub(TIMINGS.len() - 1);
+        for (start, name) in starts {
+            let value = &text[start + name.len()..text.len().min(start + FIELD_MAX_BYTES)];
+            match Counts::deserialize(&mut serde_json::Deserializer::from_slice(value)) {
+                Ok(counts) => self.record(&counts),
+                Err(error) if error.is_eof() && text.len() < start + FIELD_MAX_BYTES => {
+                    read = start;
+                    break;
+                }
+                Err(_) => {}
+            }
+        }
+        self.unread = text.split_off(read);
     }
 
     /// Returns the tokens, if the answer has named them.
     pub fn usage(&self) -> Option<TokenUsage> {
-        let text = String::from_utf8_lossy(&self.kept);
-        let mut usages = text.rsplit("\"usage\":").take(text.matches("\"usage\":").count());
-        let Some(last) = usages.next() else {
-            return from_timings(text.rsplit_once("\"timings\":")?.1);
-        };
-        let output = number(last, "completion_tokens").or_else(|| number(last, "output_tokens"));
-        let (prompt, cached) = prompt(last).or_else(|| prompt(usages.last()?))?;
-        let cached = cached.map(|cached| cached.min(prompt));
-        Some(TokenUsage { prompt, cached, output: output.unwrap_or(0) })
+        let named = self.prompt.map(|(prompt, cached)| TokenUsage {
+            prompt,
+            cached: cached.map(|cached| cached.min(prompt)),
+            output: self.output.unwrap_or(0),
+        });
+        named.or(self.timed).filter(|it| it.prompt.max(it.output) <= TOKENS_MAX)
+    }
+
+    fn record(&mut self, counts: &Counts) {
+        self.prompt = counts.prompt().or(self.prompt);
+        let output = counts.completion_tokens.or(counts.output_tokens);
+        self.output = output.map(u64::from).or(self.output);
+        self.timed = counts.timings().or(self.timed);
     }
 }
 
-/// Returns the tokens of the prompt and of its cached part, from the text of a `usage`.
-fn prompt(usage: &str) -> Option<(u64, Option<u64>)> {
-    let prompt = number(usage, "prompt_tokens").or_else(|| number(usage, "input_tokens"))?;
-    // Anthropic's API leaves these two out of the prompt.
-    let read = number(usage, "cache_read_input_tokens");
-    let apart = read.unwrap_or(0) + number(usage, "cache_creation_input_tokens").unwrap_or(0);
-    let cached = number(usage, "cached_tokens").or(read);
-    Some((if usage.contains("\"prompt_tokens\"") { prompt } else { prompt + apart }, cached))
+/// The fields of `usage` in the APIs of OpenAI and Anthropic, and those of `timings`.
+#[derive(Deserialize)]
+struct Counts {
+    prompt_tokens: Option<u32>,
+    prompt_tokens_details: Option<Details>,
+    completion_tokens: Option<u32>,
+    input_tokens: Option<u32>,
+    input_tokens_details: Option<Details>,
+    output_tokens: Option<u32>,
+    cached_tokens: Option<u32>,
+    cache_read_input_tokens: Option<u32>,
+    cache_creation_input_tokens: Option<u32>,
+    cache_n: Option<u32>,
+    prompt_n: Option<u32>,
+    predicted_n: Option<u32>,
 }
 
-/// Reads the `timings` of llama.cpp, which its streams have even without `usage`.
-fn from_timings(timings: &str) -> Option<TokenUsage> {
-    let cached = number(timings, "cache_n");
-    let prompt = number(timings, "prompt_n")? + cached.unwrap_or(0);
-    Some(TokenUsage { prompt, cached, output: number(timings, "predicted_n")? })
+#[derive(Clone, Copy, Deserialize)]
+struct Details {
+    cached_tokens: Option<u32>,
 }
 
-/// Returns the value of the first field of this name, if it is a plausible number of tokens.
-fn number(text: &str, name: &str) -> Option<u64> {
-    let (_, value) = text.split_once(&format!("\"{name}\":"))?;
-    let digits = value.trim_start().split(|c: char| !c.is_ascii_digit()).next()?;
-    parse_digits(digits).filter(|tokens| *tokens <= TOKENS_MAX)
+impl Counts {
+    fn prompt(&self) -> Option<(u64, Option<u64>)> {
+        // Anthropic's API leaves the other two out of its input.
+        let parts =
+            [self.input_tokens, self.cache_read_input_tokens, self.cache_creation_input_tokens];
+        let input = self.input_tokens.map(|_| parts.into_iter().flatten().map(u64::from).sum());
+        let details = self.prompt_tokens_details.or(self.input_tokens_details);
+        let cached = details.and_then(|details| details.cached_tokens);
+        let cached = cached.or(self.cached_tokens).or(self.cache_read_input_tokens);
+        Some((self.prompt_tokens.map(u64::from).or(input)?, cached.map(u64::from)))
+    }
+
+    fn timings(&self) -> Option<TokenUsage> {
+        let cached = self.cache_n.map(u64::from);
+        let prompt = u64::from(self.prompt_n?) + cached.unwrap_or(0);
+        Some(TokenUsage { prompt, cached, output: self.predicted_n?.into() })
+    }
 }
 
-/// More than the event `message_start`.
-const HEAD_BYTES: usize = 1 << 10;
-/// More than the numbers and what follows them, such as the timings of llama.cpp.
-const TAIL_BYTES: usize = 4 << 10;
+const USAGE: &[u8] = b"\"usage\":";
+const TIMINGS: &[u8] = b"\"timings\":";
+/// Several times the longest `usage` of any server.
+const FIELD_MAX_BYTES: usize = 2 << 10;
 /// The longest context of any model.
 const TOKENS_MAX: u64 = 10_000_000;
 
@@ -111,6 +154,12 @@ mod tests {
             ),
             ("", r#"{"usage":{"prompt_tokens":5,"cached_tokens":9000}}"#, Some((5, Some(5), 0))),
             ("", "data: [DONE]", None),
+            // SGLang's order, with a tool that has a parameter of this name.
+            (
+                r#"{"usage":{"input_tokens":100,"output_tokens":7},"tools":[{"usage":{"type":"string"}}]"#,
+                r#"{"usage":"#,
+                Some((100, None, 7)),
+            ),
         ] {
             let answer = format!("{begins}{text}{ends}");
             for piece_bytes in [1, 7, 5_000, answer.len()] {
@@ -118,7 +167,7 @@ mod tests {
                 answer.as_bytes().chunks(piece_bytes).for_each(|piece| reader.read(piece));
                 let found = reader.usage().map(|usage| (usage.prompt, usage.cached, usage.output));
                 assert_eq!(found, wanted, "{ends} in pieces of {piece_bytes}");
-                assert!(reader.kept.len() <= HEAD_BYTES + 2 * TAIL_BYTES);
+                assert!(reader.unread.len() <= FIELD_MAX_BYTES);
             }
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use http::header::{self, HeaderMap, HeaderValue};
+use mandoline::http::key::KeyFrom;
 use mandoline_http1::encode::percent_encode;
 use mlua::{FromLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
@@ -18,8 +19,8 @@ use crate::script::objects::{final_status, header_value};
 pub(crate) enum Action {
     /// Ends the script, and answers the request.
     Answer(Box<ReadyAnswer>),
-    /// Reads the request's body.
-    Body,
+    /// Reads the request's body, and returns all of it or the part that a recipe finds.
+    Body(Option<KeyFrom>),
     /// Adds to a number that all workers share, and returns it.
     Count { name: Vec<u8>, by: u64, window: Duration },
     /// Asks a lookup of the configuration.
@@ -54,7 +55,11 @@ impl Action {
                     unpack(lua, arguments, "redirect(url, status)")?;
                 redirect(&to.as_bytes(), status.unwrap_or(302))
             }
-            "body" => Ok(Self::Body),
+            "body" => {
+                let part: Option<String> = unpack(lua, arguments, "body(part)")?;
+                let part = part.map(|part| part.parse()).transpose();
+                part.map(Self::Body).map_err(|error| format!("body: {error}"))
+            }
             "count" => {
                 let (name, window, by): (LuaString, Option<f64>, Option<u64>) =
                     unpack(lua, arguments, "count(name, seconds, by)")?;

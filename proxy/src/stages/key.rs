@@ -45,6 +45,8 @@ pub(crate) async fn key<E: Effects>(
         true => Some(Box::pin(read_body(request, &request.head.headers, route.is_llm)).await?),
         false => None,
     };
+    // A body in chunks may turn out to be empty.
+    let body = body.filter(|body| !route.is_llm || !body.content.is_empty());
     // The key may have been elsewhere.
     let fault = body.as_ref().and_then(|body| body.fault.as_ref()).map(ToString::to_string);
     let refusal = |miss: KeyError| {
@@ -116,11 +118,11 @@ fn found<E: Effects>(
     translated: Option<Translated>,
 ) -> Keyed {
     request.exchange.explain(|draft| draft.key(key));
-    if let Some(IncomingRequest { worker, setup, body, exchange, .. }) = E::real(request) {
+    if let Some(IncomingRequest { worker, setup, head, body, exchange, .. }) = E::real(request) {
         if route.is_llm {
             body.keep_up_to(setup.config.limits.llm_body_bytes, &worker.replay_budget);
             let servers = job.llm(&setup.config, &worker.counters);
-            exchange.llm = Some(Box::new(LlmRequest::new(servers, key, body.length())));
+            exchange.llm = Some(Box::new(LlmRequest::new(servers, head, key, body.length())));
         }
         exchange.set_key(key, job, upgrade.is_some());
     }

@@ -5,7 +5,7 @@ pub(crate) mod taken_limits;
 pub(crate) mod observe;
 pub(crate) mod tunnel;
 pub(crate) mod session_cookie;
-pub(crate) mod compression;
+pub mod compression;
 pub mod explanation_draft;
 pub(crate) mod incoming_request;
 pub(crate) mod identify;

@@ -65,7 +65,8 @@ fn model_server(
     }
     let assignment = owners.clerk.assignment()?;
     let region = assignment.tasks.get(&owner.session())?.info.labels.get(REGION);
-    let choice = llm.choose(|task| task.info.labels.get(REGION) == region)?;
+    let choice =
+        llm.choose(setup.config.llm_alone, |task| task.info.labels.get(REGION) == region)?;
     Some(owners.redirect(owner, &choice, &worker.pool))
 }
 

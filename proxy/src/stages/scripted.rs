@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Response, StatusCode};
+use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_hash::{KEY_MAX_BYTES, SliceKey};
 use mandoline_lua::error::ScriptError;
 use mlua::{MultiValue, Value};
@@ -140,6 +141,7 @@ struct Call<'a, E> {
     run: ScriptRun,
     /// The body that the script has asked for. Its memory counts until the script ends.
     body: Option<KeyBody>,
+    is_llm: bool,
 }
 
 impl<'a, E: Effects> Call<'a, E> {
@@ -162,7 +164,7 @@ impl<'a, E: Effects> Call<'a, E> {
             body: None,
         };
         run.lent().request.replace(Some(lent));
-        Ok(Self { request, script, run, body: None })
+        Ok(Self { request, script, run, body: None, is_llm: admitted.route.is_llm })
     }
 
     /// Runs the function to its end. Most do not ask for anything, and those need no memory for waiting.
@@ -189,15 +191,29 @@ impl<'a, E: Effects> Call<'a, E> {
         }
     }
 
+    /// Returns a part of the body. The body stays out of the script's memory, so it may be long.
+    async fn find_in_body(&self, part: &KeyFrom) -> Result<ActionResult, ProxyError> {
+        let lent = take_request(&self.run);
+        let (host, client) = (lent.host.as_str(), Some(lent.client));
+        let asked = KeyInput { head: &lent.head, host, client, body: None };
+        let found = match read_body(self.request, &lent.head.headers, self.is_llm).await {
+            Ok(body) => Ok(body.search(part, asked, KeyFrom::bytes_in).await),
+            Err(error) => Err(error),
+        };
+        self.run.lent().request.replace(Some(lent));
+        Ok(found?.map_or(ActionResult::Nothing, ActionResult::Text))
+    }
+
     async fn carry_out(&mut self, action: Action) -> Result<ActionResult, ProxyError> {
         let worker = Rc::clone(&self.request.worker);
         let draft = self.request.exchange.explanation();
         Ok(match action {
             Action::Answer(answer) => return Err(ProxyError::Scripted(answer)),
-            Action::Body if draft.is_some_and(|draft| draft.body.is_none()) => {
+            Action::Body(_) if draft.is_some_and(|draft| draft.body.is_none()) => {
                 ActionResult::Failed("body: this request has no body here".to_owned())
             }
-            Action::Body => {
+            Action::Body(Some(part)) => self.find_in_body(&part).await?,
+            Action::Body(None) => {
                 let mut lent = take_request(&self.run);
                 let body = read_body(self.request, &lent.head.headers, false).await;
                 lent.body = body.as_ref().ok().map(|body| body.content.clone());

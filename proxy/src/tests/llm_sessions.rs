@@ -10,6 +10,7 @@ use super::clock::{Clock, LIMIT};
 use super::harness::{
     Backend, Owners, Setup, Stage, Wire, debug, key_at, status, text, until, within,
 };
+use crate::llm::server_load::MetricsPage;
 
 const CHAT: &str = r#""messages": [{"role": "user", "content": "hi"}]"#;
 
@@ -86,6 +87,7 @@ async fn the_session_is_found_where_clients_put_it() {
         ("", r#", "prompt_cache_key": null, "conversation": "s1""#),
         ("", r#", "metadata": {"user_id": "s1"}"#),
         ("", r#", "metadata": {}, "session_id": "s1""#),
+        ("", r#", "metadata": [], "session_id": "s1""#),
     ] {
         assert_eq!(key(lines, fields).await, wanted, "{lines} {fields}");
     }
@@ -94,13 +96,18 @@ async fn the_session_is_found_where_clients_put_it() {
 }
 
 #[tokio::test]
-async fn a_bad_body_gets_an_error_and_a_request_without_a_prompt_passes() {
+async fn a_body_without_a_session_reaches_a_server_which_judges_it() {
     let server = model("a").await;
     let stage = stage(Owners::all(server.address).await, |_| {});
+    let no_chunks =
+        post("", "").replace("content-length: 0", "transfer-encoding: chunked") + "0\r\n\r\n";
     for (request, status, says) in [
-        (post("", r#"{"messages": [{"role": "#), 400, "cannot be read"),
-        (post("", r#"{"session_id": "a", "session_id": "b"}"#), 400, "more than one key"),
-        (post("", r#"{"prompt_cache_key": ["a"]}"#), 400, "cannot be read"),
+        (post("", r#"{"messages": [{"role": "#), 200, "a got 23"),
+        (post("", r#"{"session_id": "a", "session_id": "b"}"#), 200, "a got"),
+        (post("", r#"{"prompt_cache_key": ["a"], "top_p": NaN}"#), 200, "a got"),
+        (post("content-type: audio/wav\r\n", "RIFF"), 200, "a got 4"),
+        (post("content-encoding: gzip\r\n", "damaged"), 200, "a got 7"),
+        (no_chunks, 200, "a got 0"),
         (post("x-session-id: a\r\nx-session-id: b\r\n", "{}"), 400, "more than one key"),
         (post("x-session-id: a\r\n", "no JSON"), 200, "a got 7"),
         (post("content-type: multipart/form-data; boundary=x\r\n", "--x--"), 200, "a got 5"),
@@ -117,8 +124,8 @@ async fn a_bad_body_gets_an_error_and_a_request_without_a_prompt_passes() {
             "{request}: {answer}"
         );
     }
-    until("the refusals are counted", || stage.stats().refused == 4).await;
-    until("the estimates are counted", || stage.stats().llm_requests_without_usage == 4).await;
+    until("the refusals are counted", || stage.stats().refused == 1).await;
+    until("the estimates are counted", || stage.stats().llm_requests_without_usage == 10).await;
 }
 
 #[tokio::test]
@@ -217,15 +224,18 @@ async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_sta
     let (queued, queue) = ask("/v1/chat/completions").await;
     let (created, mut preamble) = ask("/v1/responses").await;
     preamble.send("19\r\nevent: response.created\n\n\r\n").await;
+    let (commented, mut comment) = ask("/v1/messages").await;
+    comment.send("3\r\n:\n\n\r\n").await;
     let (upload, stored) = ask("/v1/files").await;
     clock.advance(2 * LIMIT).await;
     stream.send("5\r\nfirst\r\n").await;
     streaming.read_to("first").await;
-    drop((queue, preamble, stored));
+    drop((queue, preamble, comment, stored));
     stage.owners.give(2, &[(0, 2, next.address)]).await;
 
     assert!(queued.rest().await.ends_with("next got 400003"));
     assert!(created.rest().await.ends_with("next got 400003"));
+    assert!(commented.rest().await.ends_with("next got 400003"), "a comment is no token");
     assert!(!upload.rest().await.contains("next"), "only a question to a model is repeated");
     stream.send("4\r\nlast\r\n0\r\n\r\n").await;
     assert!(streaming.rest().await.ends_with("last\r\n0\r\n\r\n"));
@@ -256,6 +266,68 @@ async fn a_long_queue_in_tokens_sends_a_session_to_another_server() {
 }
 
 #[tokio::test]
+async fn a_server_whose_answers_fail_gets_no_sessions_of_others_and_no_requests_without_one() {
+    for code in [500, 429, 404] {
+        let (owner, mut waiting) = queueing().await;
+        let failing = Backend::serve(move |_| async move { status(code, &[]) }).await;
+        let owners = Owners::none();
+        owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, failing.address)]).await;
+        let stage = stage(owners, |_| {});
+        let short = post("x-session-id: short\r\n", "END");
+        let long = post("x-session-id: long\r\n", &("x".repeat(400_000) + "END"));
+        let mut queue = Vec::new();
+        for request in [&long, &short, &post("", "END")] {
+            let mut client = stage.connect().await;
+            client.send(request).await;
+            queue.push((client, within("the owner gets the request", waiting.recv()).await));
+            if queue.len() == 1 {
+                assert!(stage.talk(&short).await.starts_with(&format!("HTTP/1.1 {code} ")));
+            }
+        }
+        assert_eq!(stage.stats().spilled, 1, "{code}");
+    }
+}
+
+#[tokio::test]
+async fn turns_of_the_responses_api_wait_for_their_owner_and_requests_without_a_session_do_not() {
+    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let owners = Owners::none();
+    owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
+    let stage = stage(owners, |_| {});
+    let mut queue = Vec::new();
+    for (path, bytes) in [
+        ("/v1/chat/completions", 400_000),
+        ("/v1/responses", 0),
+        ("/v1/responses/resp_1/cancel", 0),
+        ("/v1/conversations", 0),
+    ] {
+        let mut client = stage.connect().await;
+        client
+            .send(head(path, "x-session-id: a\r\n", bytes + 3) + &"x".repeat(bytes) + "END")
+            .await;
+        queue.push((client, within("the owner gets the request", waiting.recv()).await));
+    }
+    assert!(stage.talk(&post("", r#"{"text_1": "a"}"#)).await.contains("other got"));
+}
+
+#[tokio::test]
+async fn the_json_page_of_tensorrt_llm_is_read_only_once() {
+    let (sender, mut asked) = mpsc::unbounded_channel();
+    let server = Backend::serve(move |request: Request<Incoming>| {
+        let path = request.uri().path().to_owned();
+        sender.send(path.clone()).unwrap();
+        async move { text(if path == "/metrics" { "[]" } else { "trtllm_num_requests_waiting 3" }) }
+    });
+    let (server, mut page) = (server.await, MetricsPage::default());
+    for _ in 0..2 {
+        let load = page.read(&server.address.to_string().parse().unwrap(), None).await;
+        assert_eq!(load.unwrap().waiting, Some(3));
+    }
+    let asked = Vec::from_iter(std::iter::from_fn(|| asked.try_recv().ok()));
+    assert_eq!(asked, ["/metrics", "/prometheus/metrics", "/prometheus/metrics"]);
+}
+
+#[tokio::test]
 async fn a_prompt_is_no_load_until_it_has_arrived() {
     let ((owner, mut waiting), other) = (queueing().await, model("other").await);
     let owners = Owners::none();
@@ -274,9 +346,9 @@ async fn a_prompt_is_no_load_until_it_has_arrived() {
 async fn the_reports_of_a_server_count_unless_they_are_absurd() {
     for (page, header, is_avoided) in [
         ("vllm:num_requests_waiting 300\nvllm:num_requests_running 9", "", true),
-        ("", "TEXT named_metrics.kv_cache_usage_perc=0.99", true),
+        ("", "TEXT named_metrics.num_requests_waiting=90000", true),
         ("vllm:num_requests_waiting 1e300\nvllm:num_requests_running 9", "", false),
-        ("vllm:num_requests_waiting 0", "TEXT named_metrics.kv_cache_usage_perc=99", false),
+        ("vllm:num_requests_waiting 0", "TEXT named_metrics.num_requests_waiting=-1", false),
     ] {
         let owner = Backend::serve(move |request: Request<Incoming>| async move {
             match request.uri().path() {
@@ -289,7 +361,7 @@ async fn the_reports_of_a_server_count_unless_they_are_absurd() {
         let (owner, other, owners) = (owner.await, other.await, Owners::none());
         owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
         let stage = stage(owners, |_| {});
-        let ask = async || stage.talk(&post("x-session-id: a\r\n", "{}")).await;
+        let ask = async || stage.talk(&post("x-session-id: a\r\n", &"x".repeat(400))).await;
         within("the report is read", async {
             while stage.stats().spilled == 0
                 && (is_avoided || stage.stats().llm_bad_load_reports == 0)

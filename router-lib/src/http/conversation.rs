@@ -12,13 +12,30 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 
 /// Returns the hash of the beginning of the prompt in a request's body.
 pub(crate) fn beginning(json: &[u8]) -> Result<SliceKey, KeyError> {
+    parse(json).or_else(|_| parse(&without_surrogates(json))).unwrap_or_else(|_| {
+        match serde_json::from_slice::<IgnoredAny>(json) {
+            // The JSON has another shape. Its server decides about it.
+            Ok(_) => Err(KeyError::NoKey),
+            Err(_) => Err(KeyError::Unreadable),
+        }
+    })
+}
+
+fn parse(json: &[u8]) -> serde_json::Result<Result<SliceKey, KeyError>> {
     let mut reader = serde_json::Deserializer::from_slice(json);
-    match reader.deserialize_map(RequestVisitor).and_then(|found| reader.end().map(|()| found)) {
-        Ok(found) => found,
-        // Valid JSON can have a text that is no Unicode, such as half of an emoji. Its server decides about it.
-        Err(_) if serde_json::from_slice::<IgnoredAny>(json).is_ok() => Err(KeyError::NoKey),
-        Err(_) => Err(KeyError::Unreadable),
+    let found = reader.deserialize_map(RequestVisitor)?;
+    reader.end().map(|()| found)
+}
+
+/// Turns each `\ud..` into `\u0..`. Valid JSON can have half of an emoji, which is no Unicode, but the same in all turns.
+fn without_surrogates(json: &[u8]) -> Vec<u8> {
+    let mut copy = json.to_vec();
+    for (start, escape) in json.windows(3).enumerate() {
+        if escape.eq_ignore_ascii_case(br"\ud") {
+            copy[start + 2] = b'0';
+        }
     }
+    copy
 }
 
 /// Reads the object of a request.
@@ -114,6 +131,10 @@ impl<'de> Visitor<'de> for &mut Digest {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        let text = match text.starts_with(BILLING_LINE) {
+            true => text.split_once('\n').map_or("", |(_, rest)| rest),
+            false => text,
+        };
         self.add(text.as_bytes());
         Ok(())
     }
@@ -158,6 +179,8 @@ const PROMPT_FIELDS: [(&str, usize); 8] = [
     ("input_ids", 4 << 10),
     ("query", 4 << 10),
 ];
+/// Some clients begin the system prompt with this line, and change it with each turn.
+const BILLING_LINE: &str = "x-anthropic-billing-header:";
 /// The others count only without these, since `text` is a setting in the Responses API.
 const USUAL_FIELDS: usize = 5;
 
@@ -175,7 +198,7 @@ mod tests {
                 r#"{{"messages": [{{"role": "user", "content": [{{"text": "look"}}, {part}]}}]}}"#
             )
         };
-        let conversations: [&[&str]; 10] = [
+        let conversations: [&[&str]; 13] = [
             &[
                 r#"{"messages": [{"role": "system", "content": "s"}, {"role": "user", "content": "hi"}]}"#,
                 r#"{"messages": [{"role": "system", "content": "s"}, {"content": "hi", "role": "user"},
@@ -198,6 +221,15 @@ mod tests {
             &[&tokens(1), &tokens(2)],
             &[r#"{"prompt": [7, 8]}"#, r#"{"input_ids": [7, 8]}"#],
             &[r#"{"text": "hey"}"#, r#"{"input": "hey", "text": {"verbosity": "low"}}"#],
+            &[
+                r#"{"system": [{"text": "x-anthropic-billing-header: cch=1;"}, {"text": "v"}]}"#,
+                r#"{"system": "x-anthropic-billing-header: cch=2;\nv"}"#,
+            ],
+            &[
+                r#"{"system": "cut \ud83d", "input": "a"}"#,
+                r#"{"system": "cut \uD83D", "input": "a"}"#,
+            ],
+            &[r#"{"system": "cut \ud83d", "input": "b"}"#],
             &[&image("AAAA")],
             &[&image("AAAB")],
         ];
@@ -218,7 +250,6 @@ mod tests {
         for (json, error) in [
             (r#"{"model": "m"}"#, KeyError::NoKey),
             (r#"{"messages": [], "prompt": null}"#, KeyError::NoKey),
-            (r#"{"input": "half of an emoji: \ud83d"}"#, KeyError::NoKey),
             (&deep, KeyError::NoKey),
             (r#"{"input": "a", "input": "b"}"#, KeyError::Twice),
             (r#"{"messages": [{"role": "user", "content": "hi"}"#, KeyError::Unreadable),

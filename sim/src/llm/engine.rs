@@ -46,8 +46,6 @@ pub(super) struct Engine<'a> {
     prefill: Option<(Time, Running<'a>)>,
     /// The requests in decoding, by their end and their index.
     decoding: BTreeMap<(Time, usize), Running<'a>>,
-    /// The prompts of the requests in prefill or decoding.
-    running_tokens: u64,
     /// The tokens of all prompts so far that were not in the cache.
     pub(super) computed_tokens: u64,
 }
@@ -65,7 +63,6 @@ impl<'a> Engine<'a> {
             queue: VecDeque::new(),
             prefill: None,
             decoding: BTreeMap::new(),
-            running_tokens: 0,
             computed_tokens: 0,
         }
     }
@@ -83,7 +80,6 @@ impl<'a> Engine<'a> {
         let first_token = self.prefill.as_ref().map_or(until, |(at, _)| until.min(*at));
         if let Some(first) = self.decoding.first_entry().filter(|it| it.key().0 <= first_token) {
             let Running { call, usage } = first.remove();
-            self.running_tokens -= usage.prompt;
             return Some(EngineEvent::End(call, usage));
         }
         let (now, running) = self.prefill.take_if(|(at, _)| *at <= until)?;
@@ -96,11 +92,9 @@ impl<'a> Engine<'a> {
 
     /// Returns the figures of the server's metrics page.
     pub(super) fn load(&self) -> ServerLoad {
-        let cache_used = self.running_tokens as f64 / self.model.cache_tokens.max(1) as f64;
         ServerLoad {
             waiting: Some(self.queue.len() as u64),
             running: Some(self.decoding.len() as u64 + u64::from(self.prefill.is_some())),
-            cache_used: Some(cache_used.min(1.0)),
             cache_tokens: Some(self.model.cache_tokens),
         }
     }
@@ -110,7 +104,6 @@ impl<'a> Engine<'a> {
         let (prompt, output) = (call.request.prompt_tokens, call.request.output_tokens);
         let cached = self.cache.cached_tokens(call.request);
         self.cache.fill(call.request);
-        self.running_tokens += prompt;
         self.computed_tokens += prompt - cached;
         let seconds = (prompt - cached) as f64 / self.model.prefill_rate as f64;
         let usage = TokenUsage { prompt, cached: Some(cached), output };

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::llm_router::{LlmCall, LlmRouter, Prompt, ServerLoad, TokenUsage};
+use mandoline_core::llm_router::{Affinity, LlmCall, LlmRouter, Prompt, ServerLoad, TokenUsage};
 use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
@@ -47,8 +47,9 @@ impl Routing for MandolineRouting {
     fn send(&mut self, call: Call<'_>) -> usize {
         let (router, assignment) =
             (&mut self.routers[call.router], self.assigner.planner.assignment());
-        let prompt = Prompt { key: call.key, tokens: call.request.prompt_tokens };
-        let choice = router.choose(call.request.at, assignment, prompt, |_| true);
+        let prompt =
+            Prompt { key: call.key, tokens: call.request.prompt_tokens, affinity: Affinity::Cache };
+        let choice = router.choose(call.request.at, assignment, prompt, None, |_| true);
         let choice = choice.expect("all servers are serving");
         self.sent += 1;
         self.spilled += u64::from(choice.is_spilled);
@@ -63,7 +64,7 @@ impl Routing for MandolineRouting {
 
     fn end(&mut self, call: Call<'_>, _: usize, usage: TokenUsage) {
         let begun = self.calls.remove(&call.index).expect("the call is in flight");
-        self.routers[call.router].end(begun, Some(usage));
+        self.routers[call.router].end(begun);
         self.assigner.costs.push((call.key, (usage.cost() * 1_000.0).round() as u64));
     }
 

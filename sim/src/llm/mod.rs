@@ -9,3 +9,5 @@ mod routing;
 mod cache_aware;
 mod mandoline;
 pub mod experiment;
+#[cfg(test)]
+mod tests;

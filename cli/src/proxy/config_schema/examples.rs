@@ -21,7 +21,7 @@ pub(super) const GOOD: &[&str] = &[
     "{documents: {cache: documents}, routes: [{job: kv, script: 'document:carts.lua'}]}",
     "{response_cache: {memory: 1GiB, response_bytes: 1MiB}, routes: [{job: kv, cache: true}]}",
     "{routes: [{job: kv, control_headers: true}]}",
-    "{routes: [{job: chat, key: llm-session, llm: true}], limits: {llm_body_bytes: 8MiB}}",
+    "{routes: [{job: chat, key: llm-session, llm: true}], llm_alone: true, limits: {llm_body_bytes: 8MiB}}",
     "{max_staleness: 1m, workers: 2, hold_wait: 5s, hold_requests: 10, hold_bytes: 1MiB}",
     "{limits: {replay_bytes: 0}}",
     "{limits: {replay_bytes: '0'}}",

@@ -6,13 +6,16 @@ use http::header::{CONTENT_ENCODING, HeaderMap};
 
 /// The reason why a body cannot be decompressed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DecodeError {
+pub enum DecodeError {
+    /// The name of a coding that the proxy does not know.
     #[error("its body is encoded with {0:?}: use gzip, deflate, br, zstd or none")]
     UnknownCoding(String),
+    /// The data does not fit its coding.
     #[error(
         "its body cannot be decompressed: it is damaged, or not in the coding of its Content-Encoding"
     )]
     Damaged,
+    /// The limit in bytes that the result is beyond.
     #[error("its body has more than {0} bytes after decompression")]
     TooLong(usize),
 }
@@ -30,7 +33,7 @@ const ZSTD_WINDOW_LOG: u32 = 23;
 const BROTLI_BUFFER_BYTES: usize = 4 << 10;
 
 /// Decompresses a body by its `Content-Encoding`. Returns `None` if it is not compressed.
-pub(crate) fn decode(
+pub fn decode(
     headers: &HeaderMap,
     body: &[u8],
     most: usize,

@@ -1,6 +1,6 @@
 //! Compresses responses for clients that accept it, if the route says so. `decoder` reads compressed requests.
 
-pub(crate) mod decoder;
+pub mod decoder;
 
 use std::io::Write;
 

@@ -22,7 +22,7 @@ use tracing::{debug, warn};
 
 use crate::config::route::RouteOptions;
 use crate::hold::grpc_timeout::client_timeout;
-use crate::llm::request::has_no_token;
+use crate::llm::first_token::has_no_token;
 use crate::messages::interim_relay::InterimRelay;
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;

@@ -316,7 +316,7 @@ impl Checkout {
     }
 
     /// Waits until a response's body has something to read, and leaves it there. In HTTP/1.1 it waits for more of a
-    /// stream while `is_too_little` holds for its bytes. In HTTP/2 the stream's window would not allow that.
+    /// stream while `is_too_little` holds for its data. In HTTP/2 the stream's window would not allow that.
     pub(crate) fn poll_body(
         &mut self,
         context: &mut Context<'_>,
@@ -325,8 +325,9 @@ impl Checkout {
     ) -> Poll<Result<(), ExchangeError>> {
         match (&mut self.sender, body) {
             (Sender::Http1(connection), ResponseBody::Http1(body)) => {
-                let may_wait = |bytes: &[u8]| body.left().is_none() && !bytes.ends_with(LAST_CHUNK);
-                let waits = |bytes: &[u8]| may_wait(bytes) && is_too_little(bytes);
+                let waits = |bytes: &[u8]| {
+                    body.left().is_none() && body.peek(bytes).is_some_and(|it| is_too_little(&it))
+                };
                 connection.poll_readable(context, waits).map_err(ExchangeError::from)
             }
             (_, ResponseBody::Http2(body)) => {
@@ -386,6 +387,3 @@ impl Checkout {
         judge.finish(verdict);
     }
 }
-
-/// The end of a chunked body.
-const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";

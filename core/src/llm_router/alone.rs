@@ -1,0 +1,25 @@
+//! The policy of a router that gets all turns of its sessions.
+//!
+//! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The session then stays with
+//! its server, until the cache there has forgotten it or its slice moves.
+
+use crate::llm_router::queues::{OWNER, Queues};
+
+/// The server that got the last turn of a session, and still has it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CachedAt {
+    pub(super) server: usize,
+    pub(super) tokens: u64,
+}
+
+/// Chooses the server for a prompt of so many tokens.
+pub(super) fn choose(queues: &Queues, cap: f64, tokens: u64, cached: Option<CachedAt>) -> usize {
+    match cached {
+        Some(at) if queues.is_worth_waiting(at.server, cap, at.tokens.min(tokens)) => at.server,
+        None if tokens <= LONG_TOKENS && queues.is_worth_waiting(OWNER, cap, 0) => OWNER,
+        _ => queues.first_short(),
+    }
+}
+
+/// A longer new prompt needs seconds by itself. So it stays with its owner only if the queue there is short.
+const LONG_TOKENS: u64 = 30_000;
