@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use mandoline::Slicelet;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::sockets::CLOSE_ON_MOVE;
-use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_core::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
 use mandoline_input::units::HumanDuration;
@@ -135,8 +135,12 @@ impl HealthArgs {
 }
 
 impl AgentContext {
-    /// Registers a server.
-    pub(crate) fn start(&self, entry: &ServerEntry) -> Result<Arc<Slicelet>, UserError> {
+    /// Registers a server. One that `has_recovered` from failed checks asks for its former slices.
+    pub(crate) fn start(
+        &self,
+        entry: &ServerEntry,
+        has_recovered: bool,
+    ) -> Result<Arc<Slicelet>, UserError> {
         let address = self.advertise.as_ref().unwrap_or(&entry.address);
         let capacity = entry.capacity().unwrap_or_else(|error| {
             warn!(task = %entry.name, error, "Task gets the agent's --capacity");
@@ -159,6 +163,9 @@ impl AgentContext {
                 warn!(task = %entry.name, "Task has too many labels, so it runs as with --on-move keep");
             }
             SocketsOnMove::Close => labels.extend([CLOSE_ON_MOVE]),
+        }
+        if has_recovered && labels.len() + 1 < LABELS_MAX {
+            labels.extend([RECOVERED]);
         }
         for (key, value) in labels {
             builder = builder.label(key, value);

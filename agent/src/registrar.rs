@@ -107,6 +107,7 @@ impl Registrar {
             }
         }
         self.last_health = problem.cloned();
+        let has_recovered = self.was_healthy;
         self.was_healthy |= healthy;
         let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
         self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
@@ -115,7 +116,7 @@ impl Registrar {
                 if self.setup.gate.is_some() {
                     check_server_is_private(&address)?;
                 }
-                self.slicelet = Some(self.setup.start(&self.entry)?);
+                self.slicelet = Some(self.setup.start(&self.entry, has_recovered)?);
                 self.setup.serving().insert(task.clone(), last);
                 info!(%task, %address, "Server is healthy; registering it");
             }

@@ -1,5 +1,5 @@
-//! Remembers the slices of tasks that have left, for jobs with `return_slices`. A task that comes back under its name
-//! gets them again, because their data is still on its disk.
+//! Remembers the slices of tasks that have left. In a job with `return_slices`, a task that comes back under its name gets
+//! them again, because their data is still on its disk. In any job, so does a server that has only failed some health checks.
 //!
 //! A task that stood in for another and then left too remembers the same keys. The task that had them first wins.
 //!
@@ -17,17 +17,20 @@ use crate::name::TaskName;
 use crate::returning_tasks::AGAIN;
 use crate::slice::Slice;
 use crate::state::Job;
-use crate::task::TaskPhase;
+use crate::task::{RECOVERED, Task, TaskPhase};
 use crate::time::Time;
 
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
+/// The same without `return_slices`. By then the other tasks have filled their caches.
+const KEPT_FOR_RECOVERY: Duration = Duration::from_secs(90);
+
 /// The slices that tasks had before they left.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct FormerSlices {
     /// The assignment at the last update.
-    before: Option<Arc<Assignment>>,
+    before: Arc<Assignment>,
     departures: BTreeMap<TaskName, Departure>,
 }
 
@@ -56,18 +59,15 @@ impl Departure {
 impl FormerSlices {
     /// Starts with the current tasks of a job.
     pub(crate) fn new(job: &Job) -> Self {
-        let before = job.spec.return_slices.then(|| Arc::clone(&job.assignment));
-        Self { before, ..Self::default() }
+        Self { before: Arc::clone(&job.assignment), departures: BTreeMap::new() }
     }
 
     /// Follows a change of the job.
     pub(crate) fn sync(&mut self, now: Time, job: &Job) {
-        let Some(before) = self.before.take().filter(|_| job.spec.return_slices) else {
-            *self = Self::new(job);
-            return;
-        };
         let after = &job.assignment;
-        self.departures.retain(|_, departure| now.since(departure.left) < KEPT_FOR);
+        let before = std::mem::replace(&mut self.before, Arc::clone(after));
+        let kept_for = if job.spec.return_slices { KEPT_FOR } else { KEPT_FOR_RECOVERY };
+        self.departures.retain(|_, departure| now.since(departure.left) < kept_for);
         for task in before.serving_tasks() {
             let phase = after.tasks.get(&task.session).map(|task| task.phase);
             if phase == Some(TaskPhase::Serving) {
@@ -75,18 +75,21 @@ impl FormerSlices {
             }
             let last = self.departures.remove(&task.info.name);
             // If it crashes right after its return, one of its keys may be the cause.
-            if phase.is_some() || !last.is_some_and(|last| last.has_just_ended(now)) {
+            let may_return =
+                job.spec.return_slices && !last.is_some_and(|it| it.has_just_ended(now));
+            if phase.is_some() || may_return {
                 let slices = before.of(task.session).map(|(slice, it)| (slice, it.since)).collect();
                 let departure = Departure { left: now, returned: None, slices };
                 self.departures.insert(task.info.name.clone(), departure);
             }
         }
-        for task in after.serving_tasks() {
+        let returns =
+            |task: &Task| job.spec.return_slices || task.info.labels.contains_key(RECOVERED.0);
+        for task in after.serving_tasks().filter(|task| returns(task)) {
             if let Some(departure) = self.departures.get_mut(&task.info.name) {
                 departure.returned.get_or_insert(now);
             }
         }
-        self.before = Some(Arc::clone(after));
     }
 
     /// Returns the slices that tasks have not got back yet. Older claims come first.

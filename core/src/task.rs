@@ -197,6 +197,10 @@ pub struct Task {
     pub lease: Option<Duration>,
 }
 
+/// The label of a task whose server has failed some health checks, and passes them again. It gets its slices back. Assigners
+/// of earlier versions store a label, and ignore it.
+pub const RECOVERED: (&str, &str) = ("mandoline-health", "recovered");
+
 impl Task {
     /// Creates a serving task of an affinity job.
     pub const fn new(session: SessionId, info: TaskInfo) -> Self {

@@ -129,6 +129,31 @@ async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    let (a, b) = (Plain::start("a", ANY).await, Plain::start("b", ANY).await);
+    let tasks = format!("{},{}", a.listed(), b.listed());
+    let _agent = agent(&cluster, &["--tasks", &tasks, "--health", "/livez"]);
+    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    let assigner = cluster.addresses()[0].to_string().parse().unwrap();
+    let keys_of_a = || {
+        let is_of_a = |key: &u32| {
+            let target = format!("/api/v1/jobs/kv/owner?key={key}");
+            let answer = crate::harness::ask(assigner, "GET", &target, "").unwrap();
+            answer.head.lines().any(|line| line == "mandoline-task: a")
+        };
+        Vec::from_iter((0..60).filter(is_of_a))
+    };
+    until("both to have keys", || Some(keys_of_a()).filter(|it| (1..60).contains(&it.len())));
+    let before = keys_of_a();
+    a.well.store(false, Ordering::Relaxed);
+    until("the keys to leave", || keys_of_a().is_empty().then_some(()));
+    a.well.store(true, Ordering::Relaxed);
+    until("the same keys to return", || (keys_of_a() == before).then_some(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_agent_may_hang_or_die() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();

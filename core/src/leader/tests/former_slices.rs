@@ -3,6 +3,7 @@
 use super::*;
 use crate::feature::Feature;
 use crate::spec::ReplicaBounds;
+use crate::task::RECOVERED;
 
 /// Returns a job of four tasks under load, and their sessions.
 fn job(return_slices: bool) -> (Scene, [SessionId; 4]) {
@@ -51,6 +52,21 @@ fn after_a_rolling_restart_each_task_has_its_keys_only_if_the_job_asks() {
         }
         scene.pass(120, &[], even);
         assert_eq!(owners(&scene) == before, asks, "{reason:?}");
+    }
+}
+
+#[test]
+fn a_server_that_has_just_recovered_gets_its_keys_in_any_job() {
+    for (away, gets_them) in [(0, true), (120, false)] {
+        let (mut scene, [first, ..]) = job(false);
+        let before = owners(&scene);
+        scene.stop(first, EndReason::Left);
+        scene.pass(away, &[], even);
+        let mut info = TaskInfo::new("t1".parse().unwrap(), 7, "h:1".parse().unwrap());
+        info.labels.insert(RECOVERED.0.to_owned(), RECOVERED.1.to_owned());
+        scene.join(info);
+        scene.pass(120, &[], even);
+        assert_eq!(owners(&scene) == before, gets_them, "after {away} s");
     }
 }
 
