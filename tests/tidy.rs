@@ -408,12 +408,12 @@ fn no_test_file_is_forgotten() {
 
 #[test]
 fn every_decision_is_listed() {
-    let list = read(&root().join("docs/adr/README.md"));
-    let missing = files(&root().join("docs/adr"), ".md").into_iter().filter_map(|path| {
+    let list = read(&root().join("docs/internals/adr/README.md"));
+    let missing = files(&root().join("docs/internals/adr"), ".md").into_iter().filter_map(|path| {
         let file = path.file_name()?.to_string_lossy().into_owned();
         (file != "README.md" && !list.contains(&file)).then_some(file)
     });
-    report("docs/adr/README.md lists every ADR", &missing.collect::<Vec<_>>());
+    report("docs/internals/adr/README.md lists every ADR", &missing.collect::<Vec<_>>());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-// The JSON of a watch's events. docs/protocol.md, section 7, describes it.
+// The JSON of a watch's events. docs/internals/protocol.md, section 7, describes it.
 
 package mandoline
 

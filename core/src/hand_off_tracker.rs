@@ -2,7 +2,7 @@
 //!
 //! The cluster state has the hand-offs and their phases. This tracker adds soft state: the deadline of each phase, and
 //! the messages from tasks. A new leader starts each deadline anew, and tasks repeat their messages to it
-//! (`docs/protocol.md`, section 3).
+//! (`docs/internals/protocol.md`, section 3).
 //!
 //! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the next command, so
 //! that a leaving task with a thousand slices does not cause a thousand generations. For the same reason, the hand-offs

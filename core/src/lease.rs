@@ -1,7 +1,7 @@
 //! The lease of an exclusive task, from both ends: the task that holds it and the leader that grants it.
 //!
 //! The guarantee: no two tasks believe at the same time that they own the same key. [`LeaseHolder`] is the task's end,
-//! [`LeaseTable`] the leader's. The argument follows `docs/protocol.md`, section 2:
+//! [`LeaseTable`] the leader's. The argument follows `docs/internals/protocol.md`, section 2:
 //!
 //! * The holder counts from when it *sent* a renewal, and subtracts a margin. The table counts from when the renewal
 //!   *arrived*, and adds the margin. As long as both clocks run true within the margin, the holder stops before the

@@ -248,7 +248,7 @@ impl JobSpec {
             name,
             // The planner's own minimum. In a narrower band, counting noise alone would move slices.
             band: Band::Adaptive(Ratio::percent(2)),
-            // No limit: after doubling, a job is even again after one round (docs/adr/0010).
+            // No limit: after doubling, a job is even again after one round (docs/internals/adr/0010).
             churn_budget: Ratio::percent(100),
             fill_rate: Ratio::percent(100),
             max_load_hint: None,

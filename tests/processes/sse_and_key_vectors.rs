@@ -79,7 +79,7 @@ impl Events {
     }
 }
 
-/// A client's state by `docs/protocol.md`, section 7.
+/// A client's state by `docs/internals/protocol.md`, section 7.
 #[derive(Default)]
 struct Known {
     generation: String,

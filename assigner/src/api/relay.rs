@@ -1,7 +1,7 @@
 //! Relays the calls of tasks and callers that cannot reach the leader.
 //!
 //! The relay passes messages on in order. It never answers, repeats or merges one, so for a lease it is only a part of the
-//! network (`docs/protocol.md`). It names the caller that it has verified, and the leader checks the rights.
+//! network (`docs/internals/protocol.md`). It names the caller that it has verified, and the leader checks the rights.
 
 use std::future::pending;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! disk.
 //!
 //! [`Consensus`] is the interface for the rest of the assigner. Only this folder names openraft. So another
-//! implementation could replace it without a change elsewhere (`docs/adr/0008-openraft-0.10.md`).
+//! implementation could replace it without a change elsewhere (`docs/internals/adr/0008-openraft-0.10.md`).
 //!
 //! Read downward. `types` and `wire` define the log, and `record` its form on disk. `disk`, `disk_writer` and `log`
 //! store it, and `state_machine` applies it. `peer`, `network` and `peer_service` connect the nodes. `runner` runs

@@ -1,4 +1,4 @@
-"""Tests the client of docs/protocol.md, section 7. It uses only the standard library and the hash."""
+"""Tests the client of docs/internals/protocol.md, section 7. It uses only the standard library and the hash."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 //! A watch over plain HTTP, for languages without gRPC: server-sent events with JSON data. Assigner nodes, distributors
 //! and proxies all serve it.
 //!
-//! `docs/protocol.md` describes the client's side. The updates are those of the hub: everything once, then deltas; a
+//! `docs/internals/protocol.md` describes the client's side. The updates are those of the hub: everything once, then deltas; a
 //! slow reader skips outdated ones. There is no queue. An event is written as fast as the connection takes it, a large
 //! one in pieces. All watchers share the text of an event.
 

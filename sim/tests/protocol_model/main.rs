@@ -1,4 +1,4 @@
-//! A model of the lease and hand-off protocol in `docs/protocol.md`. The checker visits every reachable state.
+//! A model of the lease and hand-off protocol in `docs/internals/protocol.md`. The checker visits every reachable state.
 //!
 //! There are two leaders in turn, two processes and one slice. Messages may be lost, late or out of order, and doubled
 //! where that can matter. Clocks go up to a fifth wrong in either direction, with margins to match. So a lease of 2 or

@@ -1,7 +1,7 @@
 //! The rules of the protocol. The model can leave out each one, and must fail then: otherwise its success would prove
 //! nothing.
 
-/// A rule of `docs/protocol.md`.
+/// A rule of `docs/internals/protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// The holder counts a little less than the lease, the leader a little more (2.2, 2.5).

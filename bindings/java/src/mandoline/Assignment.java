@@ -1,4 +1,4 @@
-// An immutable assignment, read from the events of docs/protocol.md. Invalid ones throw IllegalArgumentException.
+// An immutable assignment, read from the events of docs/internals/protocol.md. Invalid ones throw IllegalArgumentException.
 package mandoline;
 
 import java.util.Collection;

@@ -1,4 +1,4 @@
-// Follows a job's assignment on a thread of its own, by sections 6 and 7 of docs/protocol.md.
+// Follows a job's assignment on a thread of its own, by sections 6 and 7 of docs/internals/protocol.md.
 package mandoline;
 
 import static java.lang.System.Logger.Level.DEBUG;

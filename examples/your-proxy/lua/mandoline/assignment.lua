@@ -1,4 +1,4 @@
--- An assignment: which tasks serve which slice keys (docs/protocol.md, sections 6 and 7).
+-- An assignment: which tasks serve which slice keys (docs/internals/protocol.md, sections 6 and 7).
 --
 -- Slice keys stay texts of sixteen hex digits. These sort like the numbers, and LuaJIT and Lua 5.3 share no 64-bit type.
 -- Slices leave no gap, so a slice needs only its first key. An assignment never changes: an event makes a new one.
