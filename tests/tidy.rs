@@ -9,64 +9,65 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each other.
-const EDGES: [(&str, &[&str]); 22] = [
+const EDGES: &[(&str, &[&str])] = &[
     ("core", &[]),
+    ("proto", &["core"]),
+    ("input", &["core"]),
+    ("distributor", &["core", "proto"]),
+    ("assigner", &["core", "proto", "distributor"]),
+    ("router-lib", &["core", "proto", "distributor"]),
+    ("sim", &["core"]),
+    ("examples", &["router-lib"]),
     ("proxy/http1", &[]),
     ("proxy/http2", &["proxy/http1"]),
     ("proxy/lua", &[]),
     ("proxy/identity", &[]),
     ("proxy/http-cache", &[]),
     ("proxy/shield", &[]),
-    ("proto", &["core"]),
-    ("proto/input", &["core"]),
-    ("distributor", &["core", "proto"]),
-    ("assigner", &["core", "proto", "distributor"]),
-    ("router-lib", &["core", "proto", "distributor"]),
     (
         "proxy",
         &[
+            "core",
+            "proto",
+            "input",
+            "distributor",
+            "router-lib",
             "proxy/http1",
             "proxy/http2",
             "proxy/lua",
             "proxy/identity",
             "proxy/http-cache",
             "proxy/shield",
-            "core",
-            "proto",
-            "proto/input",
-            "distributor",
-            "router-lib",
         ],
     ),
-    ("sim", &["core"]),
-    ("cli/name-service", &[]),
-    ("cli/terminal", &["core", "proto", "proto/input", "distributor"]),
+    ("terminal", &["core", "proto", "input", "distributor"]),
     (
         "agent",
         &[
             "core",
             "proto",
-            "proto/input",
+            "input",
             "distributor",
             "router-lib",
-            "proxy",
             "proxy/shield",
-            "cli/terminal",
+            "proxy",
+            "terminal",
         ],
     ),
-    ("lab/lookups", &["core", "router-lib", "cli/terminal"]),
+    ("cli/name-service", &[]),
+    ("lab/lookups", &["core", "router-lib", "terminal"]),
     (
         "lab",
         &[
             "core",
             "proto",
-            "proto/input",
+            "input",
             "distributor",
             "assigner",
             "router-lib",
-            "proxy",
             "sim",
-            "cli/terminal",
+            "proxy",
+            "terminal",
             "lab/lookups",
         ],
     ),
@@ -75,33 +76,32 @@ const EDGES: [(&str, &[&str]); 22] = [
         &[
             "core",
             "proto",
-            "proto/input",
+            "input",
             "distributor",
             "assigner",
             "router-lib",
-            "proxy",
             "sim",
-            "cli/terminal",
-            "cli/name-service",
-            "agent",
-            "lab",
             "proxy/identity",
             "proxy/shield",
+            "proxy",
+            "terminal",
+            "agent",
+            "cli/name-service",
+            "lab",
         ],
     ),
-    ("examples", &["router-lib"]),
     (
         "fuzz",
         &[
             "core",
-            "proto/input",
+            "input",
             "distributor",
             "router-lib",
-            "proxy",
+            "sim",
             "proxy/http1",
             "proxy/http2",
             "proxy/lua",
-            "sim",
+            "proxy",
         ],
     ),
 ];
@@ -164,7 +164,7 @@ fn crates_use_only_what_stands_left_of_them() {
         .map(|(folder, _)| (package(&read(&root().join(folder).join("Cargo.toml"))), *folder))
         .collect();
     let mut broken = Vec::new();
-    for (folder, allowed) in EDGES {
+    for &(folder, allowed) in EDGES {
         let manifest = read(&root().join(folder).join("Cargo.toml"));
         for line in manifest.lines() {
             let used = line.split(['.', ' ', '=']).next().unwrap_or_default();
@@ -303,7 +303,7 @@ fn only_three_commands_link_the_assigner() {
     let allowed = ["cli/src/assigner_node.rs", "cli/src/snapshots.rs", "lab/src/dev/"];
     let broken = sources().into_iter().filter(|(name, text)| {
         let is_command =
-            ["cli/src/", "lab/src/", "cli/terminal/src/"].iter().any(|c| name.starts_with(c));
+            ["cli/src/", "lab/src/", "terminal/src/"].iter().any(|c| name.starts_with(c));
         let is_allowed = allowed.iter().any(|path| name.starts_with(path));
         is_command && !is_allowed && text.contains("use mandoline_assigner::")
     });

@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_process_without_its_whole_revocation_list_does_not_start() {
-        let tls = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/tls");
+        let tls = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
         let list = std::fs::read(tls.join("callers.crl")).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         let args = AccessArgs {
