@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use mandoline_access::join_token::JoinToken;
 use mandoline_core::task::Address;
-use mandoline_distributor::join_token::JoinToken;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_distributor::server::access::{AccessConfig, OpenPortError};
+use mandoline_server::access_config::{AccessConfig, OpenPortError};
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -89,7 +89,7 @@ impl AssignerConfig {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_distributor::server::access::ClusterTls;
+    use mandoline_server::access_config::ClusterTls;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::state::Job;
-use mandoline_distributor::server::metric_table::{MetricRow, record};
-use mandoline_distributor::server::open_metrics::OpenMetricsRecorder;
+use mandoline_server::metric_table::{MetricRow, record};
+use mandoline_server::open_metrics::OpenMetricsRecorder;
 use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_recorder};
 use tonic::Code;
 
@@ -359,7 +359,6 @@ mod tests {
     use mandoline_core::spec::{Consistency, JobSpec, Pin};
     use mandoline_core::state::Churn;
     use mandoline_core::task::{SessionId, Task, TaskInfo};
-
     use tokio::time::Instant;
 
     use super::*;

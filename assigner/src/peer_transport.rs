@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use mandoline_distributor::join_token::JoinToken;
-use mandoline_distributor::server::access::{AccessConfig, client_tls};
+use mandoline_access::join_token::JoinToken;
 use mandoline_proto::metadata::NODE_PROOF;
+use mandoline_server::access_config::{AccessConfig, client_tls};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 

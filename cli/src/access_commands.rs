@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use mandoline_access::callers::{CallerList, NamedCaller, TokenDigest};
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::callers::{CallerList, NamedCaller, TokenDigest};
 use mandoline_input::text::Text;
 use mandoline_terminal::access_file::{check_names, read_access_file};
 use mandoline_terminal::status_output::OutputArgs;
@@ -168,7 +168,7 @@ fn without_rights(callers: &CallerList) -> impl Iterator<Item = &str> {
 
 /// Returns the certificates of a caller, and its tokens by the beginning of their digests.
 fn proofs(caller: &NamedCaller) -> Vec<String> {
-    let token = |token: &mandoline_distributor::callers::CallerToken| {
+    let token = |token: &mandoline_access::callers::CallerToken| {
         let until = token.until.map_or_else(String::new, |day| format!(" until {day}"));
         format!("token {:.8}..{until}", token.digest.to_string())
     };
@@ -182,7 +182,7 @@ fn caller_json(caller: &NamedCaller) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_distributor::callers::Need;
+    use mandoline_access::callers::Need;
 
     use super::*;
 

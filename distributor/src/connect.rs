@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
 use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
+use mandoline_access::join_token::{JoinToken, read_token_file};
 use mandoline_core::task::Address;
 use mandoline_proto::metadata::{CLUSTER, NODE_PROOF};
 use tokio::sync::OnceCell;
@@ -21,8 +22,6 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Error};
 use tonic::{Code, Request, Status};
 use tower::ServiceExt as _;
 use tracing::warn;
-
-use crate::join_token::{JoinToken, read_token_file};
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
+use mandoline_access::tls_advice::describe;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
 use mandoline_core::generation::Generation;
@@ -28,7 +29,6 @@ use tracing::{debug, info};
 
 use crate::clock::TokioClock;
 use crate::connect::{Connector, SharedConnection};
-use crate::tls_advice::describe;
 
 /// The servers to follow.
 #[derive(Clone, Debug, Default)]
@@ -262,15 +262,16 @@ fn listen(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use mandoline_proto::update::{encode_delta, encode_full};
     use rand::RngExt;
+    use tokio::task::JoinHandle;
 
     use super::*;
     use crate::hub::Hub;
     use crate::tests::{SilencingRelay, TestNode, advance, empty, generation, large, soon};
-    use bytes::Bytes;
-    use mandoline_proto::update::{encode_delta, encode_full};
-    use std::time::Duration;
-    use tokio::task::JoinHandle;
 
     /// A follower that publishes to a hub, and the state of its watch.
     struct Following {

@@ -7,6 +7,7 @@ use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::time::Duration;
 
+use mandoline_access::tls_advice::describe;
 use mandoline_core::generation::Generation;
 use mandoline_core::task::Address;
 use mandoline_core::time::jitter;
@@ -20,7 +21,6 @@ use tonic::{Status, Streaming};
 use tracing::{debug, info};
 
 use crate::connect::{Connector, SourceChannel, is_access_refusal};
-use crate::tls_advice::describe;
 
 /// The timeout for a source to send its first message. A source that does not know the subject stays silent.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);

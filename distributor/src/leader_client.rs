@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mandoline_access::tls_advice::describe;
 use mandoline_core::caller_reports::CallerReport;
 use mandoline_core::command::NodeId;
 use mandoline_core::dialer::{Attempt, Dialer};
@@ -17,7 +18,6 @@ use tracing::{debug, warn};
 
 use crate::connect::{Connector, SharedConnection, SourceChannel, is_access_refusal};
 use crate::dial::{first_connection, leader_request};
-use crate::tls_advice::describe;
 
 /// The timeout of one report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

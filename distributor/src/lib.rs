@@ -6,17 +6,9 @@
 //! proxy it serves peers.
 
 pub mod node_address;
-pub mod certificate;
-pub mod tls_advice;
-pub mod cross_site;
-pub mod connection_slots;
-pub mod callers;
-pub mod caller;
-pub mod job_callers;
 pub mod hub;
 pub mod serve;
 pub mod clock;
-pub mod join_token;
 pub mod connect;
 pub mod dial;
 pub mod leader_client;
@@ -24,7 +16,5 @@ pub mod follow;
 pub mod follow_subject;
 pub mod follow_flags;
 pub mod follow_documents;
-#[cfg(feature = "server")]
-pub mod server;
 #[cfg(test)]
 mod tests;

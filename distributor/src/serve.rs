@@ -16,6 +16,8 @@ use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use http_body::Frame as BodyFrame;
 use http_body_util::{BodyExt, Limited, StreamBody};
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::generation::Generation;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::documents::revisions;
@@ -30,8 +32,6 @@ use tonic::server::NamedService;
 use tower::Service;
 use tracing::debug;
 
-use crate::caller::Caller;
-use crate::callers::Need;
 use crate::hub::documents::DocumentsSubscription;
 use crate::hub::{FlagsSubscription, Frame, Hub, Subscription, leader_contact};
 
@@ -239,9 +239,6 @@ fn trailers(status: &Status) -> http::HeaderMap {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::connect::Connector;
-    use crate::tests::{TestNode, advance, empty, generation, large, soon};
     use bytes::BytesMut;
     use http_body_util::Full;
     use mandoline_proto::pb::assignments_client::AssignmentsClient;
@@ -250,6 +247,10 @@ mod tests {
     use tonic::transport::Channel;
     use tonic::{Code, Streaming};
     use tower::ServiceExt;
+
+    use super::*;
+    use crate::connect::Connector;
+    use crate::tests::{TestNode, advance, empty, generation, large, soon};
 
     async fn client(node: &TestNode) -> Channel {
         soon("a connection", Connector::default().connect(&node.address)).await.unwrap()

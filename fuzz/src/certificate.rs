@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mandoline_distributor::certificate::{self, CertificateName};
+use mandoline_access::certificate::{self, CertificateName};
 use x509_cert::der::Decode as _;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;

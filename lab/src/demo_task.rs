@@ -13,14 +13,12 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::server::access::{AccessConfig, ClusterTls};
-use mandoline_distributor::server::access::{
-    client_authority, client_check, connector, server_tls,
-};
 use mandoline_input::overlay;
 use mandoline_input::text::Text;
 use mandoline_input::units::{ByteSize, HumanDuration};
 use mandoline_input::yaml_file;
+use mandoline_server::access_config::{AccessConfig, ClusterTls};
+use mandoline_server::access_config::{client_authority, client_check, connector, server_tls};
 use mandoline_terminal::access_args::AccessArgs;
 use mandoline_terminal::command_future::CommandFuture;
 use mandoline_terminal::server_defaults::{GRACE, LINGER, Label, default_assigners, default_job};

@@ -14,10 +14,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mandoline_distributor::cross_site::{CrossSiteError, KnownHosts, check_origin};
-use mandoline_distributor::server::connections::{ConnectionSlot, PortConnections};
-use mandoline_distributor::server::open_metrics;
-use mandoline_distributor::server::process_metrics::with_process_metrics;
+use mandoline_access::cross_site::{CrossSiteError, KnownHosts, check_origin};
+use mandoline_server::connections::{ConnectionSlot, PortConnections};
+use mandoline_server::open_metrics;
+use mandoline_server::process_metrics::with_process_metrics;
 use serde_json::Value;
 #[cfg(target_os = "linux")]
 use socket2::SockRef;

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use mandoline_access::job_callers::job_callers;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
 use mandoline_core::dialer::{Dialer, hang_up_after};
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder};
 use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
-use mandoline_distributor::job_callers::job_callers;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;

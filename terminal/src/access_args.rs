@@ -6,14 +6,14 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use mandoline_access::certificate::strip_byte_order_mark;
+use mandoline_access::join_token::{JoinToken, JoinTokenError, read_token_file};
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::certificate::strip_byte_order_mark;
-use mandoline_distributor::join_token::{JoinToken, JoinTokenError, read_token_file};
-use mandoline_distributor::server::access::{
+use mandoline_input::overlay;
+use mandoline_server::access_config::{
     AccessConfig, ClusterTls, ClusterTlsFiles, read_revocation_lists,
 };
-use mandoline_distributor::server::certificate_check::fault_of_files;
-use mandoline_input::overlay;
+use mandoline_server::certificate_check::fault_of_files;
 use serde::Deserialize;
 
 use crate::access_file::follow_access_file;

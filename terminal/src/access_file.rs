@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use mandoline_access::callers::{CallerList, CallerToken, NamedCaller, Right};
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::callers::{CallerList, CallerToken, NamedCaller, Right};
-use mandoline_distributor::server::access_file::AccessFile;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file;
+use mandoline_server::access_file::AccessFile;
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]
@@ -63,7 +63,7 @@ pub fn check_names(callers: &CallerList, path: &Path) -> Result<(), UserError> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_distributor::callers::Need;
+    use mandoline_access::callers::Need;
 
     use super::*;
 

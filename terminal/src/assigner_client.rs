@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use mandoline_access::tls_advice::{describe, is_about_certificate};
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds, read_page};
-use mandoline_distributor::server::access::{MESSAGE_MAX_BYTES, connector};
+use mandoline_input::units::HumanDuration;
 use mandoline_proto::metadata::{NOT_LEADER, OPERATOR};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_server::access_config::{MESSAGE_MAX_BYTES, connector};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::metadata::MetadataValue;
@@ -23,8 +25,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::access_args::AccessArgs;
-use mandoline_distributor::tls_advice::{describe, is_about_certificate};
-use mandoline_input::units::HumanDuration;
 
 /// The addresses of the assigners, and the access to them.
 #[derive(Clone, Debug, clap::Args)]

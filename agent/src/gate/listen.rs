@@ -12,9 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
-use mandoline_distributor::server::connections::{
-    ClientConnection, ConnectionSlot, PortKind, accept,
-};
+use mandoline_server::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use tokio::sync::{mpsc, oneshot};
 use tonic::transport::server::Connected as _;
 use tracing::debug;

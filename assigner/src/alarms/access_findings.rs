@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mandoline_access::certificate;
 use mandoline_core::command::NodeId;
-use mandoline_distributor::certificate;
-use mandoline_distributor::server::guard::AccessGuard;
+use mandoline_server::guard::AccessGuard;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::raft::RaftStatus;
@@ -70,10 +70,10 @@ mod tests {
 
     use http::header::AUTHORIZATION;
     use http::{Extensions, HeaderMap, HeaderValue};
-    use mandoline_distributor::callers::{CallerList, NamedCaller, TokenDigest};
-    use mandoline_distributor::join_token::JoinToken;
-    use mandoline_distributor::server::access::AccessConfig;
-    use mandoline_distributor::server::access_file::AccessFile;
+    use mandoline_access::callers::{CallerList, NamedCaller, TokenDigest};
+    use mandoline_access::join_token::JoinToken;
+    use mandoline_server::access_config::AccessConfig;
+    use mandoline_server::access_file::AccessFile;
 
     use super::*;
     use crate::alarms::node_findings::tests::healthy;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mandoline_core::feature::Feature;
 use mandoline_distributor::hub::Hub;
-use mandoline_distributor::server::certificates::ServerTls;
-use mandoline_distributor::server::guard::AccessGuard;
-use mandoline_distributor::server::process_metrics::open_files;
+use mandoline_server::certificates::ServerTls;
+use mandoline_server::guard::AccessGuard;
+use mandoline_server::process_metrics::open_files;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 

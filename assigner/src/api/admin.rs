@@ -33,11 +33,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, stream};
-use mandoline_distributor::caller::{CallCounts, Caller};
+use mandoline_access::caller::{CallCounts, Caller};
 use mandoline_distributor::connect::Connector;
-use mandoline_distributor::server::access::MESSAGE_MAX_BYTES;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_server::{Admin, AdminServer};
+use mandoline_server::access_config::MESSAGE_MAX_BYTES;
 use tonic::{Code, Request, Response, Status};
 
 use crate::alarms::AlarmBoard;

@@ -3,15 +3,15 @@
 //! A proxy makes one short call now and then, without a stream. If it finds another leader, its next report starts
 //! anew. The leader forgets a proxy that is silent for a while.
 
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
-use mandoline_distributor::server::connections::PortKind;
 use mandoline_proto::flags::{millis, pause_report};
 use mandoline_proto::pb;
 use mandoline_proto::pb::proxies_client::ProxiesClient;
 use mandoline_proto::pb::proxies_server::{Proxies, ProxiesServer};
 use mandoline_proto::pb::standing_reply::Reply;
+use mandoline_server::connections::PortKind;
 use tonic::{Request, Response, Status};
 
 use crate::alarms::rejected_documents::RejectedDocuments;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::feature::Feature;
-use mandoline_distributor::server::access_file::AccessFile;
+use mandoline_server::access_file::AccessFile;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mandoline_core::command::NodeId;
 use mandoline_core::feature::Feature;
-use mandoline_distributor::server::access_file::AccessFile;
+use mandoline_server::access_file::AccessFile;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio::time::Instant;
 

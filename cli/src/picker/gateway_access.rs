@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use mandoline_core::user_error::UserError;
-use mandoline_distributor::server::access::AccessConfig;
-use mandoline_distributor::server::port::PortSecurity;
+use mandoline_server::access_config::AccessConfig;
+use mandoline_server::port::PortSecurity;
 use mandoline_terminal::access_args::with_certificate;
 
 /// Without these options, the port has the certificate and the callers of the cluster.
@@ -76,7 +76,7 @@ impl GatewayAccess {
 mod tests {
     use std::path::Path;
 
-    use mandoline_distributor::join_token::JoinToken;
+    use mandoline_access::join_token::JoinToken;
 
     use super::*;
 

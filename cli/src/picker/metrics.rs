@@ -5,8 +5,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mandoline_distributor::server::metric_table::{MetricRow, record};
-use mandoline_distributor::server::open_metrics::OpenMetricsRecorder;
+use mandoline_server::metric_table::{MetricRow, record};
+use mandoline_server::open_metrics::OpenMetricsRecorder;
 use metrics::{LabelSet, labels};
 
 use crate::picker::refusal::Refusal;

@@ -8,13 +8,13 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use mandoline_distributor::server::open_metrics;
-use mandoline_distributor::server::process_metrics::with_process_metrics;
 use mandoline_proto::external::envoy_ext_proc::external_processor_server::SERVICE_NAME;
 use mandoline_proto::external::grpc_health::health_server::{Health, HealthServer};
 use mandoline_proto::external::grpc_health::{
     HealthCheckRequest, HealthCheckResponse, ServingStatus,
 };
+use mandoline_server::open_metrics;
+use mandoline_server::process_metrics::with_process_metrics;
 use tonic::{Request, Response, Status};
 
 use crate::picker::metrics::Gauges;

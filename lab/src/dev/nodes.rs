@@ -12,7 +12,7 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_distributor::server::access::AccessConfig;
+use mandoline_server::access_config::AccessConfig;
 use mandoline_terminal::ports;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;

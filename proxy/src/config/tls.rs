@@ -10,8 +10,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mandoline_distributor::certificate::strip_byte_order_mark;
-use mandoline_distributor::tls_advice::advice;
+use mandoline_access::certificate::strip_byte_order_mark;
+use mandoline_access::tls_advice::advice;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem};
 use rustls::{ClientConfig, RootCertStore, crypto};

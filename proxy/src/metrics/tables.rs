@@ -1,7 +1,7 @@
 //! What the page `/metrics` shows beside the workers' counters: each name and help, and how to read the value.
 
 use mandoline::gateways::{GatewayStats, Link};
-use mandoline_distributor::server::metric_table::MetricRow;
+use mandoline_server::metric_table::MetricRow;
 
 use crate::lookup::LookupStats;
 use crate::metrics::counters::{Counters, Durations, RouteCounters};

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
+use mandoline_access::tls_advice::describe;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
-use mandoline_distributor::tls_advice::describe;
 use mandoline_proto::external::grpc_health::health_client::HealthClient;
 use mandoline_proto::external::grpc_health::{HealthCheckRequest, ServingStatus};
 use tokio::time::timeout;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use mandoline::gateways::Region;
 use mandoline::slicelet::Slicelet;
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::internal_jobs::limits_job;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::limits_client::LimitsClient;

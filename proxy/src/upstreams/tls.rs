@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use mandoline_distributor::certificate::{self, CertificateName};
-use mandoline_distributor::tls_advice::advice;
+use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::tls_advice::advice;
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use futures_util::stream::{Stream, StreamExt};
+use mandoline_access::tls_advice::describe;
 use mandoline_core::command::NodeId;
 use mandoline_core::dialer::{Attempt, RETURN_EVERY};
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::{Connector, SourceChannel, is_access_refusal};
 use mandoline_distributor::dial::{first_connection, leader_request};
-use mandoline_distributor::tls_advice::describe;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;

@@ -255,13 +255,13 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::Arc;
 
+    use mandoline_access::callers::TokenDigest;
+    use mandoline_access::certificate;
+    use mandoline_access::job_callers::job_callers;
     use mandoline_core::assignment::Assignment;
     use mandoline_core::generation::Generation;
     use mandoline_core::name::JobName;
-    use mandoline_distributor::callers::TokenDigest;
-    use mandoline_distributor::certificate;
     use mandoline_distributor::connect::Connector;
-    use mandoline_distributor::job_callers::job_callers;
     use mandoline_proto::pb;
     use mandoline_proto::pb::assignments_client::AssignmentsClient;
     use tonic::transport::{CertificateDer, ClientTlsConfig, Identity};

@@ -12,7 +12,7 @@ use mandoline_core::command::Command;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_distributor::server::access::AccessConfig;
+use mandoline_server::access_config::AccessConfig;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;

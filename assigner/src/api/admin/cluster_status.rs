@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mandoline_distributor::caller::{CallCount, Caller};
-use mandoline_distributor::callers::Need;
+use mandoline_access::caller::{CallCount, Caller};
+use mandoline_access::callers::Need;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use tonic::{Request, Status};

@@ -1,13 +1,13 @@
 //! Documents: changes by operators, and their history. Purges of stored responses travel as a document, too.
 
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::command::Command;
 use mandoline_core::document_store::{DocumentEdit, DocumentError, DocumentVersion};
 use mandoline_core::documents::DocumentName;
 use mandoline_core::feature::Feature;
 use mandoline_core::purges::Purge;
 use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
 use mandoline_proto::documents::document_name;
 use mandoline_proto::metadata::FORWARDED;
 use mandoline_proto::pb;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use mandoline_access::caller::Caller;
 use mandoline_core::balance::{RoundPreview, preview};
 use mandoline_core::generation::Generation;
 use mandoline_core::heat_map::{HEAT_RANGES, by_range};
@@ -20,7 +21,6 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::Ratio;
 use mandoline_core::state::{ClusterState, CommandError, Job, PastMove};
 use mandoline_core::task::{SessionId, TaskPhase};
-use mandoline_distributor::caller::Caller;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::pb;
 use serde_json::{Value, json};

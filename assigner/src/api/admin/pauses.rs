@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_access::caller::Caller;
 use mandoline_core::command::Command;
 use mandoline_core::pause_flags::{Pause, PauseId, PauseOrder, check_release};
 use mandoline_core::pause_tracker::PauseProgress;
 use mandoline_core::state::{CommandError, CommandReply};
-use mandoline_distributor::caller::Caller;
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::flags::{millis, pause_id};
 use mandoline_proto::pb;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::assignment::{Assignment, SliceAssignment};
 use mandoline_core::balance::{RoundPreview, TaskPreview};
 use mandoline_core::feature::Feature;
@@ -15,8 +17,6 @@ use mandoline_core::spec::{JobSpec, ReplicaBounds};
 use mandoline_core::state::{CommandError, CommandReply, Job, PastMove};
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::what_if::{ChangePreview, ProposedChange, preview_change, preview_creation};
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::flags::millis;

@@ -1,9 +1,9 @@
 //! What callers with names of their own need for each call of operators.
 
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::Pause;
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
 use mandoline_proto::pb;
 use tonic::Status;
 

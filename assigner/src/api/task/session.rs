@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::command::Command;
 use mandoline_core::internal_jobs::internal_spec;
 use mandoline_core::leader::LeaderEvent;
@@ -10,13 +12,11 @@ use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::state::{ApplyResult, CommandError, CommandReply};
 use mandoline_core::task::{Address, SecretDigest, SessionId, Task, TaskInfo};
-use mandoline_distributor::caller::Caller;
-use mandoline_distributor::callers::Need;
 use mandoline_distributor::hub::Hub;
-use mandoline_distributor::server::guard::AccessGuard;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
+use mandoline_server::guard::AccessGuard;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

@@ -3,22 +3,22 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mandoline_access::callers::{CallerList, NamedCaller};
 use mandoline_core::command::Command;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::plan::{Edit, Plan};
 use mandoline_core::spec::{JobSpec, Ratio};
-use mandoline_distributor::callers::{CallerList, NamedCaller};
 use mandoline_distributor::hub::Hub;
-use mandoline_distributor::server::access::AccessConfig;
-use mandoline_distributor::server::access_file::AccessFile;
-use mandoline_distributor::server::guard::AccessGuard;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as SessionMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::pb::tasks_server::TasksServer;
+use mandoline_server::access_config::AccessConfig;
+use mandoline_server::access_file::AccessFile;
+use mandoline_server::guard::AccessGuard;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -4,11 +4,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
+use mandoline_access::callers::CallerList;
+use mandoline_access::certificate::now;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-
-use crate::callers::CallerList;
-use crate::certificate::now;
 
 /// The callers in an access file. Clones share them.
 #[derive(Clone)]

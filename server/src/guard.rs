@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use mandoline_access::caller::{CallCounts, Caller};
+use mandoline_access::callers::{CallerList, CallerProofError, NamedCaller, Need};
+use mandoline_access::job_callers::job_callers_message;
+use mandoline_access::join_token::JoinToken;
 use mandoline_core::name::JobName;
 use mandoline_proto::metadata::{CALLER, NODE_PROOF, RELAYED_FOR};
 use mandoline_proto::pb;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Status;
 
-use crate::caller::{CallCounts, Caller};
-use crate::callers::{CallerList, CallerProofError, NamedCaller, Need};
-use crate::job_callers::job_callers_message;
-use crate::join_token::JoinToken;
-use crate::server::access::AccessConfig;
-use crate::server::access_file::AccessFile;
-use crate::server::connections::{ConnectionSlot, PortKind};
+use crate::access_config::AccessConfig;
+use crate::access_file::AccessFile;
+use crate::connections::{ConnectionSlot, PortKind};
 
 /// Admits the calls of a port.
 #[derive(Clone, Debug)]
@@ -51,12 +51,12 @@ impl AccessGuard {
     }
 
     /// Requires another token for some calls. It is good for all others, too.
-    pub(super) fn protect(&mut self, token: JoinToken, is_protected: fn(&str) -> bool) {
+    pub(crate) fn protect(&mut self, token: JoinToken, is_protected: fn(&str) -> bool) {
         self.operators = Some(OperatorAccess { token, is_protected });
     }
 
     /// Returns the guard of a port. Both ports of a node count their calls together.
-    pub(super) fn of_port(self, port: PortKind) -> Self {
+    pub(crate) fn of_port(self, port: PortKind) -> Self {
         Self { port, ..self }
     }
 
@@ -80,7 +80,7 @@ impl AccessGuard {
     }
 
     /// Admits or rejects a gRPC call.
-    pub(super) fn admit_call(
+    pub(crate) fn admit_call(
         &self,
         path: &str,
         headers: &HeaderMap,
@@ -190,7 +190,7 @@ impl AccessGuard {
     }
 
     /// Keeps what a request shows. Returns `None` without an access file, since nothing else changes.
-    pub(super) fn admission(
+    pub(crate) fn admission(
         &self,
         shown: &HeaderMap,
         connection: &Extensions,
@@ -241,7 +241,7 @@ impl AccessGuard {
 }
 
 /// What a request has shown, to admit it again when the access file has changed.
-pub(super) struct Admission {
+pub(crate) struct Admission {
     guard: AccessGuard,
     file: AccessFile,
     headers: HeaderMap,
@@ -250,12 +250,12 @@ pub(super) struct Admission {
 
 impl Admission {
     /// Admits the request again.
-    pub(super) fn repeat(&self) -> Result<Caller, Status> {
+    pub(crate) fn repeat(&self) -> Result<Caller, Status> {
         self.guard.admit(&self.headers, &self.extensions)
     }
 
     /// Waits until the callers in force have been replaced.
-    pub(super) fn replaced(&self) -> WaitForCancellationFutureOwned {
+    pub(crate) fn replaced(&self) -> WaitForCancellationFutureOwned {
         self.file.active().replaced.clone().cancelled_owned()
     }
 }
@@ -277,10 +277,10 @@ fn is_shown(token: &JoinToken, headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use mandoline_access::callers::{CallerToken, TokenDigest};
     use tonic::Code;
 
     use super::*;
-    use crate::callers::{CallerToken, TokenDigest};
 
     const OLD: &str = "0123456789abcdef";
     const NEW: &str = "fedcba9876543210";

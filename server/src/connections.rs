@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::connection_slots::{AllConnectionsBusy, ConnectionSlots, SlotId};
 use futures_util::future::BoxFuture;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -25,9 +24,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
-use crate::server::access_file::AccessFile;
-use crate::server::certificates::ServerTls;
-use crate::server::client_certificate::ClientNames;
+use crate::access_file::AccessFile;
+use crate::certificates::ServerTls;
+use crate::client_certificate::ClientNames;
+use crate::connection_slots::{AllConnectionsBusy, ConnectionSlots, SlotId};
 
 /// The timeout for a client's TLS handshake, and again for its first request or HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ impl PortKind {
 }
 
 /// One connection for each watcher of the hub, and some for other calls.
-const CLIENTS_MAX: usize = crate::hub::WATCHERS_MAX + 1_000;
+const CLIENTS_MAX: usize = mandoline_distributor::hub::WATCHERS_MAX + 1_000;
 const PEERS_MAX: usize = 256;
 const RESERVED_DESCRIPTORS: usize = 32;
 
@@ -402,7 +402,7 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
-    use crate::server::access::{ClusterTls, ClusterTlsFiles};
+    use crate::access_config::{ClusterTls, ClusterTlsFiles};
 
     const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 

@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::callers::TokenDigest;
-use crate::certificate::strip_byte_order_mark;
 use arc_swap::{ArcSwap, Guard};
 use mandoline_proto::task_secret::shown_digest;
 use subtle::{Choice, ConstantTimeEq as _};
@@ -20,6 +18,9 @@ use tokio::time::Instant;
 use tonic::metadata::errors::InvalidMetadataValue;
 use tonic::metadata::{Ascii, MetadataValue};
 use tracing::{info, warn};
+
+use crate::callers::TokenDigest;
+use crate::certificate::strip_byte_order_mark;
 
 /// The token that each caller needs. Never printed. Clones share what they read.
 #[derive(Clone)]
@@ -98,7 +99,7 @@ impl JoinToken {
     }
 
     /// Takes a token of any length.
-    pub(crate) fn unchecked(token: &str) -> Result<Self, InvalidMetadataValue> {
+    pub fn unchecked(token: &str) -> Result<Self, InvalidMetadataValue> {
         Ok(Self::with_headers(vec![header(token)?], None))
     }
 
@@ -112,7 +113,7 @@ impl JoinToken {
     }
 
     /// Returns true if a caller showed one of the tokens in the header `authorization`.
-    pub(crate) fn is_shown(&self, authorization: &[u8]) -> bool {
+    pub fn is_shown(&self, authorization: &[u8]) -> bool {
         let same = |header: &TokenHeader| authorization.ct_eq(header.as_bytes());
         self.headers().iter().map(same).fold(Choice::from(0), |any, same| any | same).into()
     }

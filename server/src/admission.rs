@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::cross_site::{CrossSiteError, KnownHosts, check_origin};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
@@ -19,14 +18,15 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use mandoline_access::caller::Caller;
+use mandoline_access::cross_site::{CrossSiteError, KnownHosts, check_origin};
 use serde_json::json;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::caller::Caller;
-use crate::server::connections::{ConnectionSlot, RequestInProgress};
-use crate::server::guard::{AccessGuard, Admission};
+use crate::connections::{ConnectionSlot, RequestInProgress};
+use crate::guard::{AccessGuard, Admission};
 
 /// The services of a port, by their access.
 pub struct PortRoutes {
@@ -167,7 +167,7 @@ fn refuse(request: Request, answer: impl FnOnce(&Uri) -> Response) -> Response {
 }
 
 /// The limits for the body of a rejected request: the largest message, and a short time.
-const REFUSED_BODY_MAX_BYTES: usize = crate::server::access::MESSAGE_MAX_BYTES + 1_024;
+const REFUSED_BODY_MAX_BYTES: usize = crate::access_config::MESSAGE_MAX_BYTES + 1_024;
 const REFUSED_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The header with the origin of a browser's request. Programs do not send it.
@@ -254,15 +254,15 @@ impl http_body::Body for TrackedBody {
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
+    use mandoline_access::join_token::JoinToken;
+    use mandoline_distributor::hub::Hub;
+    use mandoline_distributor::serve::WatchService;
     use tokio_util::sync::CancellationToken;
     use tonic::Code;
     use tower::ServiceExt as _;
 
     use super::*;
-    use crate::hub::Hub;
-    use crate::join_token::JoinToken;
-    use crate::serve::WatchService;
-    use crate::server::access::AccessConfig;
+    use crate::access_config::AccessConfig;
 
     /// Returns the port's answer to a request with these lines: the HTTP status, and the gRPC status.
     async fn ask(access: &AccessConfig, request: &str) -> (u16, Option<Code>) {

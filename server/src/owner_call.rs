@@ -17,8 +17,8 @@ use mandoline_core::key_source::{Headers, KeyError, KeyResult, KeySource, Reques
 use mandoline_core::task::TaskInfo;
 use mandoline_proto::metadata;
 
-use crate::server::job_access::{JobAccess, JobRequestError};
-use crate::server::load_relay::LoadRelay;
+use crate::job_access::{JobAccess, JobRequestError};
+use crate::load_relay::LoadRelay;
 
 /// Returns the routes of the call. Envoy sends its client's method, and appends its client's path and query.
 pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {

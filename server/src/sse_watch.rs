@@ -25,16 +25,16 @@ use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::Transit;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskPhase};
+use mandoline_distributor::hub::leader_contact::LEADERLESS;
+use mandoline_distributor::hub::shared_text::SharedText;
+use mandoline_distributor::hub::{Frame, Subscription, SubscriptionUpdate};
 use mandoline_proto::update::{Assembler, Update};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::hub::leader_contact::LEADERLESS;
-use crate::hub::shared_text::SharedText;
-use crate::hub::{Frame, Subscription, SubscriptionUpdate};
-use crate::server::job_access::{JobAccess, JobRequestError};
+use crate::job_access::{JobAccess, JobRequestError};
 
 /// The interval between keep-alive comments. There are two within ten seconds, when impatient proxies close a quiet
 /// stream.
@@ -308,9 +308,9 @@ mod tests {
     use mandoline_core::name::JobName;
     use mandoline_core::slice_map::SliceMap;
     use mandoline_core::task::{SessionId, TaskInfo};
+    use mandoline_distributor::hub::Hub;
 
     use super::*;
-    use crate::hub::Hub;
 
     fn number(number: u64) -> Generation {
         Generation { incarnation: 1, number }
@@ -424,7 +424,15 @@ mod tests {
         // The head, the tasks, the slices and the end of the assignment, then a delta.
         for piece in 0..5 {
             if piece == 4 {
-                crate::tests::advance(&hub, "kv");
+                let delta = Delta {
+                    job: kv(),
+                    from: number(1),
+                    to: number(2),
+                    tasks: Vec::new(),
+                    slices: Vec::new(),
+                    spill: None,
+                };
+                hub.publish(Arc::new(delta.apply_to(&assignment(1, 1)).unwrap()), Some(&delta));
             }
             let [(one, first), (other, second)] =
                 feeds.map(|feed| feed.next().now_or_never().unwrap().unwrap());

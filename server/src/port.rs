@@ -6,9 +6,12 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cross_site::KnownHosts;
 use futures_util::future::BoxFuture;
+use mandoline_access::cross_site::KnownHosts;
+use mandoline_access::join_token::JoinToken;
 use mandoline_core::task::Address;
+use mandoline_distributor::hub::Hub;
+use mandoline_distributor::serve::{DocumentsService, FlagsService, WatchService};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -17,19 +20,16 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::warn;
 
-use crate::hub::Hub;
-use crate::join_token::JoinToken;
-use crate::serve::{DocumentsService, FlagsService, WatchService};
-use crate::server::access::{AccessConfig, connector};
-use crate::server::admission::PortRoutes;
-use crate::server::autosharding::Autosharding;
-use crate::server::certificate_check::fault_of_name;
-use crate::server::certificates::{CertificateError, ServerTls};
-use crate::server::connections::{PortKind, accept};
-use crate::server::guard::AccessGuard;
-use crate::server::job_access::{HubSource, JobAccess};
-use crate::server::load_relay::LoadRelay;
-use crate::server::{load_call, owner_call, sse_watch};
+use crate::access_config::{AccessConfig, connector};
+use crate::admission::PortRoutes;
+use crate::autosharding::Autosharding;
+use crate::certificate_check::fault_of_name;
+use crate::certificates::{CertificateError, ServerTls};
+use crate::connections::{PortKind, accept};
+use crate::guard::AccessGuard;
+use crate::job_access::{HubSource, JobAccess};
+use crate::load_relay::LoadRelay;
+use crate::{load_call, owner_call, sse_watch};
 
 /// A reason why a port is not served.
 #[derive(Debug, thiserror::Error)]
@@ -197,6 +197,7 @@ mod tests {
 
     use axum::routing::get;
     use http_body_util::Full;
+    use mandoline_distributor::connect::Connector;
     use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{CertificateDer, ServerName};
     use rustls::{ClientConfig, RootCertStore};
@@ -206,8 +207,7 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::*;
-    use crate::connect::Connector;
-    use crate::server::access::ClusterTls;
+    use crate::access_config::ClusterTls;
 
     /// A port with watches and one page.
     fn start(access: AccessConfig) -> (String, DropGuard) {

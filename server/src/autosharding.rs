@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::name::JobName;
+use mandoline_distributor::hub::Subscription;
 use mandoline_proto::autosharding::{encode_chunks, packed_generation};
 use mandoline_proto::external::autosharding::autosharding_service_server::{
     AutoshardingService, AutoshardingServiceServer,
@@ -26,10 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
-use crate::caller::Caller;
-use crate::callers::Need;
-use crate::hub::Subscription;
-use crate::server::job_access::{JobAccess, UnknownJob};
+use crate::job_access::{JobAccess, UnknownJob};
 
 /// The timeout for the first message of a stream.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::tls_advice::advice;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -14,19 +16,16 @@ use rustls::{
     RootCertStore, SignatureScheme,
 };
 
-use crate::certificate::{self, CertificateName};
-use crate::tls_advice::advice;
-
 /// The names in a client's certificate, or what is wrong with it.
 pub type ClientNames = Result<Vec<CertificateName>, &'static str>;
 
 /// Checks the certificates of clients.
 #[derive(Clone, Debug)]
-pub(super) struct ClientCertificates(Arc<dyn ClientCertVerifier>);
+pub(crate) struct ClientCertificates(Arc<dyn ClientCertVerifier>);
 
 impl ClientCertificates {
     /// Trusts the authorities of a PEM file, without the certificates of the revocation lists in another one.
-    pub(super) fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
+    pub(crate) fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
         let lists = CertificateRevocationListDer::pem_slice_iter(revoked)
@@ -39,17 +38,17 @@ impl ClientCertificates {
     }
 
     /// Returns the verifier for handshakes.
-    pub(super) fn for_handshakes(&self) -> Arc<dyn ClientCertVerifier> {
+    pub(crate) fn for_handshakes(&self) -> Arc<dyn ClientCertVerifier> {
         Arc::new(HandshakeVerifier(Arc::clone(&self.0)))
     }
 
     /// Returns the names in the certificate of a client.
-    pub(super) fn names(&self, chain: &[CertificateDer<'_>]) -> Option<ClientNames> {
+    pub(crate) fn names(&self, chain: &[CertificateDer<'_>]) -> Option<ClientNames> {
         self.names_at(chain, UnixTime::now())
     }
 
     /// Returns the names as of a time.
-    pub(super) fn names_at(
+    pub(crate) fn names_at(
         &self,
         chain: &[CertificateDer<'_>],
         now: UnixTime,

@@ -1,15 +1,15 @@
 //! Checks the TLS files of a process at its start, as its callers will check them. A fault would otherwise show only in
 //! the logs of others. Some callers may accept what ours refuse, so each fault is a warning.
 
+use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::tls_advice::advice;
 use rustls::RootCertStore;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 
-use crate::certificate::{self, CertificateName};
-use crate::server::access::ClusterTls;
-use crate::tls_advice::advice;
+use crate::access_config::ClusterTls;
 
 /// Returns why the authority cannot be used, or why others would refuse the certificate.
 pub fn fault_of_files(tls: &ClusterTls) -> Option<String> {
@@ -59,7 +59,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::server::certificates::ServerTls;
+    use crate::certificates::ServerTls;
 
     fn tls(certificate: &str, key: &str, authority: &str) -> ClusterTls {
         let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");

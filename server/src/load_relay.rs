@@ -14,14 +14,13 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
+use mandoline_distributor::connect::Connector;
+use mandoline_distributor::dial::random_seed;
+use mandoline_distributor::hub::Hub;
+use mandoline_distributor::leader_client::LeaderClient;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-
-use crate::connect::Connector;
-use crate::dial::random_seed;
-use crate::hub::Hub;
-use crate::leader_client::LeaderClient;
 
 /// The window of the requests that this process counts itself.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -46,17 +45,17 @@ struct RelayState {
 /// Too many reports wait for the leader.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{WAITING_MAX} load reports wait for the leader here: send the next one to another node")]
-pub(super) struct RelayFull;
+pub(crate) struct RelayFull;
 
 impl LoadRelay {
     /// Counts one request for a key.
-    pub(super) fn count(&self, assignment: &Assignment, key: SliceKey) {
+    pub(crate) fn count(&self, assignment: &Assignment, key: SliceKey) {
         let mut counted = lock(&self.0.counted);
         counted.entry(assignment.job.clone()).or_default().add(assignment, key, ONE_REQUEST);
     }
 
     /// Takes a report. It replaces one of the same caller that is still waiting.
-    pub(super) fn submit(&self, job: JobName, report: CallerReport) -> Result<(), RelayFull> {
+    pub(crate) fn submit(&self, job: JobName, report: CallerReport) -> Result<(), RelayFull> {
         let mut waiting = lock(&self.0.waiting);
         let is_same = |(of, it): &(JobName, CallerReport)| it.caller == report.caller && *of == job;
         match waiting.iter().position(is_same) {

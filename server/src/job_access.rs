@@ -5,14 +5,14 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use mandoline_access::caller::Caller;
+use mandoline_access::callers::Need;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::name::{JobName, NameError};
+use mandoline_distributor::hub::Hub;
 
-use crate::caller::Caller;
-use crate::callers::Need;
-use crate::hub::Hub;
-use crate::server::admission::answer;
-use crate::server::guard::AccessGuard;
+use crate::admission::answer;
+use crate::guard::AccessGuard;
 
 /// The source of the hub. It decides the answer for an unknown job.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub struct JobAccess {
 
 /// The reason why a job is not known here.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum UnknownJob {
+pub(crate) enum UnknownJob {
     #[error("no job {0}: `mandoline job list` shows those that are")]
     NoSuchJob(JobName),
     #[error(
@@ -49,11 +49,11 @@ pub(super) enum UnknownJob {
 
 /// A rejected request of plain HTTP: the status, and what the caller should do.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct JobRequestError(pub(super) StatusCode, pub(super) String);
+pub(crate) struct JobRequestError(pub(crate) StatusCode, pub(crate) String);
 
 impl JobAccess {
     /// Admits a request for a path below `/api/v1/jobs/JOB/`, and returns its caller and its job.
-    pub(super) fn admit(&self, request: &Parts) -> Result<(Caller, JobName), JobRequestError> {
+    pub(crate) fn admit(&self, request: &Parts) -> Result<(Caller, JobName), JobRequestError> {
         let refuse = |code| move |why: tonic::Status| JobRequestError(code, why.message().into());
         let caller = self.guard.admit(&request.headers, &request.extensions);
         let caller = caller.map_err(refuse(StatusCode::UNAUTHORIZED))?;
@@ -63,7 +63,7 @@ impl JobAccess {
     }
 
     /// Returns the newest assignment of a job.
-    pub(super) fn assignment(&self, job: &JobName) -> Result<Arc<Assignment>, UnknownJob> {
+    pub(crate) fn assignment(&self, job: &JobName) -> Result<Arc<Assignment>, UnknownJob> {
         self.hub.get(job).ok_or_else(|| match &self.source {
             HubSource::Node(follows) if follows() => UnknownJob::NoSuchJob(job.clone()),
             HubSource::Node(_) => UnknownJob::NotReady(job.clone()),
@@ -74,12 +74,12 @@ impl JobAccess {
 
 impl JobRequestError {
     /// Rejects a request that is wrong at every node.
-    pub(super) fn invalid(why: impl ToString) -> Self {
+    pub(crate) fn invalid(why: impl ToString) -> Self {
         Self(StatusCode::BAD_REQUEST, why.to_string())
     }
 
     /// Rejects a request that may succeed later, or at another node.
-    pub(super) fn unavailable(why: impl ToString) -> Self {
+    pub(crate) fn unavailable(why: impl ToString) -> Self {
         Self(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
     }
 }

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::certificate::{self, Certificate, now, strip_byte_order_mark};
 use arc_swap::ArcSwap;
+use mandoline_access::certificate::{self, Certificate, now, strip_byte_order_mark};
+use mandoline_access::tls_advice::advice;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -17,9 +18,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::server::access::{ClusterTls, read_revocation_lists};
-use crate::server::client_certificate::{ClientCertificates, ClientNames};
-use crate::tls_advice::advice;
+use crate::access_config::{ClusterTls, read_revocation_lists};
+use crate::client_certificate::{ClientCertificates, ClientNames};
 
 /// A reason why the files of a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +98,7 @@ impl ServerTls {
     }
 
     /// Returns the names in the certificate of a client, if it showed one.
-    pub(super) fn client_names<S: AsyncRead + AsyncWrite>(
+    pub(crate) fn client_names<S: AsyncRead + AsyncWrite>(
         &self,
         stream: &TlsStream<S>,
     ) -> Option<ClientNames> {
@@ -108,7 +108,7 @@ impl ServerTls {
 
     /// Waits until the certificate of a client is no longer valid. Its authority may revoke it, or may itself be removed. If
     /// `may_expire`, it also ends with its last day.
-    pub(super) async fn until_invalid(
+    pub(crate) async fn until_invalid(
         self: Arc<Self>,
         chain: Vec<CertificateDer<'static>>,
         may_expire: bool,
@@ -261,7 +261,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::server::access::ClusterTlsFiles;
+    use crate::access_config::ClusterTlsFiles;
 
     fn sample(name: &str) -> Vec<u8> {
         let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);

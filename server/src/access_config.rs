@@ -6,16 +6,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use crate::certificate::strip_byte_order_mark;
+use mandoline_access::certificate::strip_byte_order_mark;
+use mandoline_access::join_token::JoinToken;
+use mandoline_distributor::connect::Connector;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
 
-use crate::connect::Connector;
-use crate::join_token::JoinToken;
-use crate::server::access_file::AccessFile;
-use crate::server::client_certificate::ClientCertificates;
+use crate::access_file::AccessFile;
+use crate::client_certificate::ClientCertificates;
 
 /// The access to a node: TLS and the token.
 #[derive(Clone, Debug, Default)]

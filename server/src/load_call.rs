@@ -15,9 +15,9 @@ use mandoline_core::load::{LOAD_MAX_UNITS, Load};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
-use crate::server::admission::may_change;
-use crate::server::job_access::{JobAccess, JobRequestError};
-use crate::server::load_relay::LoadRelay;
+use crate::admission::may_change;
+use crate::job_access::{JobAccess, JobRequestError};
+use crate::load_relay::LoadRelay;
 
 /// The largest report: the most keys, with 250 bytes each.
 const BODY_MAX_BYTES: usize = 1 << 20;
