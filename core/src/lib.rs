@@ -38,7 +38,6 @@ pub mod brake;
 pub mod caller_reports;
 pub mod delta;
 pub mod spill;
-pub mod llm_router;
 pub mod pause_flags;
 pub mod documents;
 pub mod document_store;

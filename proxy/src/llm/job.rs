@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline::Clerk;
-use mandoline_core::llm_router::LlmRouter;
 use mandoline_core::name::JobName;
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
 use mandoline_distributor::clock::TokioClock;
+use mandoline_llm::router::LlmRouter;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 

@@ -7,9 +7,9 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::key_without_session;
-use mandoline_core::llm_router::{Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage};
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
+use mandoline_llm::router::{Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage};
 
 use crate::llm::first_token::{AnswerStart, FirstToken};
 use crate::llm::job::LlmJob;
@@ -53,7 +53,7 @@ impl LlmRequest {
         }
     }
 
-    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_core::llm_router::LlmRouter::choose).
+    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_llm::router::LlmRouter::choose).
     pub fn choose(
         &self,
         is_alone: Option<bool>,

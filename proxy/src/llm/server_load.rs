@@ -1,7 +1,7 @@
 //! Reads the load of a model server from its metrics page, or from the header `endpoint-load-metrics` (ORCA).
 
-use mandoline_core::llm_router::ServerLoad;
 use mandoline_core::task::Address;
+use mandoline_llm::server_state::ServerLoad;
 
 use crate::config::tls::UpstreamTls;
 use crate::upstreams::http_client::{ServiceUrl, http_get};

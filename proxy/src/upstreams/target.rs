@@ -9,8 +9,8 @@ use mandoline::clerk::State;
 use mandoline::gateways::{Gateways, Region, RegionRoute};
 use mandoline::snapshot::Snapshot;
 use mandoline::{Call, Clerk, Generation, SendReceipt, SessionId, SliceKey, Utilisation};
-use mandoline_core::llm_router::ServerChoice;
 use mandoline_core::task::Task;
+use mandoline_llm::router::ServerChoice;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::transport::UpstreamTransport;

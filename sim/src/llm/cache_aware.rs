@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use mandoline_core::llm_router::TokenUsage;
+use mandoline_llm::router::TokenUsage;
 use rand::Rng;
 use rand_xoshiro::SplitMix64;
 

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::llm_router::{ServerLoad, TokenUsage};
 use mandoline_core::time::Time;
+use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_state::ServerLoad;
 
 use crate::llm::prefix_cache::PrefixCache;
 use crate::llm::trace::TraceRequest;

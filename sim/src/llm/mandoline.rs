@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::llm_router::{Affinity, LlmCall, LlmRouter, Prompt, ServerLoad, TokenUsage};
 use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
+use mandoline_llm::router::{Affinity, LlmCall, LlmRouter, Prompt, TokenUsage};
+use mandoline_llm::server_state::ServerLoad;
 
 use crate::fleet::FleetMember;
 use crate::interval::Interval;

@@ -1,7 +1,8 @@
 //! The interface of a routing policy, and the two policies that ignore load.
 
-use mandoline_core::llm_router::{ServerLoad, TokenUsage};
 use mandoline_core::time::Time;
+use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_state::ServerLoad;
 
 use crate::fleet::FleetMember;
 use crate::interval::Interval;

@@ -2,14 +2,14 @@
 
 /// The recent reports of busy servers, and the sum of this router's shares of their requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct OwnShare {
+pub(crate) struct OwnShare {
     reports: f64,
     shares: f64,
 }
 
 impl OwnShare {
     /// Records that a server has `all` requests, while this router has `own` there.
-    pub(super) fn record(&mut self, own: u64, all: u64) {
+    pub(crate) fn record(&mut self, own: u64, all: u64) {
         if all > 0 {
             // Each report has one vote, so one wrong server does not decide.
             self.reports = self.reports * DECAY + 1.0;
@@ -17,7 +17,7 @@ impl OwnShare {
         }
     }
 
-    pub(super) fn is_alone(self) -> bool {
+    pub(crate) fn is_alone(self) -> bool {
         self.reports >= REPORTS_MIN && self.shares >= ALONE_SHARE * self.reports
     }
 }

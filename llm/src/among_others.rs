@@ -3,10 +3,10 @@
 //! Another router may have sent the earlier turns of a session. So this one takes each prompt for cached at its owner, and
 //! remembers nothing. All routers then agree.
 
-use crate::llm_router::queues::{OWNER, Queues};
+use crate::queues::{OWNER, Queues};
 
 /// Chooses the server for a prompt of so many tokens.
-pub(super) fn choose(queues: &Queues, cap: f64, tokens: u64) -> usize {
+pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64) -> usize {
     match queues.is_worth_waiting(OWNER, cap, tokens) {
         true => OWNER,
         false => queues.first_below_mean(),

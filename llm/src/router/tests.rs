@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::slice_map::SliceMap;
+use mandoline_core::spec::Ratio;
+use mandoline_core::task::TaskInfo;
+
 use super::*;
-use crate::assignment::{Replica, Replicas, SliceAssignment};
-use crate::slice_map::SliceMap;
-use crate::spec::Ratio;
-use crate::task::TaskInfo;
 
 const OWNER: SessionId = SessionId(1);
 const CACHE_TOKENS: u64 = 1_000_000;

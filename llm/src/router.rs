@@ -1,37 +1,23 @@
-//! Chooses the model server for a request of an LLM session. This is [`crate::spill`] for long and costly requests.
-//!
-//! A session belongs to the owner of its slice, which has its prompt in the cache. The load of a server is its queue in
-//! tokens. If the owner's load is above the job's cap, the request goes to another server in the key's own order. That
-//! server must compute the whole prompt again, so the more is cached, the longer the queue must be.
-//!
-//! A router cannot see what is cached. What it may assume depends on whether other routers send requests, too. So there
-//! are two policies: `among_others` and `alone`.
-
-mod server_state;
-mod placements;
-mod own_share;
-mod queues;
-mod among_others;
-mod alone;
+//! One router's view of the model servers, and its choice among them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::assignment::Assignment;
-use crate::generation::Generation;
-use crate::key_hash::SliceKey;
-use crate::llm_router::alone::CachedAt;
-use crate::llm_router::own_share::OwnShare;
-use crate::llm_router::placements::{Placement, Placements};
-use crate::llm_router::queues::{OWNER, Queues};
-use crate::llm_router::server_state::ServerState;
-use crate::region::REGION;
-use crate::spill::mix;
-use crate::task::{SessionId, Task, TaskPhase};
-use crate::time::Time;
+use mandoline_core::assignment::Assignment;
+use mandoline_core::generation::Generation;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::region::REGION;
+use mandoline_core::spill::mix;
+use mandoline_core::task::{SessionId, Task, TaskPhase};
+use mandoline_core::time::Time;
 
-pub use server_state::ServerLoad;
+use crate::alone::{self, CachedAt};
+use crate::among_others;
+use crate::own_share::OwnShare;
+use crate::placements::{Placement, Placements};
+use crate::queues::{OWNER, Queues};
+use crate::server_state::{ServerLoad, ServerState};
 
 /// One router's view of the model servers of a job.
 #[derive(Clone, Debug, Default)]
@@ -263,7 +249,7 @@ impl LlmRouter {
 }
 
 /// Returns the servers in a key's own order, which is the same for all routers. Its owners come first, then the others
-/// of their region that take new work. The order is that of [`crate::spill`].
+/// of their region that take new work. The order is that of [`mandoline_core::spill`].
 pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
     let owners = &assignment.slices.get(key).1.replicas;
     let is_owner = |task: &Task| owners.of(task.session).is_some();

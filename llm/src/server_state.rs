@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::time::Time;
+use mandoline_core::time::Time;
 
 /// What a model server says of its load, for all routers together.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -23,14 +23,14 @@ impl ServerLoad {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ServerState {
+pub(crate) struct ServerState {
     /// This router's requests that have not ended.
-    pub(super) in_flight: u64,
+    pub(crate) in_flight: u64,
     /// Those of them without a first token, and their prompts.
     queued: u64,
     queued_tokens: u64,
     /// The tokens that this router has put into the cache so far.
-    pub(super) filled: u64,
+    pub(crate) filled: u64,
     cache_tokens: Option<u64>,
     /// The requests of other routers at the last report.
     others_waiting: u64,
@@ -46,7 +46,7 @@ pub(super) struct ServerState {
 }
 
 impl ServerState {
-    pub(super) fn begin(&mut self, queued_tokens: u64, new_tokens: u64) {
+    pub(crate) fn begin(&mut self, queued_tokens: u64, new_tokens: u64) {
         self.in_flight += 1;
         self.queued += 1;
         self.queued_tokens += queued_tokens;
@@ -54,27 +54,27 @@ impl ServerState {
     }
 
     /// Takes a request out of the queue. Zero tokens mean that it has left already.
-    pub(super) fn dequeue(&mut self, tokens: u64) {
+    pub(crate) fn dequeue(&mut self, tokens: u64) {
         self.queued = self.queued.saturating_sub(u64::from(tokens > 0));
         self.queued_tokens = self.queued_tokens.saturating_sub(tokens);
     }
 
-    pub(super) const fn succeed(&mut self) {
+    pub(crate) const fn succeed(&mut self) {
         (self.rejections, self.failures, self.failing_until) = (0, 0, Time::ZERO);
     }
 
-    pub(super) fn refuse(&mut self, now: Time) {
+    pub(crate) fn refuse(&mut self, now: Time) {
         self.failing_until = now + FAILING_FOR;
     }
 
-    pub(super) fn reject(&mut self, now: Time) {
+    pub(crate) fn reject(&mut self, now: Time) {
         self.rejections = self.rejections.saturating_add(1);
         if self.rejections >= FAILURES_MAX {
             self.refuse(now);
         }
     }
 
-    pub(super) fn fail(&mut self, now: Time) {
+    pub(crate) fn fail(&mut self, now: Time) {
         self.refuse(now);
         self.failures = self.failures.saturating_add(1);
         if self.failures >= FAILURES_MAX {
@@ -83,16 +83,16 @@ impl ServerState {
     }
 
     /// Returns true if the server must get no requests but those of its own sessions.
-    pub(super) fn is_failing(&self, now: Time) -> bool {
+    pub(crate) fn is_failing(&self, now: Time) -> bool {
         now < self.failing_until
     }
 
     /// Returns true if even its own sessions go elsewhere.
-    pub(super) fn is_avoided(&self, now: Time) -> bool {
+    pub(crate) fn is_avoided(&self, now: Time) -> bool {
         now < self.avoided_until
     }
 
-    pub(super) fn report(&mut self, now: Time, load: ServerLoad) {
+    pub(crate) fn report(&mut self, now: Time, load: ServerLoad) {
         self.others_waiting = load.waiting.unwrap_or(0).saturating_sub(self.queued);
         if let Some(requests) = load.requests() {
             self.others_in_flight = requests.saturating_sub(self.in_flight);
@@ -101,12 +101,12 @@ impl ServerState {
         self.report_ends = now + REPORT_LASTS;
     }
 
-    pub(super) fn cache_tokens(&self) -> u64 {
+    pub(crate) fn cache_tokens(&self) -> u64 {
         self.cache_tokens.unwrap_or(USUAL_CACHE_TOKENS)
     }
 
     /// Returns the tokens that wait. Each request of other routers counts as a prompt of `usual_prompt` tokens.
-    pub(super) fn load(&self, now: Time, usual_prompt: u64) -> u64 {
+    pub(crate) fn load(&self, now: Time, usual_prompt: u64) -> u64 {
         let own = self.queued_tokens + self.in_flight * REQUEST_TOKENS;
         if now >= self.report_ends {
             return own;

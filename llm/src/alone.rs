@@ -3,17 +3,17 @@
 //! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The session then stays with
 //! its server, until the cache there has forgotten it or its slice moves.
 
-use crate::llm_router::queues::{OWNER, Queues};
+use crate::queues::{OWNER, Queues};
 
 /// The server that got the last turn of a session, and still has it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CachedAt {
-    pub(super) server: usize,
-    pub(super) tokens: u64,
+pub(crate) struct CachedAt {
+    pub(crate) server: usize,
+    pub(crate) tokens: u64,
 }
 
 /// Chooses the server for a prompt of so many tokens.
-pub(super) fn choose(queues: &Queues, cap: f64, tokens: u64, cached: Option<CachedAt>) -> usize {
+pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64, cached: Option<CachedAt>) -> usize {
     match cached {
         Some(at) if queues.is_worth_waiting(at.server, cap, at.tokens.min(tokens)) => at.server,
         None if tokens <= LONG_TOKENS && queues.is_worth_waiting(OWNER, cap, 0) => OWNER,

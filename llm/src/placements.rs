@@ -2,34 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use crate::key_hash::SliceKey;
-use crate::task::SessionId;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::task::SessionId;
 
 /// The last turn of a session.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Placement {
-    pub(super) server: SessionId,
+pub(crate) struct Placement {
+    pub(crate) server: SessionId,
     /// The owner of the session's slice at that time.
-    pub(super) owner: Option<SessionId>,
+    pub(crate) owner: Option<SessionId>,
     /// The length of the prompt.
-    pub(super) tokens: u64,
+    pub(crate) tokens: u64,
     /// The server's count of tokens in its cache, with this prompt.
-    pub(super) filled: u64,
+    pub(crate) filled: u64,
 }
 
 /// The placements of the most recent sessions. If `newer` is full, it replaces `older`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Placements {
+pub(crate) struct Placements {
     newer: BTreeMap<SliceKey, Placement>,
     older: BTreeMap<SliceKey, Placement>,
 }
 
 impl Placements {
-    pub(super) fn find(&self, key: SliceKey) -> Option<Placement> {
+    pub(crate) fn find(&self, key: SliceKey) -> Option<Placement> {
         self.newer.get(&key).or_else(|| self.older.get(&key)).copied()
     }
 
-    pub(super) fn note(&mut self, key: SliceKey, placement: Placement) {
+    pub(crate) fn note(&mut self, key: SliceKey, placement: Placement) {
         if self.newer.len() >= SESSIONS_MIN {
             self.older = std::mem::take(&mut self.newer);
         }
