@@ -21,8 +21,6 @@ mod debug_bundle;
 mod top;
 mod hot_keys;
 mod assigner_node;
-mod distributor;
-mod picker;
 
 use std::env::consts::{ARCH, OS};
 use std::ffi::{OsStr, OsString};
@@ -96,8 +94,8 @@ enum CliCommand {
     Agent(Box<mandoline_agent::AgentArgs>),
     #[command(name = mandoline_agent::TIED_COMMAND, hide = true)]
     TiedTo(mandoline_agent::TiedArgs),
-    Distributor(Box<distributor::DistributorArgs>),
-    Picker(Box<picker::PickerArgs>),
+    Distributor(Box<mandoline_distributor_process::DistributorArgs>),
+    Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
     Demo(DemoCommand),
     Bench(mandoline_lab::bench::BenchArgs),
@@ -244,8 +242,10 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
             CliCommand::TiedTo(args) => Err(args.exec()),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
-            CliCommand::Distributor(args) => Box::pin(distributor::run(*args)).await,
-            CliCommand::Picker(args) => Box::pin(picker::run(*args)).await,
+            CliCommand::Distributor(args) => {
+                Box::pin(mandoline_distributor_process::run(*args)).await
+            }
+            CliCommand::Picker(args) => Box::pin(mandoline_picker::run(*args)).await,
             CliCommand::Demo(DemoCommand::Task(args)) => mandoline_lab::demo_task::run(*args).await,
             CliCommand::Bench(command) => mandoline_lab::bench::run(command).await,
             CliCommand::Sim(command) => mandoline_lab::sim::run(command).await,

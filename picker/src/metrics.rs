@@ -9,31 +9,31 @@ use mandoline_server::metric_table::{MetricRow, record};
 use mandoline_server::open_metrics::OpenMetricsRecorder;
 use metrics::{LabelSet, labels};
 
-use crate::picker::refusal::Refusal;
+use crate::refusal::Refusal;
 
 /// The counters of a picker.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub(super) routed: AtomicU64,
-    pub(super) spilled: AtomicU64,
-    pub(super) bad_load_reports: AtomicU64,
+pub(crate) struct Counters {
+    pub(crate) routed: AtomicU64,
+    pub(crate) spilled: AtomicU64,
+    pub(crate) bad_load_reports: AtomicU64,
     refused: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 /// The state of a picker at one moment.
-pub(super) struct Gauges {
-    pub(super) streams: usize,
-    pub(super) held_bytes: u64,
-    pub(super) generation: u64,
+pub(crate) struct Gauges {
+    pub(crate) streams: usize,
+    pub(crate) held_bytes: u64,
+    pub(crate) generation: u64,
 }
 
 impl Counters {
-    pub(super) fn count_refusal(&self, refusal: Refusal) {
+    pub(crate) fn count_refusal(&self, refusal: Refusal) {
         *self.refused().entry(refusal.code()).or_default() += 1;
     }
 
     /// Returns all metrics as OpenMetrics text.
-    pub(super) fn page(&self, gauges: Gauges) -> String {
+    pub(crate) fn page(&self, gauges: Gauges) -> String {
         let recorder = OpenMetricsRecorder::default();
         let series =
             |(reason, count): (&&'static str, &u64)| (labels!("reason" => *reason), *count);

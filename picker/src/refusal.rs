@@ -14,11 +14,11 @@ use ring::rand::{SystemRandom, generate};
 use serde_json::json;
 use tonic::Code;
 
-use crate::picker::messages::{answer, set_header};
+use crate::messages::{answer, set_header};
 
 /// Why a request gets no endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     BadKey(KeyError),
     NoModel,
     BodyTooLarge(ByteSize),
@@ -32,7 +32,7 @@ pub(super) enum Refusal {
 
 impl Refusal {
     /// Returns the reason in one word, for programs and metrics.
-    pub(super) const fn code(self) -> &'static str {
+    pub(crate) const fn code(self) -> &'static str {
         match self {
             Self::BadKey(_) => "bad_key",
             Self::NoModel => "no_model",
@@ -47,7 +47,7 @@ impl Refusal {
     }
 
     /// Returns the error in the form of the request's API: Anthropic's or OpenAI's.
-    pub(super) fn response(self, head: &Parts) -> ProcessingResponse {
+    pub(crate) fn response(self, head: &Parts) -> ProcessingResponse {
         let (status, grpc_status, kind) = match self {
             Self::BadKey(_) | Self::NoModel => {
                 (400, Code::InvalidArgument, "invalid_request_error")

@@ -14,7 +14,7 @@ use mandoline_proto::external::envoy_ext_proc::{
 };
 
 /// Reads the head of a request. It is a `GET /` unless the gateway names a valid method and path.
-pub(super) fn request_head(message: &HttpHeaders) -> Parts {
+pub(crate) fn request_head(message: &HttpHeaders) -> Parts {
     let (mut head, ()) = http::Request::new(()).into_parts();
     head.headers = headers(message);
     for (name, value) in fields(message) {
@@ -28,13 +28,13 @@ pub(super) fn request_head(message: &HttpHeaders) -> Parts {
 }
 
 /// Reads the status of a response.
-pub(super) fn status(message: &HttpHeaders) -> StatusCode {
+pub(crate) fn status(message: &HttpHeaders) -> StatusCode {
     let status = fields(message).find(|(name, _)| *name == ":status");
     status.and_then(|(_, value)| value.try_into().ok()).unwrap_or_default()
 }
 
 /// Reads the valid headers. `:authority` becomes `host`.
-pub(super) fn headers(message: &HttpHeaders) -> HeaderMap {
+pub(crate) fn headers(message: &HttpHeaders) -> HeaderMap {
     let header = |(name, value): (&str, &[u8])| {
         let name = if name == ":authority" { "host" } else { name };
         Some((HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value).ok()?))
@@ -43,7 +43,7 @@ pub(super) fn headers(message: &HttpHeaders) -> HeaderMap {
 }
 
 /// Returns the endpoints that the gateway allows, if it limits them. A value of a wrong type allows none.
-pub(super) fn candidates(message: &ProcessingRequest) -> Option<Vec<SocketAddr>> {
+pub(crate) fn candidates(message: &ProcessingRequest) -> Option<Vec<SocketAddr>> {
     let subset =
         metadata(message, "envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset")?;
     let values = subset.list_value.iter().flat_map(|list| &list.values).chain([subset]);
@@ -52,12 +52,12 @@ pub(super) fn candidates(message: &ProcessingRequest) -> Option<Vec<SocketAddr>>
 }
 
 /// Returns the endpoint that has answered, if the gateway names it.
-pub(super) fn served_by(message: &ProcessingRequest) -> Option<SocketAddr> {
+pub(crate) fn served_by(message: &ProcessingRequest) -> Option<SocketAddr> {
     metadata(message, BALANCER, "x-gateway-destination-endpoint-served")?.string_value.parse().ok()
 }
 
 /// Answers the head of a request: the gateway tries `endpoints` in order.
-pub(super) fn route(endpoints: &[SocketAddr], mut headers: HeaderMutation) -> ProcessingResponse {
+pub(crate) fn route(endpoints: &[SocketAddr], mut headers: HeaderMutation) -> ProcessingResponse {
     let list = endpoints.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     headers.set_headers.push(set_header(DESTINATION, list.clone()));
     let response = Some(CommonResponse {
@@ -74,7 +74,7 @@ pub(super) fn route(endpoints: &[SocketAddr], mut headers: HeaderMutation) -> Pr
 }
 
 /// Answers the head of a response, and adds the session's token to it.
-pub(super) fn response_head(token: Option<Bytes>) -> ProcessingResponse {
+pub(crate) fn response_head(token: Option<Bytes>) -> ProcessingResponse {
     let header_mutation = token.map(|token| HeaderMutation {
         set_headers: vec![set_header("x-session-token", token)],
         remove_headers: Vec::new(),
@@ -84,7 +84,7 @@ pub(super) fn response_head(token: Option<Bytes>) -> ProcessingResponse {
 }
 
 /// Returns a body to the gateway, which has kept no copy. `direction` says whose body it is.
-pub(super) fn echo(
+pub(crate) fn echo(
     direction: fn(BodyResponse) -> Response,
     HttpBody { mut body, end_of_stream }: HttpBody,
 ) -> Vec<ProcessingResponse> {
@@ -101,12 +101,12 @@ pub(super) fn echo(
     }
 }
 
-pub(super) const fn answer(response: Response) -> ProcessingResponse {
+pub(crate) const fn answer(response: Response) -> ProcessingResponse {
     ProcessingResponse { response: Some(response), dynamic_metadata: None }
 }
 
 /// Sets a header, in place of any that has its name.
-pub(super) fn set_header(name: &str, value: impl Into<Bytes>) -> HeaderValueOption {
+pub(crate) fn set_header(name: &str, value: impl Into<Bytes>) -> HeaderValueOption {
     let (key, raw_value) = (name.to_owned(), value.into());
     HeaderValueOption {
         header: Some(pb::HeaderValue { key, value: String::new(), raw_value }),
@@ -128,7 +128,7 @@ fn metadata<'a>(message: &'a ProcessingRequest, namespace: &str, name: &str) -> 
 }
 
 /// The name of the chosen endpoints, as a header and as metadata.
-pub(super) const DESTINATION: &str = "x-gateway-destination-endpoint";
+pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 /// The metadata of the gateway's load balancer.
 const BALANCER: &str = "envoy.lb";
 /// Envoy recommends messages of at most 64 KiB. This leaves room for the other fields.

@@ -11,7 +11,7 @@ use mandoline_terminal::access_args::with_certificate;
 
 /// Without these options, the port has the certificate and the callers of the cluster.
 #[derive(Debug, clap::Args)]
-pub(super) struct GatewayAccess {
+pub(crate) struct GatewayAccess {
     /// Certificate for the gateways' port alone, PEM; it may be self-signed [default: --tls-cert]
     #[arg(
         long,
@@ -35,7 +35,7 @@ pub(super) struct GatewayAccess {
 
 impl GatewayAccess {
     /// Returns the security of the port at `listen`. `cluster` is the picker's access to the assigners.
-    pub(super) fn security(
+    pub(crate) fn security(
         &self,
         cluster: &AccessConfig,
         listen: SocketAddr,

@@ -12,13 +12,13 @@ use mandoline_proto::external::envoy_ext_proc::{
     BodySendMode, HttpBody, ProcessingRequest, ProcessingResponse, TrailersResponse,
 };
 
-use crate::picker::held_request::{HeldRequest, RequestRules};
-use crate::picker::messages::{self, answer, echo};
-use crate::picker::refusal::Refusal;
+use crate::held_request::{HeldRequest, RequestRules};
+use crate::messages::{self, answer, echo};
+use crate::refusal::Refusal;
 
 /// The state of one stream.
 #[derive(Debug, Default)]
-pub(super) struct Exchange {
+pub(crate) struct Exchange {
     request: RequestStage,
     /// The session's token, until the response takes it.
     token: Option<Bytes>,
@@ -40,7 +40,7 @@ enum RequestStage {
 
 /// What to do after a message.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// Send these answers, which may be none.
     Send(Vec<ProcessingResponse>),
     /// Choose endpoints and call [`Exchange::route`], or refuse the request.
@@ -53,14 +53,14 @@ pub(super) enum Step {
 
 /// The last part of a request that has arrived.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum LastPart {
+pub(crate) enum LastPart {
     Head { is_end: bool },
     Body,
     Trailers,
 }
 
 impl Exchange {
-    pub(super) fn handle(&mut self, message: ProcessingRequest, rules: &RequestRules) -> Step {
+    pub(crate) fn handle(&mut self, message: ProcessingRequest, rules: &RequestRules) -> Step {
         let mut modes = message
             .protocol_config
             .iter()
@@ -130,7 +130,7 @@ impl Exchange {
     }
 
     /// Answers all parts of a request that have arrived.
-    pub(super) fn route(
+    pub(crate) fn route(
         &mut self,
         request: HeldRequest,
         last: LastPart,
@@ -172,7 +172,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::picker::held_body::BodyBudget;
+    use crate::held_body::BodyBudget;
 
     const SESSION: (&str, &str) = ("x-session-id", "a");
     const CHAT: &str = r#"{"model":"m","prompt":"hi"}"#;

@@ -13,46 +13,46 @@ use mandoline_core::key_source::KeyError;
 use mandoline_proto::external::envoy_ext_proc::HeaderMutation;
 use mandoline_proxy::llm::request::is_upload;
 
-use crate::picker::held_body::{BodyBudget, HeldBody};
-use crate::picker::messages::{DESTINATION, set_header};
-use crate::picker::parents::Parents;
-use crate::picker::refusal::Refusal;
+use crate::held_body::{BodyBudget, HeldBody};
+use crate::messages::{DESTINATION, set_header};
+use crate::parents::Parents;
+use crate::refusal::Refusal;
 
 /// How the picker reads requests.
 #[derive(Debug)]
-pub(super) struct RequestRules {
-    pub(super) key: KeyFrom,
-    pub(super) budget: Arc<BodyBudget>,
+pub(crate) struct RequestRules {
+    pub(crate) key: KeyFrom,
+    pub(crate) budget: Arc<BodyBudget>,
     /// Whether a header may replace the model.
-    pub(super) model_rewrite: bool,
+    pub(crate) model_rewrite: bool,
     /// With `--follow-parents`.
-    pub(super) parents: Option<Parents>,
+    pub(crate) parents: Option<Parents>,
 }
 
 /// A request, as far as it has arrived.
 #[derive(Debug)]
-pub(super) struct HeldRequest {
+pub(crate) struct HeldRequest {
     /// The head without the reserved headers.
-    pub(super) head: Parts,
+    pub(crate) head: Parts,
     /// The changes to the head that the gateway must make.
-    pub(super) changes: HeaderMutation,
+    pub(crate) changes: HeaderMutation,
     /// The endpoints that the gateway allows. `None`: all.
-    pub(super) candidates: Option<Vec<SocketAddr>>,
-    pub(super) body: HeldBody,
+    pub(crate) candidates: Option<Vec<SocketAddr>>,
+    pub(crate) body: HeldBody,
     new_model: Option<String>,
 }
 
 /// The session of a request.
 #[derive(Debug)]
-pub(super) struct LlmSession {
-    pub(super) key: SliceKey,
+pub(crate) struct LlmSession {
+    pub(crate) key: SliceKey,
     /// The value of `x-session-token` that gives the same key, if the key came from the body.
-    pub(super) token: Option<Bytes>,
+    pub(crate) token: Option<Bytes>,
 }
 
 impl HeldRequest {
     /// Begins a request, and removes the headers that a client must not set.
-    pub(super) fn new(mut head: Parts, rules: &RequestRules) -> Self {
+    pub(crate) fn new(mut head: Parts, rules: &RequestRules) -> Self {
         let new_model = head.headers.get(MODEL_REWRITE).filter(|_| rules.model_rewrite);
         let new_model = new_model.and_then(|name| name.to_str().ok()).map(str::to_owned);
         let names = head.headers.keys().map(|name| name.as_str());
@@ -67,7 +67,7 @@ impl HeldRequest {
     }
 
     /// Returns true if the request must wait for its whole body.
-    pub(super) fn needs_body(&self, rules: &RequestRules) -> bool {
+    pub(crate) fn needs_body(&self, rules: &RequestRules) -> bool {
         // The client of a WebSocket sends nothing until the server has answered.
         let upgrade = self.head.headers.get(UPGRADE);
         let is_websocket =
@@ -77,7 +77,7 @@ impl HeldRequest {
     }
 
     /// Finds the session, and replaces the model if a header asks for that. Both may parse the body.
-    pub(super) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
+    pub(crate) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
         let has_body = !self.body.as_ref().is_empty();
         let session = match has_body && rules.key.needs_body(&self.key_input()) {
             true => self.session_in_body(&rules.key),
@@ -93,7 +93,7 @@ impl HeldRequest {
     }
 
     /// Returns true if `prepare` takes so long that it would delay the tokens of other streams.
-    pub(super) fn is_slow_to_prepare(&self) -> bool {
+    pub(crate) fn is_slow_to_prepare(&self) -> bool {
         self.body.as_ref().len() > LONG_BODY_BYTES
             || self.head.headers.contains_key(CONTENT_ENCODING)
     }
@@ -136,7 +136,7 @@ impl HeldRequest {
     }
 
     /// Returns the length of the whole body, if it is known.
-    pub(super) fn body_bytes(&self) -> Option<u64> {
+    pub(crate) fn body_bytes(&self) -> Option<u64> {
         match self.body.as_ref().len() {
             0 => self.head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok(),
             held => Some(held as u64),

@@ -10,11 +10,11 @@ use mandoline_input::units::ByteSize;
 use mandoline_proxy::stages::compression::decoder::decode;
 use serde::Deserialize;
 
-use crate::picker::refusal::Refusal;
+use crate::refusal::Refusal;
 
 /// The limits on held bodies.
 #[derive(Debug)]
-pub(super) struct BodyBudget {
+pub(crate) struct BodyBudget {
     one: ByteSize,
     all: ByteSize,
     used_bytes: AtomicU64,
@@ -23,29 +23,29 @@ pub(super) struct BodyBudget {
 }
 
 impl BodyBudget {
-    pub(super) fn new(one: ByteSize, all: ByteSize) -> Arc<Self> {
+    pub(crate) fn new(one: ByteSize, all: ByteSize) -> Arc<Self> {
         Arc::new(Self { one, all, used_bytes: AtomicU64::new(0), decoding: Mutex::new(()) })
     }
 
-    pub(super) fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Relaxed)
     }
 }
 
 /// A body in memory. It counts against the budget until it is dropped.
 #[derive(Debug)]
-pub(super) struct HeldBody {
+pub(crate) struct HeldBody {
     bytes: Vec<u8>,
     budget: Arc<BodyBudget>,
     counted_bytes: u64,
 }
 
 impl HeldBody {
-    pub(super) const fn new(budget: Arc<BodyBudget>) -> Self {
+    pub(crate) const fn new(budget: Arc<BodyBudget>) -> Self {
         Self { bytes: Vec::new(), budget, counted_bytes: 0 }
     }
 
-    pub(super) fn push(&mut self, piece: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn push(&mut self, piece: &[u8]) -> Result<(), Refusal> {
         let (budget, more) = (&self.budget, piece.len() as u64);
         if self.counted_bytes + more > budget.one.0 {
             return Err(Refusal::BodyTooLarge(budget.one));
@@ -59,7 +59,7 @@ impl HeldBody {
     }
 
     /// Calls `look` with the content, decompressed if that is possible.
-    pub(super) fn with_content<T>(&self, headers: &HeaderMap, look: impl FnOnce(&[u8]) -> T) -> T {
+    pub(crate) fn with_content<T>(&self, headers: &HeaderMap, look: impl FnOnce(&[u8]) -> T) -> T {
         if !headers.contains_key(CONTENT_ENCODING) {
             return look(&self.bytes);
         }
@@ -70,7 +70,7 @@ impl HeldBody {
     }
 
     /// Replaces the value of the field `model`. All other bytes stay, since the order of fields can be part of a prompt.
-    pub(super) fn replace_model(&mut self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn replace_model(&mut self, name: &str) -> Result<(), Refusal> {
         #[derive(Deserialize)]
         struct Fields<'a> {
             model: &'a str,

@@ -8,19 +8,19 @@ use quick_cache::sync::Cache;
 
 /// The parent of each session that has named one.
 #[derive(Debug)]
-pub(super) struct Parents(Cache<SliceKey, SliceKey>);
+pub(crate) struct Parents(Cache<SliceKey, SliceKey>);
 
 impl Parents {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Cache::new(SESSIONS_MAX))
     }
 
-    pub(super) fn note(&self, child: SliceKey, parent: SliceKey) {
+    pub(crate) fn note(&self, child: SliceKey, parent: SliceKey) {
         self.0.insert(child, parent);
     }
 
     /// Returns the session's earliest known ancestor, or the session itself.
-    pub(super) fn root(&self, session: SliceKey) -> SliceKey {
+    pub(crate) fn root(&self, session: SliceKey) -> SliceKey {
         let line = successors(Some(session), |session| self.0.get(session));
         line.take(DEPTH_MAX).last().unwrap_or(session)
     }

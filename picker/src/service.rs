@@ -14,21 +14,21 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::picker::endpoints::{Endpoints, RoutedRequest};
-use crate::picker::exchange::{Exchange, LastPart, Step};
-use crate::picker::held_request::{HeldRequest, RequestRules};
-use crate::picker::refusal::Refusal;
+use crate::endpoints::{Endpoints, RoutedRequest};
+use crate::exchange::{Exchange, LastPart, Step};
+use crate::held_request::{HeldRequest, RequestRules};
+use crate::refusal::Refusal;
 
 /// What all streams share.
-pub(super) struct Picker {
-    pub(super) rules: RequestRules,
-    pub(super) endpoints: Endpoints,
+pub(crate) struct Picker {
+    pub(crate) rules: RequestRules,
+    pub(crate) endpoints: Endpoints,
     /// The open streams. It is closed while the picker shuts down.
-    pub(super) streams: TaskTracker,
+    pub(crate) streams: TaskTracker,
 }
 
 /// The gRPC service of a picker.
-pub(super) struct PickerService(pub(super) Arc<Picker>);
+pub(crate) struct PickerService(pub(crate) Arc<Picker>);
 
 #[tonic::async_trait]
 impl ExternalProcessor for PickerService {

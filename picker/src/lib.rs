@@ -43,13 +43,13 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::service::Routes;
 use tracing::warn;
 
-use crate::picker::endpoints::{Endpoints, warn_of_host_names};
-use crate::picker::gateway_access::GatewayAccess;
-use crate::picker::held_body::BodyBudget;
-use crate::picker::held_request::RequestRules;
-use crate::picker::metrics::Counters;
-use crate::picker::parents::Parents;
-use crate::picker::service::{Picker, PickerService};
+use crate::endpoints::{Endpoints, warn_of_host_names};
+use crate::gateway_access::GatewayAccess;
+use crate::held_body::BodyBudget;
+use crate::held_request::RequestRules;
+use crate::metrics::Counters;
+use crate::parents::Parents;
+use crate::service::{Picker, PickerService};
 
 /// Tells a gateway which model server gets each request of an LLM session
 ///
@@ -65,7 +65,7 @@ use crate::picker::service::{Picker, PickerService};
 /// The same port serves grpc.health.v1 (liveness, readiness), /livez, /readyz and /metrics.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-pub(crate) struct PickerArgs {
+pub struct PickerArgs {
     /// The job of the model servers
     #[arg(long, env = "MANDOLINE_JOB")]
     job: JobName,
@@ -125,7 +125,7 @@ pub(crate) struct PickerArgs {
 }
 
 /// Runs until a signal stops the process.
-pub(crate) async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
+pub async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
     let access = args.access.load()?;
     let security = args.gateways.security(&access, args.listen)?;
     if args.max_body.0 > args.body_memory.0 {

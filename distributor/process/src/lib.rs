@@ -56,7 +56,7 @@ use tracing::warn;
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct DistributorArgs {
+pub struct DistributorArgs {
     /// A YAML file with these options; flags and environment variables override it
     #[arg(long, env = "MANDOLINE_CONFIG", value_name = "FILE")]
     #[serde(skip)]
@@ -87,7 +87,7 @@ pub(crate) struct DistributorArgs {
 }
 
 /// Runs until a signal stops the process.
-pub(crate) async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError> {
+pub async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError> {
     if let Some(path) = &args.config {
         let from_file: DistributorArgs = yaml_file::read(path)?;
         overlay!(args, from_file; jobs, upstream, listen, cache_dir, autosharding);
@@ -293,7 +293,7 @@ mod tests {
         let mut watchers: Vec<_> = (0..4).map(|_| hub.subscribe(&known.job, None)).collect();
         watchers.pop();
         let text = metrics_page(&hub, &[(labels!("job" => "kv"), (Some(Arc::new(known)), state))]);
-        assert!(text == include_str!("distributor/metrics.txt"), "{text}");
+        assert!(text == include_str!("metrics.txt"), "{text}");
     }
 
     #[test]

@@ -17,10 +17,10 @@ use mandoline_server::open_metrics;
 use mandoline_server::process_metrics::with_process_metrics;
 use tonic::{Request, Response, Status};
 
-use crate::picker::metrics::Gauges;
-use crate::picker::service::Picker;
+use crate::metrics::Gauges;
+use crate::service::Picker;
 
-pub(super) fn routes(picker: Arc<Picker>) -> Router {
+pub(crate) fn routes(picker: Arc<Picker>) -> Router {
     Router::new()
         .route_service("/grpc.health.v1.Health/Check", HealthServer::from_arc(Arc::clone(&picker)))
         .route("/livez", get(async || "ok\n"))

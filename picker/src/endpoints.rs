@@ -18,34 +18,34 @@ use mandoline_proxy::llm::job::LlmJob;
 use mandoline_proxy::llm::request::LlmRequest;
 use tracing::warn;
 
-use crate::picker::exchange::LastPart;
-use crate::picker::held_request::HeldRequest;
-use crate::picker::messages;
-use crate::picker::metrics::Counters;
-use crate::picker::refusal::Refusal;
+use crate::exchange::LastPart;
+use crate::held_request::HeldRequest;
+use crate::messages;
+use crate::metrics::Counters;
+use crate::refusal::Refusal;
 
 /// The model servers of the picker's job.
-pub(super) struct Endpoints {
-    pub(super) clerk: Clerk,
-    pub(super) job: Arc<LlmJob>,
-    pub(super) counters: Arc<Counters>,
-    pub(super) max_staleness: Option<Duration>,
-    pub(super) was_stale: AtomicBool,
-    pub(super) max_queue_tokens: Option<u64>,
-    pub(super) is_alone: Option<bool>,
-    pub(super) fallbacks: usize,
+pub(crate) struct Endpoints {
+    pub(crate) clerk: Clerk,
+    pub(crate) job: Arc<LlmJob>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) max_staleness: Option<Duration>,
+    pub(crate) was_stale: AtomicBool,
+    pub(crate) max_queue_tokens: Option<u64>,
+    pub(crate) is_alone: Option<bool>,
+    pub(crate) fallbacks: usize,
 }
 
 /// A request that has its endpoints.
-pub(super) struct RoutedRequest {
+pub(crate) struct RoutedRequest {
     /// The best one first.
-    pub(super) endpoints: Vec<SocketAddr>,
+    pub(crate) endpoints: Vec<SocketAddr>,
     request: LlmRequest,
 }
 
 impl Endpoints {
     /// Returns the assignment, if it is fresh enough to route by.
-    pub(super) fn assignment(&self) -> Result<Arc<Assignment>, Refusal> {
+    pub(crate) fn assignment(&self) -> Result<Arc<Assignment>, Refusal> {
         let assignment = self.clerk.assignment().ok_or(Refusal::NoAssignment)?;
         if self.is_stale() { Err(Refusal::StaleAssignment) } else { Ok(assignment) }
     }
@@ -61,7 +61,7 @@ impl Endpoints {
         is_stale
     }
 
-    pub(super) fn pick(
+    pub(crate) fn pick(
         &self,
         key: SliceKey,
         held: &HeldRequest,
@@ -98,7 +98,7 @@ impl Endpoints {
     }
 
     /// Records the end of the request, or a part of the response. Ignores other messages.
-    pub(super) fn record(&self, routed: &mut RoutedRequest, message: &ProcessingRequest) {
+    pub(crate) fn record(&self, routed: &mut RoutedRequest, message: &ProcessingRequest) {
         let RoutedRequest { endpoints, request } = routed;
         match &message.request {
             Some(Request::ResponseHeaders(head)) => {
@@ -127,7 +127,7 @@ impl Endpoints {
 }
 
 /// Warns once of each task that has a host name, for as long as the clerk runs.
-pub(super) async fn warn_of_host_names(clerk: Clerk) {
+pub(crate) async fn warn_of_host_names(clerk: Clerk) {
     let (mut changes, mut warned) = (clerk.changes(), BTreeSet::new());
     loop {
         let assignment = changes.borrow_and_update().clone();
