@@ -33,6 +33,10 @@ use crate::sim::{self, cpu_clock, failure};
 /// Choose the key so that requests with the same key should go to the same task: a user, a tenant, a
 /// document. Try several, and compare.
 ///
+/// The hit rate comes from the model of `sim changes`, with the default spec and the times of the
+/// log. It covers up to 200 tasks and the first two million requests, and ends after 480 hours
+/// divided by the number of tasks. The busiest task is the median of the intervals.
+///
 /// Examples:
 ///   mandoline sim advise --log access.log --key path:1 --tasks 20
 ///   mandoline sim advise --log access.log --key query:user --tasks 20 --json

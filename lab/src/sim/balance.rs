@@ -34,6 +34,15 @@ use mandoline_terminal::progress::ProgressLine;
 ///   fail[=SHARE] rolling scale[=TIMES] hetero[=A/B/C] late[=SHARE]
 ///                             events of the tasks; --events adds them to any load
 ///
+/// Figures, with percentiles by nearest rank; the names are those of --json:
+///   imbalance                 the busiest task's load over the mean, by capacity
+///   load_churn, key_churn     the mean share of the load, or of all keys, that is new on a task;
+///                             one new replica of r counts 1/r
+///   plan_ms                   CPU time of a plan
+///
+/// Results go to stdout, notes and progress to stderr.
+/// Exit code: 0, 2 (invalid input), 130 (Ctrl-C).
+///
 /// Examples:
 ///   mandoline sim balance --tasks 100 --workload zipf:0.99,keys=1000000,drift
 ///   mandoline sim balance --tasks 20 --workload zipf:1.2,fail --policy mandoline --policy ring

@@ -34,6 +34,27 @@ const TRACE_KEYS_MAX: usize = 1_200_000;
 /// MOVED%:           the key space that moved in the first 5 minutes, and in each later one
 /// SETTLED:          the last minute that moved over 3 % of the key space
 ///
+/// There are 3,000 keys. With uniform load the caches have room for all of them and a fifth more.
+/// With Zipf load (0.99) a task caches 250. The ring has 160 points a task, and the bounded ring
+/// stops at 1.15 times the mean load of the current ten seconds.
+///
+/// Cases, with their tasks:
+///   uniform, zipf, zipf-8        5, 5, 8   nothing changes
+///   grow-uniform, grow-zipf      2 to 6    four tasks join
+///   shrink-uniform, shrink-zipf  6 to 3    three tasks drain in turn
+///   grow-50                      40 to 50  ten tasks join; Zipf 0.7 over 30,000 keys
+///   night                        3 to 4    a task joins 90 s into two minutes without load
+///   spike                        8         a key has twice a task's load for 20 s
+///   was-hot                      4         the same for the two minutes before the change
+///   stays-hot                    4         a key has 0.7 times a task's load from then on
+///   bursts                       4         a key has three times a task's load for 5 s a minute
+///   waves                        4         a key has a task's load for one minute in three
+///   rollout-new                  5         each task is away for 10 s, and gets a new name
+///   rollout-same, rollout-disk   5         it keeps its name, or its name and its cache
+///   tenant-4, tenant-8           4, 8      a new group of 1,000 keys has 60 % or 25 % of the load;
+///                                          the rings hash the whole key
+///   trace, grow-trace            4, 2 to 6 the keys of --trace at --rate, without unreadable lines
+///
 /// Examples:
 ///   mandoline sim changes
 ///   mandoline sim changes --case grow-zipf --case spike --rate 200 --spec job.yaml

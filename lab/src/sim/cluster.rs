@@ -35,8 +35,22 @@ static STOP: AtomicBool = AtomicBool::new(false);
 /// Each seed is one cluster: three or five assigners, two to seven tasks and some clerks. They run the
 /// product's own state machines for the given number of simulated minutes. Scenarios: calm, crashes,
 /// partitions, pauses, drift (clocks are further off than the protocol allows, so there will be two
-/// owners, and fencing must hold), restore, mixed (all of these faults), links (single links break for
-/// minutes, and the job must be served meanwhile).
+/// owners, and fencing must hold), restore, mixed (crashes, partitions and pauses together), links
+/// (single links break for minutes, and the job must be served meanwhile). The last 75 s have no
+/// faults, to see that everything recovers.
+///
+/// A violation names its check:
+///   single_owner  two tasks never both believe that they own a key, each by its own clock
+///   generations   nobody goes back, and no generation names two assignments
+///   coverage      every key lies in one slice of every assignment
+///   served        after the last fault, no key is without an owner for 45 s
+///   fencing       tokens grow, and no earlier owner's write is accepted once a new owner has read
+///   convergence   a minute after the last fault, every watcher has the newest assignment
+///   imported      a new owner's state is what the old owner sent in that hand-off
+///   memory        a task keeps its data after its lease only if nobody else has had the slice
+///   service       over steady links, with one leader, no reachable key is unserved for 40 s
+///   leader        if a node with a current log reaches a majority, there is a leader within 20 s
+///   kept          an affinity job keeps its tasks if all live but reach no node
 ///
 /// A seed gives the same result on every machine. After a violation, the seed runs again, and the
 /// command prints the steps that led to it and how to repeat it. Ctrl-C ends a sweep and prints the
@@ -62,6 +76,9 @@ pub(crate) struct ClusterArgs {
     #[arg(long)]
     threads: Option<NonZeroUsize>,
     /// Print one JSON object on a line
+    ///
+    /// It has `seeds`, `violations` (`seed`, `check`, `message`), `simulated_hours`, `faults` by
+    /// kind, and counts such as `handoffs_done`, `leader_changes` and `double_owners`.
     #[arg(long)]
     json: bool,
     /// Break the protocol in each known way, and fail unless a check notices

@@ -26,6 +26,11 @@ use mandoline_terminal::progress::ProgressLine;
 ///
 /// Percentiles are by nearest rank.
 ///
+/// Dicer's churn is the sum of what was recorded by cause. Its times are of a cold virtual machine,
+/// so compare only magnitudes. Its over and under count the reservation as load, and relate to the
+/// mean if that is above the hint; the last line gives ours by that measure too. Our job begins
+/// with an assignment from before there was load. The file does not say what Dicer began with.
+///
 /// Example: mandoline sim dicer-chaos dicer_chaos_seed1.jsonl.zst --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]

@@ -23,6 +23,31 @@ use crate::sim::{self, failure};
 /// Replays the trace on simulated model servers, once for each policy and number of routers. Prints the
 /// cache hits, the time to the first token, and the balance.
 ///
+/// HITS%:                 the cached tokens over the tokens of all prompts
+/// FIRST-TOKEN-P50, P99:  the seconds from a request to its first token
+/// BUSIEST/MEAN:          the prompt tokens that the busiest server has computed, over the mean
+/// SPILLED%:              the requests that did not go to the owner of their slice; a single router
+///                        places many new sessions elsewhere
+/// MOVED%:                the load that a balancing round moves, as a mean
+///
+/// Policies:
+///   round-robin  each router takes the servers in turn
+///   ring         consistent hashing of the session
+///   cache-aware  that of vLLM's and SGLang's routers, with their defaults; each router has its own
+///                table of prompts
+///   mandoline    the proxy's own choice, on assignments of the real planner; routers read the
+///                servers' metrics every second
+///
+/// A server has one queue, and computes one prompt at a time, apart from its cached beginning. Then
+/// comes the first token. Each further one takes 6 ms, plus 0.35 ms for each running request. The
+/// cache evicts the least recently used block, and the end of a prompt first. Prompts share blocks
+/// of 512 tokens in Mooncake, blocks of 16 in Qwen-Bailian, and their beginning within a session in
+/// BurstGPT, whose rows without response tokens are left out.
+///
+/// Rows may be in any order, and the first invalid one ends the run. The largest trace needs
+/// 350 MB. With blocks of 16 tokens, cache-aware adds up to 40 MB for each pair of a router and a
+/// server. The work grows with the requests times the servers.
+///
 /// Examples:
 ///   mandoline sim llm conversation_trace.jsonl
 ///   mandoline sim llm conversation_trace.jsonl --heavy --servers 16 --routers 3
@@ -51,6 +76,10 @@ pub(crate) struct LlmArgs {
     #[arg(long = "policy", value_name = "NAME", value_parser = policy)]
     policies: Vec<LlmPolicy>,
     /// Job spec for the policy mandoline [default: that of examples/llm/job.yaml]
+    ///
+    /// The default suits servers with about 50 requests in a round. If yours have fewer, chance
+    /// moves slices and MOVED% rises, so give a longer `balance_every`. Each round has the load
+    /// since the round before, whatever `report_every` says.
     #[arg(long, value_name = "FILE")]
     spec: Option<PathBuf>,
     /// Seed for random choices

@@ -16,6 +16,10 @@ use mandoline_terminal::progress::ProgressLine;
 /// generated loads. Prints Markdown, and the same page each time. Takes some minutes, or some seconds
 /// with --quick.
 ///
+/// Of Slicer's constants, the suppression of moves at low load matters most, beside a band in which
+/// moves stop, which is not in the paper. Its budgets for moves and merges hardly matter. Of ours,
+/// `grow_to` matters most, and `error_widens` and the job's `band`, which trade evenness for churn.
+///
 /// Example: mandoline sim sensitivity > sensitivity.md
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]

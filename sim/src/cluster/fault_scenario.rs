@@ -23,7 +23,7 @@ named! {
         Drift = "drift",
         /// The cluster is restored from a backup.
         Restore = "restore",
-        /// All of the above, with clocks within the allowed drift.
+        /// Crashes, partitions and pauses together, with clocks within the allowed drift.
         Mixed = "mixed",
         /// Single links break for minutes, among nodes, tasks, clerks and regions. The job must be served meanwhile.
         Links = "links",

@@ -4,6 +4,18 @@
 //! the shells that carry messages and actions, a network, clocks, faults, and a log that keeps just its contract
 //! (`replicated_log.rs`). The same seed gives the same run, to the byte.
 //!
+//! Beside the faults of the network, the surroundings do this:
+//!
+//! * Half of the partitions isolate an assigner with some of its tasks. Single links break for
+//!   minutes, or flap each second.
+//! * Processes pause for up to ten minutes while their clock goes on, crash with or without their
+//!   machine, and restart under their name. Twins claim the name of a living task.
+//! * Disks take up to 1.5 s for a write. Clocks change their rates, mostly near the allowed limit.
+//! * The application holds guards, some for longer than a lease, and its writes come up to half a
+//!   minute late.
+//! * A plan takes up to 150 ms. A proposal waits for up to two seconds, and fails after five with
+//!   an unknown result.
+//!
 //! [`ClusterState`]: mandoline_core::state::ClusterState
 //! [`Leader`]: mandoline_core::leader::Leader
 //! [`LeaseHolder`]: mandoline_core::lease::LeaseHolder

@@ -32,7 +32,8 @@ use crate::drive::{Driver, DriverLoad, RunLimits};
 /// command starts a distributor and that proxy, and three assigners unless you name yours. It
 /// compares the end of the run with its middle. After an hour or more, it exits with 1 if something
 /// grew by over 5 %, or if the run cannot tell.
-/// It allows two more files or threads.
+/// It allows two more files or threads. Memory and disk grow in steps of 2 MiB, so a small process
+/// can fail without a leak: the samples of --json tell a step from a leak.
 ///
 /// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit`
 /// and out of the list of purges, and each proxy with a cache searches it once a second. The run
