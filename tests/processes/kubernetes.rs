@@ -1,5 +1,5 @@
-//! Runs the binary as the manifests of `deploy/kubernetes` and the hook in `docs/update.md` do. `tests/kubernetes/run`
-//! checks the manifests themselves, and the chart that they come from.
+//! Runs the binary as the manifests of `deploy/kubernetes` and the hook in `docs/kubernetes.md` do.
+//! `tests/kubernetes/run` checks the manifests themselves, and the chart that they come from.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -50,7 +50,7 @@ fn token_file(object: &Value, folder: &Path) -> String {
 /// Returns the arguments of a task's hook, from the manifest and from the documentation.
 fn hooks() -> [Vec<String>; 2] {
     let manifest = object("StatefulSet", "kv");
-    let page = read("docs/update.md");
+    let page = read("docs/kubernetes.md");
     let blocks = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let shown = blocks.map(parse).find(|block| !block["spec"]["containers"].is_null());
     let containers = [
