@@ -52,6 +52,16 @@ pub(crate) struct TokenArgs {
 }
 
 /// Checks an access file, and shows who may do what
+///
+/// Under `certificates`, write a URI or a host name from the certificate's `subjectAltName`,
+/// without the prefix that OpenSSL prints: `ann.example.org`, and not `DNS:ann.example.org`. A
+/// subject such as `CN=ann`, a mail address and an IP address prove no name, so the check fails for
+/// them.
+///
+/// The certificate itself must have version 3, and must not be a CA. Its key must have no password,
+/// and be RSA of 2048 to 4096 bits, Ed25519, P-256 or P-384. So must the key of the CA, which signs
+/// with SHA-256 or SHA-384 if it has P-256 or P-384. A wildcard needs two labels after its star:
+/// `*.assigner.prod` works, and `*.assigner` does not.
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
     /// The access file

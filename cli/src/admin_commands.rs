@@ -98,6 +98,14 @@ pub(crate) enum TaskCommand {
     /// After a yes, the task counts as leaving for ten seconds, so two tasks that ask at the same time do not both get
     /// a yes.
     ///
+    /// The answer is no if more than the job's `max_unavailable` tasks would then be away. A task
+    /// is away while it drains, is in its grace period, is not heard by the leader or has a yes,
+    /// and for two minutes after it has left. The answer is also no if no other task could take
+    /// over in an exclusive job, or if a slice of a replicated job has no other replica that stays.
+    ///
+    /// A new leader says no for ten seconds. For two minutes it counts all tasks that are not back,
+    /// even those that left long ago.
+    ///
     /// Example: until mandoline task may-restart kv-3; do sleep 2; done && kill $PID
     MayRestart {
         #[command(flatten)]
@@ -164,11 +172,16 @@ impl TaskSelector {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Shows the nodes, the leader, and how much of the log each node has
+    ///
+    /// While one node replaces another, they are marked `joining` and `leaving`. If that change is
+    /// interrupted, the next leader finishes it.
     Status(AdminArgs),
     /// Makes a running node a voting member
     ///
     /// A new node adds itself: start it with `mandoline assigner --join HOST:7401`. This command is for a node that was
     /// removed or has remained a learner.
+    ///
+    /// It also sets the new address of a member, which a node usually announces by itself.
     Add {
         /// The node's number, as `cluster status` shows it
         #[arg(value_parser = parse_node_number)]

@@ -94,6 +94,11 @@ pub(crate) struct AssignerArgs {
     /// File with the token of operators. With it, tasks and proxies can change nothing by their own token: only callers
     /// with this one can change jobs, pauses, documents and members, and only nodes with it can join. Give all nodes the
     /// same file
+    ///
+    /// Operators give this token to commands by --token-file. Distributors, proxies and tasks
+    /// accept only the cluster's token. While one member lacks the operators' token, the cluster's
+    /// token may be enough to join. To change the token, use a file with two lines, as for the
+    /// cluster's.
     #[arg(
         long,
         env = "MANDOLINE_OPERATOR_TOKEN_FILE",

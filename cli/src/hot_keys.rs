@@ -23,6 +23,9 @@ use crate::admin_commands::AdminArgs;
 /// hot group is shown by its range, with the load of the members that have no row of their own. If no key stands out,
 /// the table shows the busiest slices.
 ///
+/// A proxy reports the text of a key only if it is the host or a segment of the path, because other
+/// keys are often secrets.
+///
 /// Examples:
 ///   mandoline hot kv
 ///   mandoline hot kv --most 100 --json | jq -r '.hot[].key'

@@ -53,12 +53,18 @@ enum CliCommand {
     Dev(Box<mandoline_lab::dev::DevArgs>),
     /// Shows nodes, leader, jobs, tasks, load and generations
     ///
+    /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and idlest task over the mean. KEYS%
+    /// is a task's share of all keys.
+    ///
     /// Example: mandoline status --json | jq '.jobs[].generation'
     Status(AdminArgs),
     /// Asks every node what needs your attention, and says what to do
     ///
     /// It looks at the nodes, their clocks, certificates, disks and versions, and at the tasks, moves and callers of
     /// each job. Exits with 1 if there is an alarm.
+    ///
+    /// It also shows hints and jobs that never had a task, which are no alarms. And it lists
+    /// refused calls and purges by caller, as each node has counted them since its start.
     ///
     /// Example: mandoline check || page-me
     Check(AdminArgs),

@@ -88,6 +88,13 @@ pub(crate) fn moves_table(moves: &[pb::MoveRecord]) -> TextTable {
 /// The assigners keep the newest 1,000. Their log files have all of them. A name is what the caller said, such as
 /// ann@laptop, followed by the address of the call.
 ///
+/// With an access file, the name that the caller has proved comes first, in brackets. No caller can
+/// write brackets itself. A node that joins or moves is listed by its id and address.
+///
+/// Only the last address of a line counts, because a caller may write others into its name. Without
+/// an access file or an operators' token, a caller can invent that address, too. During an update,
+/// it can be that of an earlier assigner that forwarded the call.
+///
 /// Example: mandoline audit --newest 20
 #[derive(Debug, Args)]
 pub(crate) struct AuditArgs {

@@ -7,6 +7,11 @@
 //!
 //! If a gateway refuses a connection, it is skipped for [`RETRY_AFTER`]. Then a single request tries it again. So a
 //! dead gateway costs one connection timeout a second, and other requests are not delayed.
+//!
+//! A request crosses regions at most once. If a gateway finds the key in yet another region, it
+//! answers 421 with its generation. A sender with an older assignment waits for that one, and
+//! routes the key again. If both have the same assignment, the gateway is listed for the wrong
+//! region, and the client gets an error.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

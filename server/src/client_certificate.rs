@@ -2,6 +2,10 @@
 //!
 //! A certificate that does not count never ends a handshake. Its client could only say that TLS failed. So the port
 //! checks the certificate after the handshake, and a refused call hears what is wrong with it.
+//!
+//! A connection ends when its certificate expires or is revoked, and the caller connects again with
+//! the certificate in its files. Only connections between assigners outlast an expired certificate.
+//! A task checks a certificate only when its caller begins to follow the job.
 
 use std::sync::Arc;
 

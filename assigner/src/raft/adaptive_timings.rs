@@ -3,6 +3,14 @@
 //! openraft abandons a heartbeat after one heartbeat interval, and a vote after the shortest election timeout. Both
 //! must be longer than a round trip. Otherwise nodes that are far apart never elect a leader. A node answers only once
 //! its earlier entries are on disk, so a slow disk delays answers as a long way does.
+//!
+//! | round trip | heartbeat every | a follower misses the leader after | a new leader, at the latest, after |
+//! |--:|--:|--:|--:|
+//! | up to 60 ms | 0.1 s | 0.55 s | 1.1 s |
+//! | 100 ms | 0.18 s | 0.55 s | 1.1 s and 3 round trips |
+//! | 200 ms | 0.36 s | 1 s | 2 s and 3 round trips |
+//! | 300 ms | 0.54 s | 1.4 s | 2.9 s and 3 round trips |
+//! | 600 ms | 1.1 s | 2.9 s | 5.8 s and 3 round trips |
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
