@@ -192,6 +192,9 @@ pub struct JobSpec {
     /// The load that a task of capacity 1 can take.
     pub max_load_hint: Option<Load>,
     /// Assumed load that lies evenly over all keys, as a share of the load hint of all tasks.
+    ///
+    /// It is soft: the measured load stays within the band in any case. If two tasks could both
+    /// take an unserved slice, the one with fewer keys gets it.
     pub reservation: Ratio,
     /// How many tasks may serve one slice.
     pub replicas: ReplicaBounds,
@@ -200,8 +203,13 @@ pub struct JobSpec {
     /// Keys with a home region, in order, without overlap.
     pub homes: Vec<Home>,
     /// Other metrics to balance by.
+    ///
+    /// They are balanced even in a job without requests, and `churn_budget` is then a share of the
+    /// metric. A slice with over 35 % of a task's mean is split first.
     pub metrics: Vec<Metric>,
     /// When callers may send a key to another task than its own; `None` for never.
+    ///
+    /// A change reaches callers with the assignment, as a new generation.
     pub spill: Option<Spill>,
     /// Whether two tasks may serve the same key for a moment. It cannot change after the job was created.
     pub consistency: Consistency,
@@ -213,6 +221,10 @@ pub struct JobSpec {
     /// How long slices are reserved for a task that stopped without a drain.
     pub grace: Duration,
     /// Whether a task that comes back under its name gets its former slices, though others have served them meanwhile.
+    ///
+    /// The slices go back at once, whatever `churn_budget` and `fill_rate` say. Without this, a
+    /// restarted task gets the slices of the next task that leaves. An assigner that is too old for
+    /// the field ignores it.
     pub return_slices: bool,
     /// The share of tasks that may be lost within one lease before the brake stops reassignments. At 100% it never
     /// does.

@@ -26,6 +26,10 @@
 //! caller has far more requests under way there than at the other tasks. That rule comes first. If the other tasks are
 //! above the line, because they do the work of a slow one, they still take its requests.
 //!
+//! At least three requests must be under way for that. The proxy counts a request until the head of
+//! its response, and a gRPC call until its end. A program with a clerk counts from `Target::begin`
+//! on.
+//!
 //! `sim` tests this with callers that each see a part of the requests and get answers late: `policy::spill`.
 
 mod window;

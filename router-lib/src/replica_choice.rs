@@ -4,6 +4,18 @@
 //! look-up of a task finds its counts at once. Counting touches only these counts and takes no lock. After a failure
 //! the clerk compares all tasks, behind a lock, and ejects outliers. A slice with one replica needs no choice, and its
 //! look-up does none of this.
+//!
+//! The clerk takes the less loaded of two replicas among the nearest. It asks a farther one only if
+//! the near one has more than twice as many requests under way, and at least four more.
+//!
+//! The clerk ejects a task after five failures in a row. It also ejects a task whose success rate
+//! over ten seconds is below 95 % and 1.9 standard deviations below the mean, if five tasks had a
+//! hundred requests each. An ejection lasts 30 s, and 30 s longer each time, up to five minutes. At
+//! most a third of the tasks are ejected at once, or one of two.
+//!
+//! With `report_offered`, the clerk tells the leader which tasks it avoids. The leader only shows
+//! and logs that, because the task is alive, the callers may be wrong, and the other replicas
+//! serve.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};

@@ -1,4 +1,9 @@
 //! `/api/v1/jobs/JOB/load`: a load report by one HTTP call. `docs/owner-call.md` describes it.
+//!
+//! At each round the leader divides a caller's requests by the seconds that its reports cover, so a
+//! report that comes twice changes no rate. If a round has no report of a caller, its last one
+//! counts, for up to three times its `seconds`. If callers and servers both report every request,
+//! all figures double and the balance stays the same.
 
 use std::time::Duration;
 

@@ -4,6 +4,11 @@
 //! Forwarded requests stream both ways: bodies of any length, trailers, and after an upgrade (WebSocket) all bytes. If
 //! one side disconnects, so does the other. A request for a moving slice waits for the end of its hand-off.
 //!
+//! A forwarded body needs less than 1 MiB of memory, however long it is. The server's own buffers
+//! come on top: in hyper, limit them with `max_buf_size` and the windows of HTTP/2. In axum, put
+//! the layer around the outermost router, because `nest` cuts off the beginning of the forwarded
+//! path.
+//!
 //! The header `mandoline-hops` limits the forwarding. From a task to the owner it is 0. If that task is not the owner
 //! either, it answers 421, and the sender looks up the owner again. `Via` names each forwarding task. A task that finds
 //! its own name there has found a loop, and answers 502.

@@ -9,6 +9,34 @@
 //! | a server that forwards | [`backhaul::BackhaulLayer`] | serves its own keys and forwards other requests |
 //!
 //! All find the key by the same [`key::KeyFrom`], and send and read refusals as a [`rejection::Rejection`].
+//!
+//! # Errors
+//!
+//! Servers, applications that forward and gRPC clients answer as the second and third column say.
+//! An HTTP client with [`route::RouteLayer`] gets an error instead of a response. The last column
+//! is what a caller gets from `mandoline proxy` in the same case.
+//!
+//! | what is wrong | HTTP | gRPC | the proxy |
+//! |---|---|---|---|
+//! | no key, two keys, an empty key | 400 | `INVALID_ARGUMENT` | 400 |
+//! | a key over 8 KiB | 431 | `INVALID_ARGUMENT` | 400; 431 if the whole head is longer than 32 KiB |
+//! | another task owns the key | 421, `mandoline-owner`, `mandoline-generation` | `FAILED_PRECONDITION`, `NOT_OWNER` | asks the owner, else 503 |
+//! | the key's slice is moving | 503, `mandoline-transit` | `UNAVAILABLE`, `IN_TRANSIT` | holds the request; 503 if that takes too long |
+//! | the task has no lease | 503, `Retry-After` | `UNAVAILABLE`, `NO_LEASE` | passes that on |
+//! | the owner cannot be reached, or its address does not resolve | 502, `connection_terminated` | `UNAVAILABLE`, with the address | 503, `connection_refused` |
+//! | the owner's address is invalid | 502, `destination_not_found` | `UNAVAILABLE` | 503, `connection_refused` |
+//! | no task accepts a forwarded request within 10 s | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
+//! | no gateway of the region can be reached | 503, `destination_unavailable; details="region us"` | `UNAVAILABLE`, with the region | as in HTTP |
+//! | a gateway is not in the region that it is listed for | 502, `proxy_loop_detected` | `INTERNAL` | as in HTTP |
+//! | a request from another region would leave this one too | 421, `mandoline-generation` | `FAILED_PRECONDITION` | as in HTTP |
+//! | a forwarded request came back | 502, `proxy_loop_detected` | `INTERNAL` | 508, `proxy_loop_detected` |
+//! | a task accepts and never answers | the caller's own deadline | `DEADLINE_EXCEEDED` | 504, `http_response_timeout` |
+//! | the assignment is older than allowed | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
+//! | no assignment is known, and the only source answers for another job | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
+//!
+//! Names with underscores in lower case stand in the header `Proxy-Status: NAME; error=..`.
+//! `NOT_OWNER`, `IN_TRANSIT` and `NO_LEASE` are the reason in gRPC's `ErrorInfo`. An application's
+//! own 421 or 503 lacks the `mandoline-` fields, and reaches the caller unchanged.
 
 pub mod headers;
 /// The former name of [`headers`].

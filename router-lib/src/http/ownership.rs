@@ -5,6 +5,13 @@
 //! handler finds the guard in the request's extensions as a [`KeyGuard`]. It can check there if the key is still owned,
 //! and pass the fencing token to storage.
 //!
+//! A handler may find that its key is gone before it has done anything. It can then reject the
+//! request as the layer does: with `Rejection::answer`, or in tonic with
+//! `Err(Status::from(&rejection))`.
+//!
+//! In axum, put the layer around the outermost router. Within `nest` a path lacks its beginning, so
+//! the key would be another segment.
+//!
 //! ```no_run
 //! use std::sync::Arc;
 //!

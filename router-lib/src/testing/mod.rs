@@ -2,8 +2,17 @@
 //!
 //! The leader, the planner, the leases and the sessions are the real ones. Only the network and the other nodes of the
 //! log are missing. Time stands still until the test advances it ([`TestService::advance`]). So a minute of leases and
-//! reports takes milliseconds, and nothing happens unexpectedly. Needs the feature `testing`, and a tokio runtime,
+//! reports passes quickly, and nothing happens unexpectedly. Needs the feature `testing`, and a tokio runtime,
 //! paused or not.
+//!
+//! Heartbeats, leases, grace, reports, balancing rounds, the backoff of sessions and `still_owned`
+//! of a guard follow the service's clock, which moves in steps of 50 ms. Callbacks and clerks have
+//! threads of their own and run in real time, so a slow callback ends some steps later. The timeout
+//! of `Clerk::wait_for`, the ages in `Clerk::state` and the wait of `Guard::lost` do not use the
+//! service's clock either.
+//!
+//! A call with invalid arguments returns an error and changes nothing. The slicelet of a paused
+//! task still answers, as the threads of a stalled process may when it continues.
 //!
 //! ```
 //! use std::collections::HashMap;

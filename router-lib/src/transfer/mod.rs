@@ -8,6 +8,18 @@
 //! In an affinity job the old task stops serving when the slice belongs to the new one. If it does not send the changes
 //! within a second, the slice starts empty.
 //!
+//! The new task uses a pass only if it ends with a marker that has the right hand-off, pass, length
+//! and XXH3-64 of all bytes. A last pass names the attempt of the bulk pass that it adds to, and
+//! the old task rejects it if the new one has acknowledged another attempt. If two pulls come for
+//! one hand-off, the newer one continues.
+//!
+//! After a broken connection the old task keeps the unacknowledged data for
+//! [`Limits::resume_within`], 5 s by default. The new task resumes at its offset within that time,
+//! and otherwise starts the pass again.
+//!
+//! An export that never returns keeps its thread. With eight such threads, further exports are
+//! rejected after [`Limits::stall`].
+//!
 //! ```
 //! use std::io::{self, Write};
 //!

@@ -98,6 +98,9 @@ impl Exports {
     }
 
     /// Returns the gRPC service, to be served beside the watch service.
+    ///
+    /// Set `TCP_NODELAY` on its listener. Otherwise each last pass waits 40 ms for an
+    /// acknowledgement.
     pub fn service(&self) -> TransfersServer<Self> {
         TransfersServer::new(self.clone())
     }

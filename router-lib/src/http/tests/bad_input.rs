@@ -1,4 +1,4 @@
-//! Invalid input through every entry point: each row of the table in `docs/in-your-program.md`.
+//! Invalid input through every entry point: each row of the table of errors in `http/mod.rs`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
