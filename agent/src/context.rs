@@ -64,6 +64,9 @@ pub(crate) enum LastCheck {
 #[derive(Debug, Args)]
 pub(crate) struct TaskInfoArgs {
     /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its own: capacity=3
+    ///
+    /// If a capacity in the file is not a number from 0.001 to 1000000, the agent warns and uses
+    /// this one.
     #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
     capacity: f64,
     /// Labels for placement, such as zone=a,region=eu; in a file, each task can have more
@@ -73,6 +76,10 @@ pub(crate) struct TaskInfoArgs {
     #[arg(long, env = "MANDOLINE_REVISION", default_value = "", hide_default_value = true)]
     revision: String,
     /// How long the agent waits for a server's slices to move to other tasks
+    ///
+    /// Within this time it also waits for the WebSockets that proxies are closing, and logs how
+    /// many stay open. A drain that closes many sockets moves slice by slice, but after half of
+    /// this time the rest moves at once.
     #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
     pub(crate) grace: HumanDuration,
     /// What proxies do with a server's WebSockets when their key moves; a route's on_move wins
@@ -106,9 +113,14 @@ pub(crate) struct HealthArgs {
     #[arg(long, env = "MANDOLINE_HEALTHY_AFTER", default_value_t = 1, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     healthy_after: u32,
     /// Failed checks in a row that make a server unhealthy
+    ///
+    /// An unhealthy server drains: it serves its keys, if it can, until other tasks have them. If
+    /// it becomes healthy again, its task has the label `mandoline-health=recovered`.
     #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     unhealthy_after: u32,
     /// Fail if a server does not become healthy within this time [default: no limit]
+    ///
+    /// The exit code is then 2.
     #[arg(long, env = "MANDOLINE_HEALTHY_WITHIN", value_name = "DURATION")]
     pub(crate) healthy_within: Option<HumanDuration>,
 }

@@ -114,12 +114,24 @@ pub struct AgentArgs {
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     then_stop: Option<u32>,
     /// After the drain, wait this long at most until a model server has ended its answers, by its /metrics
+    ///
+    /// The agent reads that page without TLS. If it cannot use the page, it warns and does not
+    /// wait.
     #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
     finish_answers: Option<HumanDuration>,
     /// How long COMMAND may take to stop before the agent kills it
     #[arg(long, env = "MANDOLINE_STOP_WITHIN", default_value = "10s", value_name = "DURATION")]
     stop_within: HumanDuration,
     /// Start the server of --for with this command, and exit with its exit code
+    ///
+    /// The server gets SIGTERM half a second after the drain, and SIGKILL after --stop-within. The
+    /// exit code is 0 if that SIGTERM ended it, and 128 plus the signal's number if another signal
+    /// did. If the server ends by itself, its slices move away at once. The agent passes on SIGHUP,
+    /// SIGQUIT, SIGUSR1 and SIGUSR2.
+    ///
+    /// If an agent without --gate gets SIGKILL, the server runs on. The agent reaps no
+    /// grandchildren, so as the first process of a container it needs an init (`docker run
+    /// --init`).
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]

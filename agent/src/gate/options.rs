@@ -17,6 +17,18 @@ use crate::gate::hook::HookPath;
 #[command(next_help_heading = "The gate")]
 pub(crate) struct GateArgs {
     /// Take the server's requests at this address, and pass on only those for keys that it owns
+    ///
+    /// The gate takes HTTP/1.1, WebSocket, HTTP/2 and gRPC, without TLS. For 0.0.0.0, add
+    /// --advertise. It speaks HTTP/2 to the server if --for begins with `grpc://`, and adds the
+    /// caller's address to `x-forwarded-for`. The agent ends with an error if the server listens on
+    /// all addresses, or another process has its port, because callers could go around the gate.
+    ///
+    /// A request gets 400 if it has no key, or a path that a server may read as another: with a `.`
+    /// or `..` segment, a backslash, or two slashes at its start.
+    ///
+    /// In an affinity job the next owner does not wait for a release. Answers may leave after the
+    /// move, bodies have 30 s to end, and the hook has ten attempts to store a key. There
+    /// `mandoline-since` may also change without a move.
     #[arg(
         long,
         env = "MANDOLINE_GATE",
@@ -26,15 +38,27 @@ pub(crate) struct GateArgs {
     )]
     pub(crate) gate: Option<SocketAddr>,
     /// The place of the key in a request, the same as for the callers: path:0, header:x-room, query:room
+    ///
+    /// It cannot be in the body, or be the client's address.
     #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
     pub(crate) key: Option<KeyFrom>,
     /// The server's path for a POST with the keys that it has to store and forget
+    ///
+    /// Callers get 404 for every path that begins with this one. While the hook has a key, the
+    /// key's requests wait, for 10 s at most. A call may take a minute, and the gate retries a
+    /// failed one twice a second. If a call for idle keys fails, they stay loaded.
+    ///
+    /// If a key is lost while the server works on a request for it, the hook gets the key when the
+    /// server has answered, or after a minute. Only then does the gate admit the key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
     pub(crate) hook: Option<HookPath>,
     /// Tell the hook of keys that had no request or socket for this long
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", default_value = "5m", value_name = "DURATION")]
     pub(crate) idle_after: HumanDuration,
     /// The most keys that the server has loaded; near this limit, the hook gets the least recently used
+    ///
+    /// That begins at nine tenths of the limit. With a hook the gate keeps the text of each loaded
+    /// key, so this also limits its memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", default_value = "100000", value_name = "KEYS")]
     pub(crate) max_keys: NonZeroUsize,
 }

@@ -28,10 +28,16 @@ use crate::server_entry::ServerEntry;
 #[derive(Debug, Args)]
 pub(crate) struct KubernetesArgs {
     /// The name of the service's port, if it has several
+    ///
+    /// A pod that lacks this port is no task, and the log says so.
     // Not MANDOLINE_PORT: Kubernetes sets that in each pod if there is a service `mandoline`.
     #[arg(long, env = "MANDOLINE_PORT_NAME", value_name = "NAME")]
     pub(crate) port: Option<String>,
     /// Folder with `token` and `ca.crt` for the Kubernetes API server at KUBERNETES_SERVICE_HOST
+    ///
+    /// Outside of a cluster, set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT yourself. If
+    /// the API server fails or refuses the agent, the agent retries with a backoff of 0.5 s to 30
+    /// s, or after the time in Retry-After.
     #[arg(
         long,
         env = "MANDOLINE_SERVICE_ACCOUNT",
