@@ -13,6 +13,8 @@ use mandoline_terminal::access_args::with_certificate;
 #[derive(Debug, clap::Args)]
 pub(crate) struct GatewayAccess {
     /// Certificate for the gateways' port alone, PEM; it may be self-signed [default: --tls-cert]
+    ///
+    /// The picker reloads it when its files change.
     #[arg(
         long,
         env = "MANDOLINE_GATEWAY_TLS_CERT",

@@ -70,6 +70,9 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_JOB")]
     job: JobName,
     /// Where a request names its session, such as header:x-user; the default knows the usual clients
+    ///
+    /// Only with the default do responses have the header `x-session-token`. The token names the
+    /// session and not a server, so it stays valid when servers leave.
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE", default_value = "llm-session")]
     key: KeyFrom,
     /// Address for gateways
@@ -84,9 +87,15 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     assigners: Option<Vec<Address>>,
     /// Answer 503 and fail the readiness check if no assigner has sent updates for this long [default: no limit]
+    ///
+    /// The picker routes again one second after it has reconnected.
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
     max_staleness: Option<HumanDuration>,
     /// Answer 429 if more tokens than this wait at the chosen server [default: no limit]
+    ///
+    /// Keep it above the queue at which sessions spill, or the picker refuses requests while other
+    /// servers are idle. That queue is the job's cap times the mean queue, plus 2,000 tokens, plus
+    /// 16 for each cached token of the prompt beyond the first 1,024.
     #[arg(long, env = "MANDOLINE_MAX_QUEUE", value_name = "TOKENS")]
     max_queue: Option<u64>,
     /// Whether all turns of an LLM session pass this picker, which may then place sessions away from their owners
@@ -94,6 +103,10 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     llm_alone: Option<bool>,
     /// Further servers to name, for the gateway's retries; Envoy's ORIGINAL_DST takes none
+    ///
+    /// They come in the key's own order. Envoy needs the policy `override_host` for such a list. If
+    /// a fallback serves a request, the load counts there, the first server counts as failed, and
+    /// the session's next turn returns to its owner.
     #[arg(long, env = "MANDOLINE_FALLBACKS", value_name = "N", default_value_t = 0)]
     fallbacks: usize,
     /// The longest body to hold while looking for its session; a longer one gets 413
@@ -101,6 +114,8 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_MAX_BODY", value_name = "SIZE", default_value = "32MiB")]
     max_body: ByteSize,
     /// The memory for all held bodies together; beyond it requests get 503
+    ///
+    /// Only the gateway's timeout for requests limits how long a slow client occupies it.
     // Some six hundred prompts of 100,000 tokens.
     #[arg(long, env = "MANDOLINE_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     body_memory: ByteSize,
@@ -108,6 +123,10 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_MODEL_REWRITE")]
     model_rewrite: bool,
     /// Remember the parents that headers name, so that sub-agents of any depth join their root; for a single picker
+    ///
+    /// Without it, children join their parent and all agents of Codex join their root, but other
+    /// grandchildren go by their parent's id. Each picker has a table of its own, of 100,000
+    /// sub-agents, so several pickers may disagree.
     #[arg(long, env = "MANDOLINE_FOLLOW_PARENTS")]
     follow_parents: bool,
     /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness check
@@ -115,6 +134,8 @@ pub struct PickerArgs {
     #[arg(long, env = "MANDOLINE_LINGER", value_name = "DURATION", default_value = "5s")]
     linger: HumanDuration,
     /// After that: how long to wait for the answers in progress
+    ///
+    /// In Kubernetes, keep terminationGracePeriodSeconds above the sum of --linger and this.
     // The timeout of OpenAI's and Anthropic's clients.
     #[arg(long, env = "MANDOLINE_GRACE", value_name = "DURATION", default_value = "10m")]
     grace: HumanDuration,

@@ -1,4 +1,7 @@
 //! Reads the load of a model server from its metrics page, or from the header `endpoint-load-metrics` (ORCA).
+//!
+//! vLLM sends that header only if the request has `endpoint-load-metrics-format: TEXT`, which a
+//! route can add. TensorRT-LLM has its page at `/prometheus/metrics`.
 
 use mandoline_core::task::Address;
 use mandoline_llm::server_state::ServerLoad;
