@@ -11,14 +11,14 @@ import java.util.function.Predicate;
 
 final class OwnerSearch {
     /** Tasks and callers get an assignment at the same moment, so the first pause is nearly always enough. */
-    private static final long PAUSE_FIRST = MILLISECONDS.toNanos(5);
-    private static final long PAUSE_MAX = MILLISECONDS.toNanos(320);
+    private static final long BACKOFF_FIRST = MILLISECONDS.toNanos(5);
+    private static final long BACKOFF_MAX = MILLISECONDS.toNanos(320);
 
     private final Clerk clerk;
     private final long key;
     private final long timeoutNanos;
+    private final Backoff backoff = new Backoff(BACKOFF_FIRST, BACKOFF_MAX);
     private long began = System.nanoTime();
-    private long pause = PAUSE_FIRST;
     /** The task of the last attempt, and the generation by which it was chosen. */
     private Task asked;
     private Generation askedBy = Generation.ZERO;
@@ -41,7 +41,7 @@ final class OwnerSearch {
             assignment = clerk.latest.get();
         }
         if (assignment.generation.isAfter(askedBy)) {
-            pause = PAUSE_FIRST;
+            backoff.reset();
         }
         List<Task> tasks = assignment.replicas(key);
         if (asked != null && tasks.size() > 1) {
@@ -92,8 +92,7 @@ final class OwnerSearch {
     }
 
     private boolean pause(Predicate<Assignment> endsEarly) throws IOException, InterruptedException {
-        clerk.latest.await(endsEarly, Math.min(pause, left()));
-        pause = Math.min(2 * pause, PAUSE_MAX);
+        clerk.latest.await(endsEarly, Math.min(backoff.next(), left()));
         return left() > 0;
     }
 

@@ -1,23 +1,16 @@
 // Follows a job's assignment on a thread of its own, by sections 6 and 7 of docs/internals/protocol.md.
 package mandoline;
 
-import static java.lang.System.Logger.Level.DEBUG;
-import static java.lang.System.Logger.Level.WARNING;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
-import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.io.ByteArrayOutputStream;
 import java.io.EOFException;
 import java.io.IOException;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
-import java.util.Map;
 import java.util.Optional;
-import java.util.TreeMap;
-import java.util.concurrent.Semaphore;
-import java.util.concurrent.ThreadLocalRandom;
-import java.util.stream.Collectors;
 
 final class Watcher {
     /** Callers do not notice the first pause. At the longest, a node can handle the attempts of all its watchers. */
@@ -27,27 +20,39 @@ final class Watcher {
     private static final int EVENT_MAX_BYTES = 256 << 20;
     private static final int ERROR_MAX_BYTES = 4096;
 
+    private enum Phase {
+        /**
+         * No assignment has arrived yet, or an event did not fit. The watcher asks for a full assignment, refuses
+         * deltas, and does not leave a source for lagging behind a task.
+         */
+        NEEDS_FULL,
+        /** Deltas can apply to the latest assignment, so the watcher asks only for changes. It is not live yet. */
+        RESUMING,
+        /** A source is connected and sends the changes. No errors are recorded. */
+        LIVE,
+    }
+
     private final Sources sources;
     private final LatestAssignment latest;
     private final long silenceNanos;
     private final LagDetector lag;
     private final Thread thread;
-    /** Ends the thread's wait: the stream has progressed, or a task named a newer generation. */
-    private final Semaphore wakeUp = new Semaphore(0);
+    private final WakeUp wakeUp = new WakeUp();
+    /** What other threads see of the phase and the errors. */
     private volatile Clerk.State state = new Clerk.State(false, Optional.empty());
-    private volatile boolean hasNews;
 
     // Only the thread uses the rest.
-    /** The last error of each source since one worked. */
-    private final Map<String, String> errors = new TreeMap<>();
-    private int failures;
-    private boolean needsFull = true;
+    private final SourceErrors errors;
+    private final Backoff backoff;
+    private Phase phase = Phase.NEEDS_FULL;
 
     Watcher(Sources sources, LatestAssignment latest, Duration silence) {
         this.sources = sources;
         this.latest = latest;
         silenceNanos = silence.toNanos();
         lag = new LagDetector(sources.addresses.size(), System.nanoTime());
+        errors = new SourceErrors(sources.addresses.size());
+        backoff = new Backoff(BACKOFF_FIRST, BACKOFF_MAX, sources.addresses.size());
         thread = new Thread(this::run, "mandoline-watch-" + sources.job);
         thread.setDaemon(true);
     }
@@ -67,8 +72,7 @@ final class Watcher {
     /** Looks for a source with this generation, unless the current one sends it soon. */
     void catchUp(Generation named) {
         if (lag.want(named, latest.get().generation, System.nanoTime())) {
-            hasNews = true;
-            wakeUp.release();
+            wakeUp.signalNews();
         }
     }
 
@@ -92,28 +96,27 @@ final class Watcher {
 
     /** Follows one source until it fails. */
     private void follow(String source) throws IOException, InterruptedException {
-        String call = needsFull ? "watch" : "watch?known=" + latest.get().generation;
+        String call = phase == Phase.NEEDS_FULL ? "watch" : "watch?known=" + latest.get().generation;
         var request = sources.request(source, call).header("accept", "text/event-stream").build();
-        try (var stream = new ResponseStream(sources.http, request, wakeUp::release)) {
+        try (var stream = new ResponseStream(sources.http, request, wakeUp::signal)) {
             awaitSuccess(stream);
             long opened = System.nanoTime();
             lag.grantGrace(opened);
             var parser = new EventParser(EVENT_MAX_BYTES);
             while (true) {
-                if (!needsFull && !state.live()) {
-                    errors.clear();
-                    state = new Clerk.State(true, Optional.empty());
+                if (phase == Phase.RESUMING) {
+                    becomeLive();
                 }
                 for (EventParser.Event event : parser.feed(read(stream))) {
                     handle(event);
                 }
                 long age = System.nanoTime() - opened;
                 // Comments alone must not keep a clerk without an assignment. Three timeouts suffice for a large one.
-                if (needsFull && age > 3 * silenceNanos) {
+                if (phase == Phase.NEEDS_FULL && age > 3 * silenceNanos) {
                     throw new IOException("the source sends no assignment");
                 }
                 if (age > BACKOFF_MAX) {
-                    failures = 0;
+                    backoff.reset();
                 }
             }
         }
@@ -123,7 +126,7 @@ final class Watcher {
         // A node sends the status at once, so it gets half of the timeout.
         long deadline = System.nanoTime() + silenceNanos / 2;
         while (stream.status() == 0) {
-            if (!sleep(deadline - System.nanoTime())) {
+            if (!wakeUp.sleep(deadline - System.nanoTime())) {
                 throw new IOException("unreachable: no response");
             }
         }
@@ -153,12 +156,12 @@ final class Watcher {
                 return bytes;
             }
             long now = System.nanoTime();
-            long untilLag = needsFull ? Long.MAX_VALUE : lag.remaining(latest.get().generation, now);
+            long untilLag = phase == Phase.NEEDS_FULL ? Long.MAX_VALUE : lag.remaining(latest.get().generation, now);
             if (untilLag <= 0) {
                 lag.left(now);
                 throw new IOException("the source lags behind a task");
             }
-            if (!sleep(Math.min(deadline - now, untilLag))) {
+            if (!wakeUp.sleep(Math.min(deadline - now, untilLag))) {
                 throw new IOException("the source fell silent");
             }
         }
@@ -174,7 +177,7 @@ final class Watcher {
                 default -> { } // an event of a later version
             }
         } catch (IllegalArgumentException invalid) {
-            needsFull = true;
+            phase = Phase.NEEDS_FULL;
             throw new IOException("cannot use a " + event.name() + " event: " + invalid.getMessage(), invalid);
         }
     }
@@ -195,14 +198,16 @@ final class Watcher {
         }
         if (sent.isAfter(known)) {
             install(Assignment.of(full));
-        } else if (needsFull) {
+        } else if (phase == Phase.NEEDS_FULL) {
             latest.set(Assignment.of(full));
         }
-        needsFull = false;
+        if (phase == Phase.NEEDS_FULL) {
+            phase = Phase.RESUMING;
+        }
     }
 
     private void takeDelta(Json delta) {
-        if (needsFull) {
+        if (phase == Phase.NEEDS_FULL) {
             throw new IllegalArgumentException("it came before the full assignment");
         }
         if (Assignment.generationOf(delta).isAfter(latest.get().generation)) {
@@ -212,45 +217,35 @@ final class Watcher {
 
     private void install(Assignment newer) {
         latest.set(newer);
-        failures = 0;
-        hasNews = false;
+        backoff.reset();
+        wakeUp.takeNews(); // this source has updates, too, so the news must not shorten a later pause
+    }
+
+    private void becomeLive() {
+        phase = Phase.LIVE;
+        errors.clear();
+        state = new Clerk.State(true, Optional.empty());
     }
 
     private void failed(String source, Exception failure) {
-        String error = failure instanceof IOException ? failure.getMessage() : failure.toString();
-        boolean isNew = !error.equals(errors.put(source, error));
-        String all = errors.entrySet().stream()
-                .map(entry -> entry.getKey() + ": " + entry.getValue())
-                .collect(Collectors.joining("; "));
+        if (phase == Phase.LIVE) {
+            phase = Phase.RESUMING;
+        }
+        Level level = errors.add(source, failure instanceof IOException ? failure.getMessage() : failure.toString());
+        String all = errors.describe();
         state = new Clerk.State(false, Optional.of(all));
-        // One failed source is routine while another may work.
-        boolean isCutOff = errors.size() == sources.addresses.size();
-        System.getLogger("mandoline")
-                .log(isNew && isCutOff ? WARNING : DEBUG, "No updates of job " + sources.job + ", retrying: " + all);
+        System.getLogger("mandoline").log(level, "No updates of job " + sources.job + ", retrying: " + all);
     }
 
     private void backOff() throws InterruptedException {
-        int round = Math.min(failures++ / sources.addresses.size(), 16);
-        long pause = Math.min(BACKOFF_FIRST << round, BACKOFF_MAX);
         long began = System.nanoTime();
-        long jittered = ThreadLocalRandom.current().nextLong(pause / 2, pause);
+        long pause = backoff.nextWithJitter();
         do {
-            if (hasNews) {
+            if (wakeUp.takeNews()) {
                 // A task gets updates, so the sources may be back.
-                hasNews = false;
-                failures = 0;
-                jittered = Math.min(jittered, BACKOFF_FIRST);
+                backoff.reset();
+                pause = Math.min(pause, BACKOFF_FIRST);
             }
-        } while (sleep(began + jittered - System.nanoTime()));
-    }
-
-    /** Sleeps until the time is over or there may be work. Returns false if no time was left. */
-    private boolean sleep(long nanos) throws InterruptedException {
-        if (nanos <= 0) {
-            return false;
-        }
-        wakeUp.tryAcquire(nanos, NANOSECONDS);
-        wakeUp.drainPermits();
-        return true;
+        } while (wakeUp.sleep(began + pause - System.nanoTime()));
     }
 }

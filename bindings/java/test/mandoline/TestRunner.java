@@ -15,7 +15,7 @@ import java.util.stream.Stream;
 final class TestRunner {
     private static final List<Class<?>> CLASSES = List.of(SliceKeyTest.class, ParserTest.class, AssignmentTest.class,
             ClerkTest.class, RoutingClientTest.class, OwnershipTest.class, HoldingsTest.class, LoadTest.class,
-            TokenFileTest.class);
+            TokenFileTest.class, BackoffTest.class);
 
     public static void main(String[] args) throws InterruptedException {
         Logger.getLogger("").setLevel(Level.OFF);
