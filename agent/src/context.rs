@@ -114,8 +114,9 @@ pub(crate) struct HealthArgs {
     healthy_after: u32,
     /// Failed checks in a row that make a server unhealthy
     ///
-    /// An unhealthy server drains: it serves its keys, if it can, until other tasks have them. If
-    /// it becomes healthy again, its task has the label `mandoline-health=recovered`.
+    /// An unhealthy server drains at once, however many sockets that closes. It serves its keys, if
+    /// it can, until other tasks have them. If it becomes healthy again, its task has the label
+    /// `mandoline-health=recovered`.
     #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     unhealthy_after: u32,
     /// Fail if a server does not become healthy within this time [default: no limit]
