@@ -31,6 +31,10 @@ const WAIT: Duration = Duration::from_secs(10);
 /// No request is sent to a task. A running proxy answers from its configuration, its pauses and the state of its tasks.
 /// With --config, the answer comes from a file alone and is less complete.
 ///
+/// It shows the route and why similar ones do not match, the caller, what rules and scripts do, the
+/// key, the pauses that hold the request, the chosen task and the timeouts. It asks no lookup's
+/// table and no auth service, and changes no counter.
+///
 /// Examples:
 ///   mandoline proxy explain --url http://shop.example.com/carts/1 --header 'x-user: bob'
 ///   mandoline proxy explain --url http://shop.example.com/carts/1 --config proxy.yaml

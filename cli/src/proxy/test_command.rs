@@ -35,7 +35,18 @@ use crate::proxy::settings::ProxySettings;
 ///       request: {url: 'http://shop.example.com/carts/1', headers: {x-user: ann}}
 ///       expect: {route: carts, job: carts, key: ann, headers: {x-plan: gold}}
 ///
-/// The tests apply the rules of the shield, and do not count its limits. docs/proxy/scripts.md has all fields. The exit code is 1 if a test fails, and 2 if a file is invalid.
+/// Above the tests, `config` names the proxy's file, `documents` a folder with its documents, and
+/// `lookups` has the results of each lookup by key. A test has these fields:
+///
+///   name      what the test shows
+///   request   url, and optionally method, headers, client and body
+///   times     how often the request comes; the last one counts
+///   response  the task's status and headers, for a script's function `respond`
+///   expect    any of route, job, key, group, tags, headers, status, text and response_headers;
+///             a header with the value null must be absent
+///
+/// The tests apply the rules of the shield, and do not count its limits. The exit code is 1 if a
+/// test fails, and 2 if a file is invalid.
 ///
 /// Example:
 ///   mandoline proxy test proxy-tests.yaml

@@ -3,6 +3,11 @@
 //! A pause holds requests from the moment the worker learns of it. After its end it releases them, and it is removed
 //! with the last one. The loop does not poll: it wakes for new flags, for the end of a pause, and for the next step of
 //! a release.
+//!
+//! During a release, a new request joins the end of the queue and lets one more go from its front.
+//! So the queue shrinks at the set rate under any load, and the tasks see their usual load plus
+//! that rate. A new proxy counts the time of a pause from the start, unless it has the pause in its
+//! cache.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher, RandomState};

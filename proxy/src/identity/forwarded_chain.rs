@@ -3,6 +3,14 @@
 //! Everything left of it comes from the client itself and is ignored.
 //!
 //! The proxy then writes new headers for the tasks from these addresses. Nothing else of the old chain is forwarded.
+//!
+//! If a trusted proxy sends none of these headers, as with a balancer's health checks, it is the
+//! client itself. These cases count in `mandoline_proxy_bad_chains`:
+//!
+//! - An entry has no address, such as `unknown`. The client is then the last address found.
+//! - The chain is too long, and ends at the limit.
+//! - The scheme or the host is invalid or repeated. The connection's scheme and the request's host
+//!   count instead.
 
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;

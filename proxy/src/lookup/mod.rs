@@ -2,6 +2,9 @@
 //!
 //! A table may be slow or block, so a separate thread queries it. Concurrent requests for a key share one query.
 //! Answers are cached for a while, including negative ones.
+//!
+//! A request that comes after a flush gets an answer from after the flush, even if a query was
+//! under way. A reload keeps the cache if the table and its limits are unchanged.
 
 pub(crate) mod cache;
 

@@ -2,6 +2,12 @@
 //!
 //! By plain HTTP, a service gets a `GET` with the headers of the client's request. Status 2xx lets the request pass. The client gets any
 //! other answer below 500.
+//!
+//! By `ext_authz`, the proxy does not send `destination`, the port and certificate of `source`,
+//! `context_extensions` or the body. It obeys `headers_to_remove`, except for `Host`, the headers
+//! that frame a message, and its own. Of `headers` it passes on those in `claims`, and of
+//! `response_headers_to_add` only `Set-Cookie`. It ignores `query_parameters_to_set`,
+//! `query_parameters_to_remove` and `dynamic_metadata`.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,8 @@
 //! Borrows requests and slots of limits from other proxies, and lends them.
+//!
+//! A proxy counts for itself as long as it has no assignment of the proxies' job: if it started
+//! while the assigners are down, or if they are too old to create that job. If proxies cannot reach
+//! each other, each allows its fair share, and the owner of a client allows the whole limit.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -1,4 +1,9 @@
 //! The stage `authenticate`: finds out who sends a request, and tells the task in headers that only the proxy sets.
+//!
+//! A request with the same credential header twice gets a 401. A known caller that lists a verified
+//! header in `Connection` gets a 400. Verified headers that a client or another proxy sends are
+//! removed, also as trailers, and count in `mandoline_proxy_forged_headers`. In the proxy's own
+//! values, spaces and other characters that a header does not hold well are percent-encoded.
 
 use std::rc::Rc;
 

@@ -1,4 +1,9 @@
 //! The stage `cache`: answers a request from memory, or prepares to store the task's response.
+//!
+//! `If-Match` and `If-Unmodified-Since` have no effect on a GET: a fresh response answers it with
+//! 200, and never with 412. The requests by which the proxy renews a stale response are counted and
+//! logged like those of clients. A change removes only the responses with the key of its own
+//! request, which a script may have chosen.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,6 +1,14 @@
 //! The stage `identify`: rejects unsafe requests. It also adds headers to identify the client and to detect loops.
 //!
 //! The head is valid HTTP by then, and every parser reads it alike.
+//!
+//! These requests end here, and count in `mandoline_proxy_requests_refused`:
+//!
+//! - 400: no host, two hosts, an invalid host, a target that is not a path, or `Host` and
+//!   `:authority` that differ by more than the scheme's default port.
+//! - 405: `CONNECT` and `TRACE`.
+//! - 417: an unknown expectation.
+//! - 508: a request that has passed this proxy before.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;

@@ -1,4 +1,14 @@
 //! Reads a request's body for its key or for a script, and keeps it for forwarding.
+//!
+//! The task gets the body as it came, even if the proxy has decompressed it (gzip, deflate, br or
+//! zstd). The counters for bodies that fail here begin with `mandoline_proxy_`:
+//!
+//! - 400 for a body that is invalid or longer than `limits.key_body_bytes`: `requests_refused`. On
+//!   a route to model servers, 413 beyond `limits.llm_body_bytes`: `long_bodies`.
+//! - 400 for a body that is damaged, in an unknown coding, or too long after decompression:
+//!   `encoded_bodies`.
+//! - 408 for a body that brings neither 64 KiB more nor its end within `timeouts.header`.
+//! - 503 with `Retry-After` if `limits.key_bytes` is used up: `key_bodies_refused`.
 
 use std::rc::Rc;
 use std::sync::Arc;

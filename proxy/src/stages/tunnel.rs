@@ -1,4 +1,12 @@
 //! Tunnels: connections that have switched to another protocol, from the switch to their end.
+//!
+//! A tunnel is a request in flight until it ends. The access log then has it with status 101 and
+//! the bytes sent to the client. `response_timeout` and `total_timeout` apply only until the 101.
+//!
+//! If a move closes tunnels, it closes all tunnels of the key at once: when other servers have the
+//! key, or in an exclusive job when the release begins. A split, a merge, a further replica or a
+//! new agent for the same server closes none, and a socket that was spilled to another task stays
+//! open. If the key moves during the handshake, the client gets the 101 and then the close frame.
 
 use std::cell::RefCell;
 use std::error::Error;

@@ -4,6 +4,12 @@
 //! If the proxy wrongly assumed a switch, the client could send requests that nobody checks ("request smuggling by
 //! upgrade"). So a connection switches only after the task's 101 with the requested protocol. An upgrade to HTTP/2
 //! without TLS (`h2c`) is ignored, because that protocol carries requests itself.
+//!
+//! An upgrade with a body or without `Connection: upgrade` gets a 400. A WebSocket on a route that
+//! does not allow it gets a 501, and so does an offer of two allowed protocols. On HTTP/2, any
+//! protocol but WebSocket gets a 405. A 101 that nobody asked for, or for another protocol, becomes
+//! a 502. After any other response, the client's next bytes are its next request. Tasks get
+//! upgrades in HTTP/1.1, whatever their `protocol` is.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::header::{self, HeaderMap, HeaderValue};

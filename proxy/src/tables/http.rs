@@ -1,5 +1,11 @@
 //! A table behind an HTTP service. The proxy sends a `GET` with the key in the URL, and the response is the
 //! translation.
+//!
+//! A 404, or a 200 with `null` in the field, means that the key does not exist. Any other status is
+//! an error, and so are HTML, XML, a compressed or overlong body, and JSON without the field.
+//!
+//! If `{key}` is in the URL's path, the keys `.` and `..` and keys with a slash or a backslash
+//! count as missing without a query. A server that decodes them too early would take another path.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,12 @@
 //! A table in PostgreSQL. The database can report changes (`notify`).
+//!
+//! The login works by SCRAM-SHA-256, MD5, plain text or without a password. With SCRAM the server
+//! has to know the password too, but only TLS proves which server it is. Sessions are read-only and
+//! end a query after the lookup's timeout, so a pooler has to pass on or ignore the startup
+//! parameter `options`.
+//!
+//! While the proxy cannot listen, changes take effect only when answers expire. It logs that, and
+//! clears the cache when it can listen again.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! A table in an SQLite file. Other processes may change the file at any time, which clears the cache.
+//!
+//! One query runs at a time. In WAL mode the proxy's user needs no write access to the file or its
+//! folder, but has to be able to read the files `-wal` and `-shm` while another program writes.
 
 use std::path::PathBuf;
 

@@ -4,6 +4,17 @@
 //! whatever is ready, in the order in which it became so. A client that asks for a hundred things by HTTP/1.1 has a hundred connections or
 //! waits for itself; by HTTP/2 all of them are ready at once, from one read. So of each connection a few begin in one round, and the rest
 //! in the rounds after it: where nobody else has anything to do they follow at once.
+//!
+//! # Limits
+//!
+//! - A stream beyond the listener's `http2_streams` is refused.
+//! - A head beyond `limits.header_bytes` or `limits.headers` gets a 431, and the connection stays
+//!   open.
+//! - A stream with `"`, `<`, `>` or a backtick in its `:path` is reset.
+//! - The connection closes if a head is incomplete after `timeouts.header`, even within a frame, if
+//!   no request comes for `timeouts.client_idle`, or if the client does not answer a ping.
+//! - It also closes after a flood of resets, or of frames without content: settings, pings,
+//!   priorities, continuations and empty data. `mandoline_proxy_floods` counts that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

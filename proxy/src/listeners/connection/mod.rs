@@ -1,4 +1,16 @@
 //! One client's connection: whom it is for, how it is encrypted, which HTTP is spoken on it, and its requests until it ends.
+//!
+//! The proxy closes a connection in these cases. The counters begin with `mandoline_proxy_`.
+//!
+//! - It is beyond `limits.connections`: after a 503, `connections_turned_away`.
+//! - A head is not complete within `timeouts.header`: `malformed_heads`.
+//! - The client does not read its response for `timeouts.stall`: `requests_abandoned`.
+//! - A PROXY header comes from outside `proxy_protocol`: after a 400, `malformed_heads`.
+//! - A PROXY header, which comes before TLS, is missing, late, too long or invalid:
+//!   `proxy_headers_refused`.
+//! - The TLS handshake takes longer than `timeouts.header`, a required client certificate is
+//!   missing or from an unknown CA, or the listener has too many handshakes under way:
+//!   `tls_failures`.
 
 mod http1;
 mod http2_request;

@@ -2,6 +2,19 @@
 //!
 //! A `ClientBody` belongs to the request, an `Upload` to one try. A try that was given up may still be asked for frames by a
 //! connection that is about to end: it gets an error, never a frame that the next try is waiting for.
+//!
+//! # Bodies that are refused
+//!
+//! If a body fails after a part of it was forwarded, the task sees an aborted request, and a
+//! response that has begun breaks off. Otherwise the client gets one of these, and a connection of
+//! HTTP/1.1 closes. The counters begin with `mandoline_proxy_`.
+//!
+//! - 400 for invalid or incomplete chunks: `requests_refused`.
+//! - 408 for a body that stops, or is slower than `limits.body_rate` before the response begins.
+//!   The proxy notices that within two `timeouts.response`: `slow_bodies`.
+//! - 413 for a body beyond `limits.body_bytes`: `long_bodies`. If the head declares such a length,
+//!   the proxy does not ask for the body, and no task gets the request. A body without a declared
+//!   length passes at the task's pace up to the limit.
 
 mod pace;
 pub(crate) mod state;

@@ -1,6 +1,11 @@
 //! Asks suspicious clients for a proof of work, and gives them a pass for it.
 //!
 //! Browsers get a page, and other clients JSON. Both send the proof in a header, and get the pass as a cookie.
+//!
+//! A pass belongs to the client's network and `User-Agent`. So browsers behind one address are each
+//! asked once, and a script there that copies both a pass and its `User-Agent` gets in. The page
+//! tells visitors without JavaScript or cookies what to turn on, and asks those who sent a form to
+//! send it again.
 
 mod page;
 

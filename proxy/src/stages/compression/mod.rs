@@ -1,4 +1,8 @@
 //! Compresses responses for clients that accept it, if the route says so. `decoder` reads compressed requests.
+//!
+//! Responses that are ranges or have a `Content-Encoding` stay as they are. A compressed response
+//! loses `Content-Length`, `Accept-Ranges` and digests of its content, and its `Vary` lists
+//! `Accept-Encoding`. `If-None-Match` still works with its weak entity tag.
 
 pub mod decoder;
 
