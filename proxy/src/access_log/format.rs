@@ -429,11 +429,11 @@ mod tests {
         for name in LogField::names() {
             assert_eq!(name.parse::<LogField>().unwrap().to_string(), name);
         }
-        let page = include_str!("../../../docs/proxy/observing.md");
+        let page = include_str!("../../../docs/proxy/running.md");
         for name in LogField::names() {
             assert!(
                 page.contains(&format!("`{name}`")),
-                "docs/proxy/observing.md does not name {name}"
+                "docs/proxy/running.md does not name {name}"
             );
         }
     }
