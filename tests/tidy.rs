@@ -46,6 +46,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "distributor",
             "router-lib",
             "server",
+            "terminal",
             "llm",
         ],
     ),

@@ -9,13 +9,13 @@ use mandoline::documents::DocumentName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::ChangeReason;
 use mandoline_proto::pb;
+use mandoline_proxy::file::sections::documents::check_document;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
 use mandoline_terminal::status_output::print_text;
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 use crate::admin_commands::{self, AdminArgs, time};
-use crate::proxy::sections::documents::check_document;
 
 /// Configuration of all proxies: documents such as routes, scripts and key files, each with its versions
 ///

@@ -27,10 +27,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
+use crate::config_switch::{ReloadReply, Reloader};
 use crate::explain::dry_run::Explanation;
 use crate::explain::explain_request::ExplainRequest;
 use crate::metrics::stats::CounterTotals;
-use crate::reload::{ReloadReply, Reloader};
 use crate::status_page::{self, ProxyState};
 
 /// The most connections at a time: enough for a few probes and scrapers. A new connection replaces the one that has

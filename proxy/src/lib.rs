@@ -39,12 +39,16 @@ mod workers;
 pub mod stages;
 pub mod explain;
 pub mod listeners;
-pub mod reload;
+pub mod config_switch;
 pub mod pause_reporter;
 mod status_page;
 mod admin;
 pub mod proxy;
 pub mod services;
+pub mod file;
+mod documents;
+mod reload;
+pub mod process;
 
 #[cfg(test)]
 mod tests;

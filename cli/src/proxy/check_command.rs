@@ -5,13 +5,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_core::user_error::UserError;
-use mandoline_input::yaml_file::closest;
 use mandoline_proxy::config::CheckedConfig;
-use mandoline_proxy::config::script::ScriptStage;
+use mandoline_proxy::file::built_config::misspelt_stages;
+use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_proxy::upstreams::tls;
 use mandoline_terminal::text_table::TextTable;
-
-use crate::proxy::settings::ProxySettings;
 
 /// Checks a configuration file, and shows the order of its routes
 ///
@@ -63,28 +61,6 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
         args.file.display()
     );
     Ok(ExitCode::SUCCESS)
-}
-
-/// Finds functions of scripts that are most likely meant for a stage, such as `repsond`. The proxy never calls them. A function may
-/// have such a name on purpose, so this is no error.
-pub(crate) fn misspelt_stages(config: &CheckedConfig) -> Vec<UserError> {
-    let mut scripts: Vec<_> =
-        config.routes.iter().filter_map(|route| route.script.as_ref()).collect();
-    scripts.sort_by_key(|script| &script.name);
-    scripts.dedup();
-    let misspelt = scripts.into_iter().flat_map(|script| {
-        let names = script.function_names();
-        let stages = ScriptStage::ALL.map(ScriptStage::as_str);
-        let open: Vec<&str> =
-            stages.into_iter().filter(|stage| !names.iter().any(|name| name == stage)).collect();
-        let others = names.into_iter().filter(move |name| !stages.contains(&name.as_str()));
-        others.filter_map(move |name| {
-            let meant = closest(&name, &open)?;
-            let note = UserError::new(format!("{}: the proxy never calls {name}", script.name));
-            Some(note.try_this(format!("did you mean {meant:?}?")))
-        })
-    });
-    misspelt.collect()
 }
 
 /// Finds routes with `cors` that a browser's preflight cannot reach. Another route may answer it, so this is no error.

@@ -11,46 +11,30 @@ mod examples;
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use std::collections::BTreeSet;
+    use std::sync::Arc;
 
     use mandoline_core::user_error::UserError;
     use mandoline_input::yaml_file;
+    use mandoline_proxy::file::options::ProxyArgs;
+    use mandoline_proxy::file::settings::{ProxyFile, ProxySettings};
     use serde_json::Value;
 
     use super::SCHEMA;
     use super::examples::{BAD, FAULTS, GOOD, UNKNOWN_FIELDS};
     use crate::json_schema::fits;
-    use crate::proxy::ProxyArgs;
-    use crate::proxy::settings::{ProxyFile, ProxySettings};
 
     /// The documentation of the proxy's file: its examples and its fields.
     const PAGES: &str = concat!(
         include_str!("../../../docs/proxy.md"),
         include_str!("../../../docs/proxy/auth.md"),
+        include_str!("../../../docs/proxy/connections.md"),
+        include_str!("../../../docs/proxy/routing.md"),
+        include_str!("../../../docs/proxy/running.md"),
         include_str!("../../../docs/proxy/cache.md"),
-        include_str!("../../../docs/proxy/challenge.md"),
-        include_str!("../../../docs/proxy/control-headers.md"),
-        include_str!("../../../docs/proxy/documents.md"),
-        include_str!("../../../docs/proxy/headers.md"),
-        include_str!("../../../docs/proxy/listeners.md"),
-        include_str!("../../../docs/proxy/lookups.md"),
-        include_str!("../../../docs/proxy/observing.md"),
-        include_str!("../../../docs/proxy/overload.md"),
-        include_str!("../../../docs/proxy/pauses.md"),
-        include_str!("../../../docs/proxy/pools.md"),
-        include_str!("../../../docs/proxy/rate-limits.md"),
-        include_str!("../../../docs/proxy/reload.md"),
-        include_str!("../../../docs/proxy/routes.md"),
         include_str!("../../../docs/proxy/scripts.md"),
         include_str!("../../../docs/proxy/settings.md"),
         include_str!("../../../docs/proxy/shield.md"),
-        include_str!("../../../docs/proxy/compression.md"),
-        include_str!("../../../docs/proxy/tasks.md"),
-        include_str!("../../../docs/proxy/tls.md"),
-        include_str!("../../../docs/proxy/upgrades.md"),
-        include_str!("../../../docs/proxy/web-apps.md"),
     );
 
     /// A key for these tests alone, by `openssl genpkey -algorithm ed25519`.

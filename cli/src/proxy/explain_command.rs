@@ -16,12 +16,11 @@ use mandoline_core::user_error::{UserError, chain};
 use mandoline_input::text::Text;
 use mandoline_proxy::explain::dry_run::{DryRun, Explanation};
 use mandoline_proxy::explain::explain_request::ExplainRequest;
+use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_terminal::status_output::OutputArgs;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::proxy::settings::ProxySettings;
 
 /// Timeout for the proxy's answer.
 const WAIT: Duration = Duration::from_secs(10);

@@ -13,6 +13,8 @@ use mandoline_input::text::Text;
 use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_proxy::config::shield::{ShieldConfig, ShieldDecision};
 use mandoline_proxy::explain::shield_trial::{ShieldTrial, TrialRequest};
+use mandoline_proxy::file::sections::shield::{DEFAULT_RULES, ShieldSection};
+use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_sim::access_log::{AccessLogFormat, PastRequest};
 use mandoline_sim::input_lines::InputError;
 use mandoline_sim::log_reader::{RequestLog, SkippedLines};
@@ -20,9 +22,6 @@ use mandoline_terminal::progress::ProgressLine;
 use mandoline_terminal::status_output::{OutputArgs, print_text};
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
-
-use crate::proxy::sections::shield::{DEFAULT_RULES, ShieldSection};
-use crate::proxy::settings::ProxySettings;
 
 /// The rules and limits that protect tasks
 #[derive(Debug, Subcommand)]

@@ -15,11 +15,10 @@ use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_proxy::explain::dry_run::{DryRequest, DryRun};
 use mandoline_proxy::explain::explain_request::ExplainRequest;
+use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_proxy::lookup::Lookup;
 use mandoline_proxy::stages::explanation_draft::DryOutcome;
 use serde::Deserialize;
-
-use crate::proxy::settings::ProxySettings;
 
 /// Runs your tests of routes and scripts, without a network
 ///

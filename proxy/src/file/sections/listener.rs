@@ -6,11 +6,12 @@ use std::str::FromStr;
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
 use mandoline_input::text::from_text;
-use mandoline_proxy::config::listener::{
+use serde::Deserialize;
+
+use crate::config::listener::{
     CertificateFiles, ClientCertificates, ListenAddress, ListenerConfig, ListenerTls,
 };
-use mandoline_proxy::config::network::IpNetwork;
-use serde::Deserialize;
+use crate::config::network::IpNetwork;
 
 /// An address for requests, and its protocols.
 #[derive(Clone, Debug, Deserialize)]

@@ -13,20 +13,20 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, TextOr};
 use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_input::yaml_file::{self, ParsedFile};
-use mandoline_proxy::config::limits::ProxyLimits;
-use mandoline_proxy::config::pattern::RouteHostPattern;
-use mandoline_proxy::config::route_table::RouteTable;
-use mandoline_proxy::config::script::ScriptConfig;
 use serde::Deserialize;
 
-use crate::proxy::named_texts::DOCUMENT_PREFIX;
-use crate::proxy::sections::FileSections;
-use crate::proxy::sections::auth::AuthSection;
-use crate::proxy::sections::lookup::LookupSection;
-use crate::proxy::sections::names::{AuthName, LookupName};
-use crate::proxy::sections::pool::{JobSection, PoolSection};
-use crate::proxy::sections::route::{RouteSection, ambiguity_error};
-use crate::proxy::sections::shield::ShieldRuleSection;
+use crate::config::limits::ProxyLimits;
+use crate::config::pattern::RouteHostPattern;
+use crate::config::route_table::RouteTable;
+use crate::config::script::ScriptConfig;
+use crate::file::named_texts::DOCUMENT_PREFIX;
+use crate::file::sections::FileSections;
+use crate::file::sections::auth::AuthSection;
+use crate::file::sections::lookup::LookupSection;
+use crate::file::sections::names::{AuthName, LookupName};
+use crate::file::sections::pool::{JobSection, PoolSection};
+use crate::file::sections::route::{RouteSection, ambiguity_error};
+use crate::file::sections::shield::ShieldRuleSection;
 
 /// The documents that a proxy uses.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -187,7 +187,7 @@ impl LimitedDocuments {
 }
 
 /// Checks a document as far as it can be judged without the proxies that use it: configurations and scripts.
-pub(crate) fn check_document(name: &DocumentName, text: &str) -> Result<(), UserError> {
+pub fn check_document(name: &DocumentName, text: &str) -> Result<(), UserError> {
     match name.as_str().rsplit_once('.') {
         Some((_, "yaml" | "yml")) => {
             let read = yaml_file::parse_with_warnings::<IncludedSections>(text, name.as_str())?;
@@ -223,7 +223,7 @@ mod tests {
     use std::fs;
 
     use super::check_document;
-    use crate::proxy::settings::ProxySettings;
+    use crate::file::settings::ProxySettings;
 
     #[test]
     fn mistakes_of_a_document_are_found_without_a_proxy() {

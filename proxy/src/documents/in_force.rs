@@ -10,16 +10,16 @@ use mandoline_core::documents::DocumentRevisions;
 use mandoline_core::generation::Generation;
 use mandoline_core::purges::PURGES_DOCUMENT;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::services::ProxyServices;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use crate::proxy::built_config::BuiltConfig;
-use crate::proxy::document_updates::{self, ChosenDocuments};
-use crate::proxy::settings::{ProxyFile, ProxySettings};
-use crate::proxy::watched_files::{self, NamedFiles, WatchedFiles};
+use crate::documents::updates::{self, ChosenDocuments};
+use crate::file::built_config::BuiltConfig;
+use crate::file::settings::{ProxyFile, ProxySettings};
+use crate::file::watched_files::{self, NamedFiles, WatchedFiles};
+use crate::services::ProxyServices;
 
 /// The time for the first documents to arrive, if none are cached. They come with the first answer, in milliseconds.
 const FIRST_WITHIN: Duration = Duration::from_secs(5);
@@ -133,7 +133,7 @@ impl DocumentsInForce {
         let (Some(source), Some(section)) = (&mut self.source, &file.args.sections.documents)
         else {
             let none = Documents::default();
-            return document_updates::choose(&none, &[], build).map(|chosen| (chosen, none));
+            return updates::choose(&none, &[], build).map(|chosen| (chosen, none));
         };
         let newest = without_purges(&source.newest.borrow_and_update());
         source.seen = newest.revisions();
@@ -141,7 +141,7 @@ impl DocumentsInForce {
         let mut others = newest.clone();
         others.by_name.retain(|name, _| !section.includes(name));
         others.version = self.in_force.version;
-        let chosen = document_updates::choose(&newest, &[&self.in_force, &others], build)?;
+        let chosen = updates::choose(&newest, &[&self.in_force, &others], build)?;
         Ok((chosen, newest))
     }
 

@@ -5,46 +5,49 @@ use std::sync::Arc;
 
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::key::KeyFrom;
+use mandoline_core::closest::closest;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, unwrap_texts};
 use mandoline_input::units::{ByteSize, HumanDuration};
 use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_proxy::active_config::ActiveConfig;
-use mandoline_proxy::config::error::ProxyConfigError;
-use mandoline_proxy::config::route::{RouteConfig, RouteDestination};
-use mandoline_proxy::config::route_table::Match;
-use mandoline_proxy::config::script::ScriptConfig;
-use mandoline_proxy::config::transport::UpstreamTransport;
-use mandoline_proxy::config::{CheckedConfig, ProxyConfig};
-use mandoline_proxy::services::assigners::ClerkConfig;
-use mandoline_proxy::services::limit_exchange::LimitSharing;
-use mandoline_proxy::services::plan::{self, ServicePlan};
-use mandoline_proxy::services::server_pools::PoolConfig;
 
-use crate::proxy::named_texts::document_name;
-use crate::proxy::sections::auth::accepted_auth;
-use crate::proxy::sections::names::{AuthName, LookupName, suggest};
-use crate::proxy::sections::observe::{AccessLogSection, TracesSection};
-use crate::proxy::sections::route::{RouteSection, ambiguity_error};
-use crate::proxy::settings::{ProxySettings, local};
+use crate::active_config::ActiveConfig;
+use crate::config::error::ProxyConfigError;
+use crate::config::route::{RouteConfig, RouteDestination};
+use crate::config::route_table::Match;
+use crate::config::script::ScriptConfig;
+use crate::config::script::ScriptStage;
+use crate::config::transport::UpstreamTransport;
+use crate::config::{CheckedConfig, ProxyConfig};
+use crate::file::named_texts::document_name;
+use crate::file::sections::auth::accepted_auth;
+use crate::file::sections::names::{AuthName, LookupName, suggest};
+use crate::file::sections::observe::{AccessLogSection, TracesSection};
+use crate::file::sections::route::{RouteSection, ambiguity_error};
+use crate::file::settings::{ProxySettings, local};
+use crate::services::assigners::ClerkConfig;
+use crate::services::limit_exchange::LimitSharing;
+use crate::services::plan::{self, ServicePlan};
+use crate::services::server_pools::PoolConfig;
 
 /// A valid configuration, and what has to run for it.
-pub(crate) struct BuiltConfig {
-    pub(crate) config: CheckedConfig,
+pub struct BuiltConfig {
+    /// The configuration.
+    pub config: CheckedConfig,
     pub(crate) plan: ServicePlan,
 }
 
 impl BuiltConfig {
     /// Returns a configuration that asks nobody, for a look at it.
-    pub(crate) fn idle(self) -> Result<ActiveConfig, UserError> {
+    pub fn idle(self) -> Result<ActiveConfig, UserError> {
         Ok(ActiveConfig { services: self.plan.idle()?, config: self.config })
     }
 }
 
 impl ProxySettings {
     /// Builds and checks the configuration.
-    pub(crate) fn build(&self) -> Result<BuiltConfig, UserError> {
+    pub fn build(&self) -> Result<BuiltConfig, UserError> {
         let (args, sections, beside) = (&self.args, &self.args.sections, &self.texts.folder);
         let plan = self.service_plan()?;
         let routes = self.routes(&plan)?;
@@ -243,4 +246,26 @@ fn known_lookup(name: &Spanned<String>, plan: &ServicePlan) -> Result<Box<str>, 
     };
     let failure = UserError::new(format!("there is no lookup {:?}", name.value)).because(why);
     Err(suggest(failure, &name.value, known, None).at(name.place()))
+}
+
+/// Finds functions of scripts that are most likely meant for a stage, such as `repsond`. The proxy never calls them. A function may
+/// have such a name on purpose, so this is no error.
+pub fn misspelt_stages(config: &CheckedConfig) -> Vec<UserError> {
+    let mut scripts: Vec<_> =
+        config.routes.iter().filter_map(|route| route.script.as_ref()).collect();
+    scripts.sort_by_key(|script| &script.name);
+    scripts.dedup();
+    let misspelt = scripts.into_iter().flat_map(|script| {
+        let names = script.function_names();
+        let stages = ScriptStage::ALL.map(ScriptStage::as_str);
+        let open: Vec<&str> =
+            stages.into_iter().filter(|stage| !names.iter().any(|name| name == stage)).collect();
+        let others = names.into_iter().filter(move |name| !stages.contains(&name.as_str()));
+        others.filter_map(move |name| {
+            let meant = closest(&name, &open)?;
+            let note = UserError::new(format!("{}: the proxy never calls {name}", script.name));
+            Some(note.try_this(format!("did you mean {meant:?}?")))
+        })
+    });
+    misspelt.collect()
 }

@@ -14,28 +14,28 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::overlay;
 use mandoline_input::text::{Text, unwrap_texts};
 use mandoline_input::yaml_file;
-use mandoline_proxy::config::id::ProxyId;
-use mandoline_proxy::config::listener::{ListenAddress, ListenerConfig};
-use mandoline_proxy::services::assigners::FlagsConfig;
 use mandoline_terminal::server_defaults::{default_assigners, default_job};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
-use crate::proxy::ProxyArgs;
-use crate::proxy::document_folder;
-use crate::proxy::named_texts::NamedTexts;
-use crate::proxy::remote_texts::{KeptTexts, RemoteText, RemoteTexts};
-use crate::proxy::sections::FileSections;
-use crate::proxy::sections::names::suggest;
-use crate::proxy::sections::shield::ShieldSection;
-use crate::proxy::transport::TaskTlsSection;
+use crate::config::id::ProxyId;
+use crate::config::listener::{ListenAddress, ListenerConfig};
+use crate::file::document_folder;
+use crate::file::named_texts::NamedTexts;
+use crate::file::options::ProxyArgs;
+use crate::file::remote_texts::{KeptTexts, RemoteText, RemoteTexts};
+use crate::file::sections::FileSections;
+use crate::file::sections::names::suggest;
+use crate::file::sections::shield::ShieldSection;
+use crate::file::transport::TaskTlsSection;
+use crate::services::assigners::FlagsConfig;
 
 /// The time for a command to fetch the texts that a configuration names by URL.
 const LOOK_WITHIN: Duration = Duration::from_secs(30);
 
 /// The options of a proxy, before any document is included.
 #[derive(Clone)]
-pub(crate) struct ProxyFile {
+pub struct ProxyFile {
     pub(crate) args: ProxyArgs,
     /// The folder of the file. Relative paths start there.
     folder: PathBuf,
@@ -48,7 +48,7 @@ pub(crate) struct ProxyFile {
 }
 
 /// The merged settings from flags, environment variables, file and documents.
-pub(crate) struct ProxySettings {
+pub struct ProxySettings {
     pub(crate) args: ProxyArgs,
     /// The files and documents that the file names.
     pub(crate) texts: NamedTexts,
@@ -59,7 +59,7 @@ pub(crate) struct ProxySettings {
 
 impl ProxyFile {
     /// Reads the file, if there is one. Flags and environment variables override it.
-    pub(crate) fn read(mut args: ProxyArgs) -> Result<Self, UserError> {
+    pub fn read(mut args: ProxyArgs) -> Result<Self, UserError> {
         let name = args.config.clone();
         let (mut warnings, mut is_empty) = (Vec::new(), false);
         if let Some(path) = &name {
@@ -88,7 +88,7 @@ impl ProxyFile {
 
 impl ProxySettings {
     /// Adds the included documents to the options of a file.
-    pub(crate) fn new(file: &ProxyFile, documents: &Arc<Documents>) -> Result<Self, UserError> {
+    pub fn new(file: &ProxyFile, documents: &Arc<Documents>) -> Result<Self, UserError> {
         let ProxyFile { mut args, folder, remote, mut warnings, is_empty } = file.clone();
         let section = args.sections.documents.clone();
         if let Some(section) = &section {
@@ -101,7 +101,7 @@ impl ProxySettings {
     }
 
     /// Reads a file for a look at it. Its documents are the files in a folder. Call this within a Tokio runtime.
-    pub(crate) fn of_file(file: PathBuf, documents: Option<&Path>) -> Result<Self, UserError> {
+    pub fn of_file(file: PathBuf, documents: Option<&Path>) -> Result<Self, UserError> {
         let mut file = ProxyFile::read(ProxyArgs { config: Some(file), ..ProxyArgs::default() })?;
         // This process may not write where a proxy may.
         file.remote = RemoteTexts::new(KeptTexts::Memory);
@@ -119,7 +119,7 @@ impl ProxySettings {
     }
 
     /// Returns the likely mistakes in the file and its documents.
-    pub(crate) fn warnings(&self) -> Vec<UserError> {
+    pub fn warnings(&self) -> Vec<UserError> {
         let mut warnings = self.warnings.clone();
         let FileSections { jobs, routes, listeners, .. } = &self.args.sections;
         let known = self.job_names();
@@ -214,7 +214,7 @@ impl ProxySettings {
     }
 
     /// Returns the cache of the documents, if the proxy uses documents.
-    pub(crate) fn document_cache(&self) -> Option<DocumentCache> {
+    pub fn document_cache(&self) -> Option<DocumentCache> {
         let section = self.args.sections.documents.as_ref()?;
         Some(DocumentCache::new(self.texts.folder.join(&section.cache)))
     }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::no_assignment::NoAssignment;
 use tokio::time::sleep;
+
+use crate::no_assignment::NoAssignment;
 
 /// Time for the assigners to answer before the proxy prints a warning. Usually they answer within milliseconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);

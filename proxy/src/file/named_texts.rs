@@ -8,7 +8,7 @@ use mandoline::documents::Documents;
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file;
 
-use crate::proxy::remote_texts::{
+use crate::file::remote_texts::{
     REMOTE_TEXT_MAX_BYTES, RemoteText, RemoteTexts, check, split_checksum,
 };
 

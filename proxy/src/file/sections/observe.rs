@@ -7,13 +7,13 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, from_text};
 use mandoline_input::units::{HumanDuration, Percentage};
 use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_proxy::access_log::AccessLog;
-use mandoline_proxy::access_log::format::{LogField, LogLineFormat, LogLineFormatError};
-use mandoline_proxy::access_log::writer::LogOutput;
-use mandoline_proxy::services::trace_export::CollectorUrl;
 use serde::Deserialize;
 
-use crate::proxy::sections::names::suggest;
+use crate::access_log::AccessLog;
+use crate::access_log::format::{LogField, LogLineFormat, LogLineFormatError};
+use crate::access_log::writer::LogOutput;
+use crate::file::sections::names::suggest;
+use crate::services::trace_export::CollectorUrl;
 
 /// The access log: its output, its format and its selection of requests.
 #[derive(Clone, Debug, Deserialize)]

@@ -11,35 +11,35 @@ pub(crate) mod auth;
 pub(crate) mod challenge;
 pub(crate) mod route;
 pub(crate) mod pool;
-pub(crate) mod shield;
-pub(crate) mod documents;
+pub mod shield;
+pub mod documents;
 
 use std::collections::BTreeMap;
 
 use mandoline_core::name::JobName;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_proxy::config::DebugHeader;
-use mandoline_proxy::config::limits::ProxyLimits;
-use mandoline_proxy::config::timeouts::Timeouts;
-use mandoline_proxy::config::trusted_proxies::TrustedProxies;
 use serde::Deserialize;
 
-use crate::proxy::sections::auth::{AuthSection, VerifiedHeadersSection};
-use crate::proxy::sections::documents::DocumentsSection;
-use crate::proxy::sections::limits::{CacheMemorySection, PausesSection};
-use crate::proxy::sections::listener::ListenerSection;
-use crate::proxy::sections::lookup::LookupSection;
-use crate::proxy::sections::names::{AuthName, LookupName};
-use crate::proxy::sections::observe::{AccessLogSection, TracesSection};
-use crate::proxy::sections::pool::{JobSection, PoolSection};
-use crate::proxy::sections::route::RouteSection;
-use crate::proxy::sections::shield::ShieldSection;
+use crate::config::DebugHeader;
+use crate::config::limits::ProxyLimits;
+use crate::config::timeouts::Timeouts;
+use crate::config::trusted_proxies::TrustedProxies;
+use crate::file::sections::auth::{AuthSection, VerifiedHeadersSection};
+use crate::file::sections::documents::DocumentsSection;
+use crate::file::sections::limits::{CacheMemorySection, PausesSection};
+use crate::file::sections::listener::ListenerSection;
+use crate::file::sections::lookup::LookupSection;
+use crate::file::sections::names::{AuthName, LookupName};
+use crate::file::sections::observe::{AccessLogSection, TracesSection};
+use crate::file::sections::pool::{JobSection, PoolSection};
+use crate::file::sections::route::RouteSection;
+use crate::file::sections::shield::ShieldSection;
 
 /// All sections that have no flags.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct FileSections {
+pub struct FileSections {
     pub(crate) listeners: Option<Vec<Spanned<ListenerSection>>>,
     pub(crate) routes: Option<Vec<Spanned<RouteSection>>>,
     pub(crate) jobs: BTreeMap<Text<JobName>, Spanned<JobSection>>,

@@ -15,21 +15,21 @@ use mandoline_input::text::Text;
 use mandoline_input::units::duration;
 use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_proxy::config::auth::{AcceptedAuth, CredentialSource};
-use mandoline_proxy::config::headers::{FieldName, HeaderKey};
-use mandoline_proxy::config::timeouts::TIMEOUT_MAX;
-use mandoline_proxy::identity::auth_method::TokenKeys;
-use mandoline_proxy::messages::verified_headers::VerifiedHeaders;
-use mandoline_proxy::services::auth_client::{AuthServiceConfig, AuthServiceUrl};
-use mandoline_proxy::services::plan::{AuthPlan, ProofPlan};
-use mandoline_proxy::upstreams::http_client::ServiceUrl;
 use serde::Deserialize;
 use tracing::warn;
 
-use crate::proxy::named_texts::NamedTexts;
-use crate::proxy::remote_texts::RemoteText;
-use crate::proxy::sections::names::{ANONYMOUS, suggest};
-use crate::proxy::transport::{TaskTlsSection, tls_to};
+use crate::config::auth::{AcceptedAuth, CredentialSource};
+use crate::config::headers::{FieldName, HeaderKey};
+use crate::config::timeouts::TIMEOUT_MAX;
+use crate::file::named_texts::NamedTexts;
+use crate::file::remote_texts::RemoteText;
+use crate::file::sections::names::{ANONYMOUS, suggest};
+use crate::file::transport::{TaskTlsSection, tls_to};
+use crate::identity::auth_method::TokenKeys;
+use crate::messages::verified_headers::VerifiedHeaders;
+use crate::services::auth_client::{AuthServiceConfig, AuthServiceUrl};
+use crate::services::plan::{AuthPlan, ProofPlan};
+use crate::upstreams::http_client::ServiceUrl;
 
 /// A way for callers to prove who they are.
 #[derive(Clone, Debug, Deserialize)]

@@ -1,5 +1,5 @@
 //! Replaces the configuration of a running proxy. Each worker switches between two requests, and either all workers
-//! switch or none. The caller first refuses changes that need a restart: see `cli/src/proxy/restart_not_reload.rs`.
+//! switch or none. The caller first refuses changes that need a restart: see `reload/needs_restart.rs`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

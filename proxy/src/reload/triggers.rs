@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file::log_warning;
-use mandoline_proxy::active_config::ActiveConfig;
-use mandoline_proxy::reload::{ReloadRequest, Reloader};
-use mandoline_proxy::services::ProxyServices;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::proxy::ProxyArgs;
-use crate::proxy::documents_in_force::{DocumentsInForce, NextConfig};
-use crate::proxy::restart_not_reload::check_reload;
-use crate::proxy::settings::{ProxyFile, ProxySettings};
-use crate::proxy::watched_files::WatchedFiles;
+use crate::active_config::ActiveConfig;
+use crate::config_switch::{ReloadRequest, Reloader};
+use crate::documents::in_force::{DocumentsInForce, NextConfig};
+use crate::file::options::ProxyArgs;
+use crate::file::settings::{ProxyFile, ProxySettings};
+use crate::file::watched_files::WatchedFiles;
+use crate::reload::needs_restart::check_reload;
+use crate::services::ProxyServices;
 
 /// Time between two checks of the file. After saving it, an operator looks at the log within a second or two.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mandoline_proxy::file_stamp::FileStamp;
+use crate::file_stamp::FileStamp;
 
 /// The files that a configuration names, with the stamp of each from before it was read.
 pub(crate) type NamedFiles = BTreeMap<PathBuf, Option<FileStamp>>;

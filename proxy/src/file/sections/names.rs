@@ -7,7 +7,8 @@ use std::sync::Arc;
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
 use mandoline_input::yaml_file::closest;
-use mandoline_proxy::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;
+
+use crate::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;
 
 /// In a route's list of auth methods: requests without any proof pass, too.
 pub(crate) const ANONYMOUS: &str = "anonymous";

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::config::CheckedConfig;
-use mandoline_proxy::listeners::handover::{self, HandoverOffer, ReceivedSockets};
-use mandoline_proxy::listeners::sockets::Sockets;
-use mandoline_proxy::services::ProxyServices;
+use mandoline_terminal::ports;
 use tokio_util::sync::CancellationToken;
 
-use crate::proxy::no_sockets;
-use crate::proxy::settings::ProxySettings;
+use crate::config::CheckedConfig;
+use crate::file::settings::ProxySettings;
+use crate::listeners::handover::{self, HandoverOffer, ReceivedSockets};
+use crate::listeners::sockets::{Sockets, SocketsError};
+use crate::services::ProxyServices;
 
 /// Timeout for a new process to get its assignments. The old process waits 30 s for it, so this is shorter.
 const READY_WITHIN: Duration = Duration::from_secs(20);
@@ -91,5 +91,18 @@ impl SocketSource {
         }
         let Some(prepared) = prepared else { return Ok(None) };
         prepared.offer(sockets, handed_over, stop.clone()).map(Some).map_err(nobody)
+    }
+}
+
+/// Explains why the proxy has no sockets.
+pub(super) fn no_sockets(error: SocketsError) -> UserError {
+    match error {
+        SocketsError::Bind(address, source) => {
+            ports::explain_taken(address, "the proxy", "--listen", &source)
+        }
+        SocketsError::BindAdmin(address, source) => {
+            ports::explain_taken(address, "the proxy's operators", "--admin", &source)
+        }
+        error => UserError::new("the proxy has no sockets to listen on").caused_by(&error),
     }
 }

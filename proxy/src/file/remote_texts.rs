@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime};
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file::decode_text;
-use mandoline_proxy::upstreams::http_client::{ServiceUrl, http_get};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::proxy::transport::tls_to;
+use crate::file::transport::tls_to;
+use crate::upstreams::http_client::{ServiceUrl, http_get};
 
 /// The longest text with a checksum.
 pub(crate) const REMOTE_TEXT_MAX_BYTES: u64 = 64 << 20;

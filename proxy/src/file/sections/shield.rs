@@ -14,29 +14,29 @@ use mandoline_input::text::{Text, unwrap_texts};
 use mandoline_input::units::ByteSize;
 use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_proxy::config::conditions::{HeaderCondition, RequestConditions};
-use mandoline_proxy::config::pattern::RouteHostPattern;
-use mandoline_proxy::config::shield::{
-    LimitAmount, LimitBy, OverloadConfig, RuleAction, ShieldConfig, ShieldLimit, ShieldRule,
-};
 use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use mandoline_shield::rate::RequestRate;
 use mandoline_shield::spelling::{percent_decoded, plain_path, plain_query};
 use serde::Deserialize;
 
-use crate::proxy::named_texts::NamedTexts;
-use crate::proxy::sections::challenge::ChallengeSection;
-use crate::proxy::sections::names::{RuleName, suggest};
-use crate::proxy::sections::route::standard_method;
+use crate::config::conditions::{HeaderCondition, RequestConditions};
+use crate::config::pattern::RouteHostPattern;
+use crate::config::shield::{
+    LimitAmount, LimitBy, OverloadConfig, RuleAction, ShieldConfig, ShieldLimit, ShieldRule,
+};
+use crate::file::named_texts::NamedTexts;
+use crate::file::sections::challenge::ChallengeSection;
+use crate::file::sections::names::{RuleName, suggest};
+use crate::file::sections::route::standard_method;
 
 /// The rules that each shield has, as users could write them.
-pub(crate) const DEFAULT_RULES: &str = include_str!("default_rules.yaml");
+pub const DEFAULT_RULES: &str = include_str!("default_rules.yaml");
 
 /// Rules and limits.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct ShieldSection {
+pub struct ShieldSection {
     pub(crate) rules: Vec<Spanned<ShieldRuleSection>>,
     default_rules: Option<Vec<Spanned<String>>>,
     dry_run: bool,
@@ -118,7 +118,7 @@ impl ShieldSection {
     }
 
     /// Returns the default rules alone.
-    pub(crate) fn usual() -> Result<ShieldConfig, UserError> {
+    pub fn usual() -> Result<ShieldConfig, UserError> {
         Self::default().shield(&NamedTexts::default())
     }
 

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use http::header::{HeaderName, HeaderValue};
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::{ByteSize, HumanDuration};
-use mandoline_proxy::config::{PauseExemptions, ProxyConfig};
-use mandoline_proxy::response_cache::CacheLimits;
 use serde::Deserialize;
+
+use crate::config::{PauseExemptions, ProxyConfig};
+use crate::response_cache::CacheLimits;
 
 /// The memory of the cache.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]

@@ -8,12 +8,12 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, from_text, unwrap_texts};
 use mandoline_input::units::duration;
-use mandoline_proxy::config::transport::UpstreamTransport;
-use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds};
-use mandoline_proxy::services::server_pools::{HealthCheckSchedule, PoolConfig};
 use serde::Deserialize;
 
-use crate::proxy::transport::TransportSection;
+use crate::config::transport::UpstreamTransport;
+use crate::file::transport::TransportSection;
+use crate::services::health_check::{HealthCheck, HealthThresholds};
+use crate::services::server_pools::{HealthCheckSchedule, PoolConfig};
 
 /// The settings of one job.
 #[derive(Clone, Debug, Deserialize)]

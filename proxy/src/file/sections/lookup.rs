@@ -6,17 +6,17 @@ use std::time::Duration;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file;
-use mandoline_proxy::config::timeouts::TIMEOUT_MAX;
-use mandoline_proxy::config::transport::Endpoint;
-use mandoline_proxy::lookup::LookupLimits;
-use mandoline_proxy::tables::LookupTable;
-use mandoline_proxy::tables::http::{AnswerField, HttpTable, LookupUrl};
-use mandoline_proxy::tables::postgres::PostgresTable;
-use mandoline_proxy::tables::secret::Secret;
-use mandoline_proxy::tables::sqlite::SqliteTable;
 use serde::Deserialize;
 
-use crate::proxy::transport::TaskTlsSection;
+use crate::config::timeouts::TIMEOUT_MAX;
+use crate::config::transport::Endpoint;
+use crate::file::transport::TaskTlsSection;
+use crate::lookup::LookupLimits;
+use crate::tables::LookupTable;
+use crate::tables::http::{AnswerField, HttpTable, LookupUrl};
+use crate::tables::postgres::PostgresTable;
+use crate::tables::secret::Secret;
+use crate::tables::sqlite::SqliteTable;
 
 /// A table, and the limits of its cache.
 #[derive(Clone, Debug, Deserialize)]

@@ -1,10 +1,10 @@
 //! The settings that a reload cannot change: those of sockets, threads and the proxy's own access. For all others,
-//! `mandoline_proxy::services` starts what is new and keeps the rest running.
+//! `crate::services` starts what is new and keeps the rest running.
 
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::config::ProxyConfig;
 
-use crate::proxy::settings::ProxySettings;
+use crate::config::ProxyConfig;
+use crate::file::settings::ProxySettings;
 
 /// Fails if a new configuration changes a setting that needs a restart, and names the setting.
 pub(crate) fn check_reload(

@@ -10,7 +10,7 @@ use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::{Challenge, PassKeys};
 use serde::Deserialize;
 
-use crate::proxy::named_texts::NamedTexts;
+use crate::file::named_texts::NamedTexts;
 
 /// The proof of work that `action: challenge` asks for.
 #[derive(Clone, Debug, Default, Deserialize)]

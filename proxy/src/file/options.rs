@@ -1,0 +1,107 @@
+//! The options of a proxy. Most of them are a flag, an environment variable and a field of its file.
+
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use clap::Args;
+use mandoline::gateways::{Gateway, Region};
+use mandoline::http::key::KeyFrom;
+use mandoline_core::name::JobName;
+use mandoline_core::task::Address;
+use mandoline_input::text::Text;
+use mandoline_input::units::{ByteSize, HumanDuration};
+use mandoline_terminal::access_args::AccessArgs;
+use serde::Deserialize;
+
+use crate::config::id::ProxyId;
+use crate::file::sections::FileSections;
+
+/// The options of a proxy, from flags, environment and file.
+///
+/// In the file, the sections stand beside the options that have flags.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ProxyArgs {
+    /// A YAML file with these options; flags and environment variables override it
+    #[arg(long, env = "MANDOLINE_CONFIG", value_name = "FILE")]
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
+    /// Address for requests [default: 127.0.0.1:8080]
+    #[arg(long, env = "MANDOLINE_LISTEN", value_name = "IP:PORT")]
+    pub listen: Option<SocketAddr>,
+    /// Address for operators: status page (/), /metrics, /livez, /readyz, /explain and /reload. Anyone who can reach it
+    /// can reload the configuration [default: 127.0.0.1:7480]
+    #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
+    pub admin: Option<SocketAddr>,
+    /// Name of this proxy in the header Via; proxies that forward to each other need different names [default: random]
+    #[arg(long, env = "MANDOLINE_PROXY_ID", value_name = "NAME")]
+    pub id: Option<Text<ProxyId>>,
+    /// The job to send requests to [default: kv]
+    #[arg(long, env = "MANDOLINE_JOB")]
+    pub job: Option<Text<JobName>>,
+    /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME, metadata:NAME,
+    /// cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or 'text'; lower(..), hash(..),
+    /// prefix(.., 2KiB), first(.., ..), any(.., ..) and join(.., ..) of these; GROUP/KEY keeps a group together, such as
+    /// header:tenant/header:user [default: path:1]
+    #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE")]
+    pub key: Option<Text<KeyFrom>>,
+    /// Addresses of the assigners [default: 127.0.0.1:7400]
+    #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub assigners: Option<Vec<Text<Address>>>,
+    /// Other proxies and tasks to ask for the assignment while no assigner answers: their --watch-listen addresses
+    #[arg(long, env = "MANDOLINE_WATCH_PEERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub watch_peers: Option<Vec<Text<Address>>>,
+    /// Address for other processes that watch the assignment [default: none]
+    #[arg(long, env = "MANDOLINE_WATCH_LISTEN", value_name = "IP:PORT")]
+    pub watch_listen: Option<SocketAddr>,
+    /// Region of this proxy, as in the tasks' label region; required with --gateway [default: none]
+    #[arg(long, env = "MANDOLINE_REGION")]
+    pub region: Option<Text<Region>>,
+    /// A gateway of another region, such as one of its proxies. It gets the requests for keys of that region. Repeat
+    /// the option for more gateways. If a region has no gateway, requests go straight to its tasks
+    #[arg(
+        long = "gateway",
+        env = "MANDOLINE_GATEWAYS",
+        value_name = "REGION=HOST:PORT",
+        value_delimiter = ','
+    )]
+    #[serde(rename = "gateways")]
+    pub gateways: Option<Vec<Text<Gateway>>>,
+    /// Zone of this proxy, as in the tasks' label zone: replicas in this zone come first, unless they are overloaded
+    /// [default: none]
+    #[arg(long, env = "MANDOLINE_ZONE")]
+    pub zone: Option<String>,
+    /// Maximum age of the assignment: requests get a 503 if no source has sent updates for this long [default: no
+    /// limit]
+    #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
+    pub max_staleness: Option<HumanDuration>,
+    /// Whether all turns of an LLM session pass this proxy, which may then place sessions away from their owners
+    /// [default: a guess, by the servers' metrics]
+    #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub llm_alone: Option<bool>,
+    /// File for the last assignment, to start from if no assigner answers [default: none]
+    #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
+    pub cache: Option<PathBuf>,
+    /// Socket file for upgrades without downtime: a new process with the same file takes over the listening sockets,
+    /// and the old one finishes its requests [default: none]
+    #[arg(long, env = "MANDOLINE_HANDOVER", value_name = "FILE")]
+    pub handover: Option<PathBuf>,
+    /// Number of cores to use [default: all]
+    #[arg(long, env = "MANDOLINE_WORKERS")]
+    pub workers: Option<NonZeroUsize>,
+    /// How long a request may wait while the slice of its key moves to another task [default: 30s]
+    #[arg(long, env = "MANDOLINE_HOLD_WAIT", value_name = "DURATION")]
+    pub hold_wait: Option<HumanDuration>,
+    /// How many requests may wait at a time; further ones get a 503 [default: 10000]
+    #[arg(long, env = "MANDOLINE_HOLD_REQUESTS", value_name = "NUMBER")]
+    pub hold_requests: Option<usize>,
+    /// Memory for the heads and bodies of waiting requests [default: 64MiB]
+    #[arg(long, env = "MANDOLINE_HOLD_BYTES", value_name = "SIZE")]
+    pub hold_bytes: Option<ByteSize>,
+    #[command(flatten)]
+    pub(crate) access: AccessArgs,
+    #[arg(skip)]
+    #[serde(rename = "..")]
+    pub(crate) sections: FileSections,
+}
