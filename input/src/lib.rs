@@ -6,3 +6,4 @@ pub mod number;
 pub mod text;
 pub mod units;
 pub mod yaml_file;
+pub mod schema;

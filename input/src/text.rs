@@ -62,11 +62,14 @@ pub(crate) fn parse_text<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display
     from.deserialize_str(Form(expected, PhantomData))
 }
 
-/// Lets types that are written as text read themselves from files.
+/// Lets types that are written as text read themselves from files. Each needs a
+/// [`TextForm`](crate::schema::TextForm).
 #[macro_export]
 macro_rules! read_from_text {
-    ($($type:ty),+ $(,)?) => {
+    ($($type:ident),+ $(,)?) => {
         $(
+            $crate::same_schema!($type = $crate::text::Text<Self>);
+
             impl<'de> serde::Deserialize<'de> for $type {
                 fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
                     $crate::text::from_text(from)

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use mandoline_core::spec::Ratio;
+use serde::Serializer;
 use serde::de::{Deserialize, Deserializer, Error as _};
 
 use crate::number;
@@ -162,15 +163,40 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// Reads a duration, for `#[serde(deserialize_with)]`.
-pub fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    HumanDuration::deserialize(from).map(|HumanDuration(length)| length)
+/// For `#[serde(with)]`: a `Duration` that files write as a [`HumanDuration`].
+#[derive(Debug)]
+pub struct AsDuration;
+
+impl AsDuration {
+    /// Reads the duration.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        HumanDuration::deserialize(from).map(|HumanDuration(length)| length)
+    }
+
+    /// Writes the duration, such as a default in a schema.
+    pub fn serialize<S: Serializer>(length: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&HumanDuration(*length))
+    }
 }
 
-/// Reads a number of bytes, for `#[serde(deserialize_with)]`.
-pub fn bytes<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
-    let ByteSize(bytes) = ByteSize::deserialize(from)?;
-    N::try_from(bytes).map_err(|_| D::Error::custom(format!("{bytes} bytes are too many here")))
+/// For `#[serde(with)]`: a number that files write as a [`ByteSize`].
+#[derive(Debug)]
+pub struct AsBytes;
+
+impl AsBytes {
+    /// Reads the number.
+    pub fn deserialize<'de, D: Deserializer<'de>, N: TryFrom<u64>>(from: D) -> Result<N, D::Error> {
+        let ByteSize(bytes) = ByteSize::deserialize(from)?;
+        N::try_from(bytes).map_err(|_| D::Error::custom(format!("{bytes} bytes are too many here")))
+    }
+
+    /// Writes the number, such as a default in a schema.
+    pub fn serialize<S: Serializer, N: Copy + TryInto<u64>>(
+        bytes: &N,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.collect_str(&ByteSize((*bytes).try_into().unwrap_or(u64::MAX)))
+    }
 }
 
 #[cfg(test)]

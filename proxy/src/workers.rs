@@ -138,7 +138,7 @@ impl WorkerSetup {
                 lookup: route.lookup.as_ref().map(|name| services.lookups[name].clone()),
                 script,
                 auth: route.auth.as_ref().map(|accepted| services.auth(accepted)),
-                cache: services.cache.clone().filter(|_| route.options.is_cached()),
+                cache: services.cache.clone().filter(|_| route.options.cache),
                 counters: queues.counters.route(&route.name),
                 is_llm: route.is_llm(),
                 response_timeout: route.response_timeout(config.timeouts.response),

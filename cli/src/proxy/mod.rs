@@ -4,16 +4,16 @@ mod check_command;
 mod explain_command;
 mod test_command;
 pub(crate) mod shield_command;
-mod config_schema;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::file::options::ProxyArgs;
+use mandoline_proxy::file::schema::schema;
 use mandoline_proxy::process;
-
-use crate::proxy::config_schema::SCHEMA;
 
 /// Sends each request to the task that owns its key
 ///
@@ -65,7 +65,7 @@ pub(crate) async fn run(command: ProxyCommand) -> Result<ExitCode, UserError> {
         Some(ProxySubcommand::Explain(args)) => explain_command::run(*args).await,
         Some(ProxySubcommand::Test(args)) => test_command::run(&args),
         Some(ProxySubcommand::Schema) => {
-            print!("{SCHEMA}");
+            println!("{:#}", schema());
             Ok(ExitCode::SUCCESS)
         }
     }

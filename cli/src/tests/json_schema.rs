@@ -30,7 +30,11 @@ pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
             .all(|(name, rules)| value.get(name).is_none_or(|value| fits(root, rules, value))),
         "additionalProperties" => {
             let known = schema.get("properties").and_then(Value::as_object);
-            let extra = |name: &String| known.is_none_or(|known| !known.contains_key(name));
+            let patterns = schema.get("patternProperties").and_then(Value::as_object);
+            let extra = |name: &String| {
+                known.is_none_or(|known| !known.contains_key(name))
+                    && patterns.is_none_or(|all| !all.keys().any(|it| matches(it, name)))
+            };
             let object = value.as_object();
             object.is_none_or(|object| {
                 object.iter().filter(|(name, _)| extra(name)).all(|(_, value)| match given {
@@ -39,6 +43,10 @@ pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
                 })
             })
         }
+        "patternProperties" => given.as_object().unwrap().iter().all(|(pattern, rules)| {
+            let mut fields = value.as_object().into_iter().flatten();
+            fields.all(|(name, value)| !matches(pattern, name) || fits(root, rules, value))
+        }),
         "propertyNames" => value.as_object().is_none_or(|object| {
             object.keys().all(|name| fits(root, given, &Value::String(name.clone())))
         }),
@@ -56,13 +64,11 @@ pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
             value.as_array().is_none_or(|all| all.len() as u64 <= given.as_u64().unwrap())
         }
         "oneOf" => list(given).iter().filter(|rules| fits(root, rules, value)).count() == 1,
+        "anyOf" => list(given).iter().any(|rules| fits(root, rules, value)),
         "not" => !fits(root, given, value),
         "enum" => list(given).contains(value),
         "const" => given == value,
-        "pattern" => {
-            let pattern = Regex::new(given.as_str().unwrap()).unwrap();
-            value.as_str().is_none_or(|text| pattern.is_match(text))
-        }
+        "pattern" => value.as_str().is_none_or(|text| matches(given.as_str().unwrap(), text)),
         "minLength" => {
             value.as_str().is_none_or(|text| text.chars().count() as u64 >= given.as_u64().unwrap())
         }
@@ -78,4 +84,8 @@ pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
 
 fn list(value: &Value) -> &Vec<Value> {
     value.as_array().expect("a list")
+}
+
+fn matches(pattern: &str, text: &str) -> bool {
+    Regex::new(pattern).unwrap().is_match(text)
 }

@@ -16,6 +16,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_cha
 use std::thread;
 use std::time::Duration;
 
+use mandoline_input::schema::TextForm;
 use tracing::error;
 
 use crate::output_counts::{OutputCounts, OutputStats};
@@ -203,6 +204,10 @@ impl fmt::Display for LogOutput {
 }
 
 /// Parses `stdout`, `stderr`, or a path with a slash.
+impl TextForm for LogOutput {
+    const PATTERN: Option<&str> = Some(r"^(stdout|stderr|.*/.*)$");
+}
+
 impl FromStr for LogOutput {
     type Err = LogOutputError;
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 
 use crate::config::invalid_text::{InvalidText, shown};
 
@@ -38,6 +39,10 @@ impl ContentCoding {
 }
 
 read_from_text!(ResponseCoding);
+
+impl TextForm for ResponseCoding {
+    const PATTERN: Option<&str> = Some(r"^(zstd|br|gzip)(:[0-9]+)?$");
+}
 
 impl FromStr for ResponseCoding {
     type Err = InvalidText;

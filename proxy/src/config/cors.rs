@@ -6,26 +6,33 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 use mandoline_input::text::Text;
 use mandoline_input::units::HumanDuration;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::config::headers::FieldName;
 use crate::config::invalid_text::InvalidText;
 use crate::own_responses::refusals::ReadyAnswer;
 
 /// The pages of other origins that may read responses. Browsers ask before they send most requests of such pages, and the
 /// proxy answers them itself.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "cors")]
 pub struct CorsConfig {
-    /// The origins of the pages.
+    /// The origins, such as `https://app.example`, `https://*.app.example`, or `*` for all.
+    #[schemars(length(min = 1))]
     pub origins: Vec<CorsOrigin>,
-    /// Whether browsers may send cookies along. This needs named origins.
-    pub credentials: Option<bool>,
-    /// The response headers that pages may read, beside the few that they always may.
+    /// Whether browsers may send cookies. This needs named origins.
     #[serde(default)]
+    pub credentials: bool,
+    /// Further response headers that pages may read.
+    #[serde(default)]
+    #[schemars(with = "Vec<FieldName>")]
     pub expose: Vec<Text<HeaderName>>,
-    /// How long browsers remember the answer.
+    /// How long browsers cache a preflight. Without it, most use 5s.
     pub max_age: Option<HumanDuration>,
 }
 
@@ -35,6 +42,14 @@ pub struct CorsConfig {
 pub struct CorsOrigin(HeaderValue);
 
 read_from_text!(CorsOrigin);
+
+impl TextForm for CorsOrigin {
+    const NAME: Option<&str> = Some("origin");
+    const ABOUT: &str =
+        "A scheme and a host with an optional port, such as `https://app.example`, or `*`.";
+    const PATTERN: Option<&str> =
+        Some(r"^(\*|[A-Za-z][A-Za-z0-9+.-]*://(\*\.)?[A-Za-z0-9._:\[\]-]+)$");
+}
 
 impl FromStr for CorsOrigin {
     type Err = InvalidText;
@@ -73,7 +88,7 @@ impl CorsConfig {
     pub(super) fn fault(&self) -> Option<&'static str> {
         match () {
             () if self.origins.is_empty() => Some("has no origins: name at least one"),
-            () if self.allows_all() && self.credentials == Some(true) => Some(
+            () if self.allows_all() && self.credentials => Some(
                 "lets every page use the cookies of its visitors: name the origins, or remove credentials",
             ),
             () => None,
@@ -102,7 +117,7 @@ impl CorsConfig {
             origin.clone()
         };
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
-        if self.credentials == Some(true) {
+        if self.credentials {
             let yes = HeaderValue::from_static("true");
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
         }

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -14,8 +16,9 @@ use crate::config::invalid_text::InvalidText;
 use crate::preferences::weighted;
 
 /// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the text (RFC 9457).
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(transparent)]
+#[schemars(inline)]
 pub struct ErrorTexts(BTreeMap<ErrorStatus, String>);
 
 /// A status such as `404`, or all of a class, such as `5xx`.
@@ -26,6 +29,10 @@ enum ErrorStatus {
 }
 
 read_from_text!(ErrorStatus);
+
+impl TextForm for ErrorStatus {
+    const PATTERN: Option<&str> = Some(r"^([45][0-9][0-9]|4xx|5xx)$");
+}
 
 impl FromStr for ErrorStatus {
     type Err = InvalidText;

@@ -7,18 +7,22 @@ use std::str::FromStr;
 
 use http::header::{self, HeaderName};
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 use crate::template::{TemplatePart, parse_template};
 
 /// Changes to the headers of a request or response.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "head")]
+#[schemars(description = "Changes to the headers of a request or a response.")]
 pub struct HeaderRules {
-    /// Headers to remove, before any is set.
+    /// The headers to remove, before any is set.
     pub remove: Vec<FieldName>,
-    /// Headers to set. Each replaces all existing values.
+    /// The headers to set. A value can contain placeholders such as `{client}`.
     pub set: BTreeMap<FieldName, HeaderTemplate>,
 }
 
@@ -104,6 +108,10 @@ const FIXED: [HeaderName; 11] = [
     HeaderName::from_static("keep-alive"),
 ];
 
+impl TextForm for FieldName {
+    const PATTERN: Option<&str> = Some(r"^[A-Za-z0-9!#$%&'*+.^_`|~-]+$");
+}
+
 impl FromStr for FieldName {
     type Err = InvalidText;
 
@@ -120,6 +128,8 @@ impl FromStr for FieldName {
 
 const NOT_A_TEMPLATE: &str =
     "is not a valid template: write text with values in braces, and write a literal brace twice";
+
+impl TextForm for HeaderTemplate {}
 
 impl FromStr for HeaderTemplate {
     type Err = InvalidText;

@@ -4,6 +4,8 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 
+use mandoline_input::schema::TextForm;
+
 use crate::config::invalid_text::InvalidText;
 
 /// The name of a proxy in `Via`: letters, digits, `-`, `_` and `.`.
@@ -21,6 +23,10 @@ impl ProxyId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+impl TextForm for ProxyId {
+    const PATTERN: Option<&str> = Some(r"^[A-Za-z0-9._-]{1,63}$");
 }
 
 impl FromStr for ProxyId {

@@ -1,26 +1,32 @@
 //! The limits of a proxy.
 
-use mandoline_input::units::bytes;
+use mandoline_input::units::AsBytes;
 use mandoline_lua::budget::CallLimits;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};
 use crate::descriptors::{self, CONNECTIONS_MAX};
 
 /// The limits of a proxy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "limits")]
 pub struct ProxyLimits {
-    /// Client connections at a time, over all workers. The default leaves room for other files within the process's
-    /// limit of open files. One more client gets a 503 and is disconnected.
+    /// The most client connections, up to 1,000,000. Further ones get a 503. The default is four
+    /// fifths of the limit on open files.
+    ///
+    /// The default leaves room for other files within the process's limit of open files. One more
+    /// client gets a 503 and is disconnected.
+    #[schemars(extend("default" = null))]
     pub connections: usize,
-    /// The size of a request or response head in bytes. A larger request gets a 431; a larger response becomes a 502.
-    #[serde(deserialize_with = "bytes")]
-    pub header_bytes: usize,
-    /// The number of headers in a request or response. A request with more gets a 431; a response with more becomes a
+    /// The largest head, 8KiB to 1MiB. A larger request gets a 431, and a larger response becomes a
     /// 502.
+    #[serde(with = "AsBytes")]
+    pub header_bytes: usize,
+    /// The most header lines, up to 10,000, with the same errors as `header_bytes`.
     pub headers: usize,
-    /// Idle connections to one task, for each worker. The worker closes any others.
+    /// How many idle connections each worker keeps to a task, up to 100,000.
     pub idle_per_task: usize,
     /// Requests held at a time, by pauses and during slice moves. One more gets a 503 at once. With 0 no request is
     /// held.
@@ -35,34 +41,39 @@ pub struct ProxyLimits {
     /// The bytes of requests held by one pause.
     #[serde(skip)]
     pub paused_bytes: usize,
-    /// Request bodies kept for retries, over all requests of a worker. A body beyond this limit cannot be sent again.
-    #[serde(deserialize_with = "bytes")]
+    /// Each worker's memory for bodies that it keeps for retries. Beyond it, a body is not kept.
+    #[serde(with = "AsBytes")]
     pub replay_bytes: usize,
-    /// Request bodies read to find a key in them, over all requests of a worker. If one more does not fit, its request
-    /// gets a 503.
-    #[serde(deserialize_with = "bytes")]
+    /// Each worker's memory for bodies that hold a key, at least 64KiB. Beyond it, requests get a
+    /// 503.
+    #[serde(with = "AsBytes")]
     pub key_bytes: usize,
-    /// The longest request body that is read to find a key in it, at most `key_bytes`.
-    #[serde(deserialize_with = "bytes")]
+    /// The largest body that holds a key, 1KiB to 64MiB and within `key_bytes`. A larger one gets a
+    /// 400.
+    #[serde(with = "AsBytes")]
     pub key_body_bytes: usize,
-    /// The same on routes to model servers. Also the longest body there that is kept for a retry.
-    #[serde(deserialize_with = "bytes")]
+    /// Replaces `key_body_bytes` on routes to model servers, 1KiB to 1GiB. A larger body gets a
+    /// 413.
+    ///
+    /// Also the longest body there that is kept for a retry.
+    #[serde(with = "AsBytes")]
     pub llm_body_bytes: usize,
-    /// The longest request body. Bodies are streamed, so a long one takes time but no memory; this limit protects the
-    /// tasks.
-    #[serde(deserialize_with = "bytes")]
+    /// The largest request body. A larger one gets a 413. gRPC calls are exempt.
+    ///
+    /// Bodies are streamed, so a long one takes time but no memory; this limit protects the tasks.
+    #[serde(with = "AsBytes")]
     pub body_bytes: u64,
-    /// The slowest allowed request body in bytes per second, measured over `timeouts.response`. With 0 one byte in that
-    /// time is enough. gRPC is exempt.
-    #[serde(deserialize_with = "bytes")]
+    /// The least that a client must send of a body each second, or it gets a 408. `0B` turns this
+    /// off. gRPC calls are exempt.
+    #[serde(with = "AsBytes")]
     pub body_rate: u64,
-    /// Connections and streams that have switched to another protocol or are about to, over all workers. One more gets
-    /// a 503.
+    /// The most open tunnels, up to 1,000,000. Further upgrades get a 503.
     pub tunnels: usize,
-    /// The instructions of one call of a script. A call with more fails.
+    /// The most instructions for one call of a script, 1,000 to 10,000,000.
+    #[schemars(range(min = 1_000, max = 10_000_000))]
     pub script_instructions: u32,
-    /// The memory that one call of a script may add. A call with more fails.
-    #[serde(deserialize_with = "bytes")]
+    /// The memory that one call of a script may add, 16KiB to 32MiB.
+    #[serde(with = "AsBytes")]
     pub script_bytes: usize,
 }
 

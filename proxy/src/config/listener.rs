@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use mandoline_input::schema::TextForm;
+
 use crate::config::error::{ProxyConfigError, reject};
 use crate::config::invalid_text::InvalidText;
 use crate::config::limits::check_range;
@@ -91,6 +93,10 @@ pub enum ListenAddress {
 pub const UNIX_MODE: u32 = 0o660;
 
 const NOT_AN_ADDRESS: &str = "is not a listen address: use an IP address and port, such as 0.0.0.0:8080, or unix: and an absolute path";
+
+impl TextForm for ListenAddress {
+    const PATTERN: Option<&str> = Some(r"^(unix:/.{1,100}|.*:[0-9]{1,5})$");
+}
 
 impl FromStr for ListenAddress {
     type Err = InvalidText;

@@ -38,10 +38,12 @@ use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_input::text::from_text;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;
 use crate::config::error::{ProxyConfigError, reject};
+use crate::config::headers::FieldName;
 use crate::config::id::ProxyId;
 use crate::config::limits::{ProxyLimits, check_range};
 use crate::config::listener::ListenerConfig;
@@ -195,13 +197,15 @@ impl Deref for CheckedConfig {
 }
 
 /// A request header that asks for debug information. Clients in the trusted networks get it in the response.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "debug")]
 pub struct DebugHeader {
-    /// The trusted networks.
+    /// The networks of the clients that may ask.
     pub networks: Vec<IpNetwork>,
-    /// The name of the header.
+    /// The header that asks, with any value, and carries the explanation. Tasks never see it.
     #[serde(default = "usual_debug_header", deserialize_with = "from_text")]
+    #[schemars(with = "FieldName", extend("default" = "mandoline-explain"))]
     pub header: HeaderName,
 }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 
@@ -35,6 +36,12 @@ fn bits_of(address: IpAddr) -> u128 {
 read_from_text!(IpNetwork);
 
 const NOT_A_NETWORK: &str = "is not a network: use an IP address, or a prefix such as 10.0.0.0/8 with zeros after the first 8 bits";
+
+impl TextForm for IpNetwork {
+    const NAME: Option<&str> = Some("network");
+    const ABOUT: &str = "An IP address, or a network such as `10.0.0.0/8`.";
+    const PATTERN: Option<&str> = Some(r"^[0-9a-fA-F.:]+(/[0-9]{1,3})?$");
+}
 
 impl FromStr for IpNetwork {
     type Err = InvalidText;

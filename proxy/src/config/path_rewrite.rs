@@ -6,18 +6,21 @@ use std::str::FromStr;
 use http::Uri;
 use http::uri::PathAndQuery;
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 use mandoline_shield::spelling::encoded_byte;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 
 /// Another beginning for the path of requests on their way to a task. Keys and conditions see the path of the client.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "rewrite")]
 pub struct PathRewrite {
-    /// The beginning to remove from paths that have it.
+    /// Whole segments to remove from the start of paths that have them.
     pub strip: Option<PathPrefix>,
-    /// The beginning to add, after that.
+    /// Whole segments to put at the start, after `strip`.
     pub add: Option<PathPrefix>,
 }
 
@@ -26,6 +29,12 @@ pub struct PathRewrite {
 pub struct PathPrefix(Box<str>);
 
 read_from_text!(PathPrefix);
+
+impl TextForm for PathPrefix {
+    const NAME: Option<&str> = Some("path_prefix");
+    const ABOUT: &str = "Whole segments at the start of a path, such as `/api/v1`.";
+    const PATTERN: Option<&str> = Some(r"^(/[A-Za-z0-9._~!$&'()*+,;=:@-]+)+/*$");
+}
 
 impl FromStr for PathPrefix {
     type Err = InvalidText;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
+use mandoline_input::schema::TextForm;
 use mandoline_shield::spelling::encoded_byte;
 
 use crate::config::invalid_text::InvalidText;
@@ -28,6 +29,10 @@ pub enum RoutePathPattern {
 }
 
 const NOT_A_HOST: &str = "is not a valid host: use a name such as shop.example.com, or *.example.com for its subdomains, without a port";
+
+impl TextForm for RouteHostPattern {
+    const PATTERN: Option<&str> = Some(r"^(\*\.)?[A-Za-z0-9_\[:-][A-Za-z0-9._:\]-]*$");
+}
 
 impl FromStr for RouteHostPattern {
     type Err = InvalidText;
@@ -54,6 +59,10 @@ impl FromStr for RouteHostPattern {
 }
 
 const NOT_A_PATH: &str = "is not a valid path: begin it with /, and end it with /* to match everything below; leave out . and .. segments, queries and any other *";
+
+impl TextForm for RoutePathPattern {
+    const PATTERN: Option<&str> = Some(r"^/");
+}
 
 impl FromStr for RoutePathPattern {
     type Err = InvalidText;

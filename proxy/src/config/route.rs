@@ -5,6 +5,7 @@ use std::time::Duration;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_input::units::{ByteSize, HumanDuration};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::auth::AcceptedAuth;
@@ -45,54 +46,51 @@ pub struct RouteConfig {
 
 /// What happens to the requests of a route, and to their responses. In a configuration file these fields stand beside the
 /// conditions and the destination.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(inline)]
 pub struct RouteOptions {
-    /// The cookie that begins a session, if the proxy makes one for clients that have none.
+    /// A cookie to make for new clients, as in `Set-Cookie` without a value. It is `HttpOnly`,
+    /// `Secure` over HTTPS, and by default `Path=/; SameSite=Lax`.
     pub session_cookie: Option<SessionCookie>,
-    /// Header changes for requests on their way to a task.
+    /// Changes to the headers of requests.
     pub request: Option<HeaderRules>,
-    /// Header changes for responses on their way to a client.
+    /// Changes to the headers of responses.
     pub response: Option<HeaderRules>,
-    /// The codings in which clients may get responses, the preferred one first. None by default.
+    /// The codings for responses, preferred one first, with optional levels: `zstd:3` (1 to 19),
+    /// `br:4` (1 to 11), `gzip:6` (1 to 9). These levels are the defaults.
     pub compress: Vec<ResponseCoding>,
-    /// Whether the cache may answer.
-    pub cache: Option<bool>,
-    /// Whether the proxy obeys the control headers of responses.
-    pub control_headers: Option<bool>,
-    /// Whether the tasks are model servers. By default they are if the key has `llm-session` or `conversation` in it.
+    /// Whether the proxy may answer from its cache.
+    pub cache: bool,
+    /// Whether the proxy obeys control headers of responses, such as `Mandoline-Hold`.
+    pub control_headers: bool,
+    /// Whether the tasks are model servers. By default they are if `key` contains `llm-session` or
+    /// `conversation`.
     pub llm: Option<bool>,
-    /// The HTTP version, instead of the one set for the job or pool.
+    /// Overrides the `protocol` of the job or pool.
     pub protocol: Option<UpstreamProtocol>,
-    /// The time until a task begins its response, instead of `timeouts.response`.
+    /// Overrides `timeouts.response`. On routes to model servers the default is at least 10m.
     pub response_timeout: Option<HumanDuration>,
-    /// The time for a whole request, from its head to the last byte of the response. Unlimited by default.
+    /// How long a whole request may take, up to 24h. Unlimited by default.
     pub total_timeout: Option<HumanDuration>,
-    /// The longest request body, instead of `limits.body_bytes`. For gRPC there is no limit unless this is set.
+    /// Overrides `limits.body_bytes`, and also limits gRPC calls.
     pub body_bytes: Option<ByteSize>,
-    /// The protocols that a client may switch to if the task agrees. The default is WebSocket.
+    /// The protocols that clients may upgrade to. `h2c`, `h2`, `h3`, `HTTP`, `TLS` and
+    /// `connect-udp` are forbidden, because they would bypass the proxy.
+    #[schemars(extend("default" = ["websocket"]))]
     pub upgrades: Option<Vec<Upgrade>>,
-    /// What happens to a tunnel when its key moves. By default its task decides.
+    /// Whether to `close` or `keep` a tunnel when its key moves. By default its task decides.
     pub on_move: Option<OnMove>,
-    /// Another path for tasks than for clients.
+    /// Changes the path that tasks see.
     pub rewrite: Option<PathRewrite>,
-    /// Texts in place of the proxy's own errors.
+    /// Texts for the proxy's own errors, by status, `4xx` or `5xx`. A text that begins with `<` is
+    /// HTML.
     pub errors: Option<ErrorTexts>,
-    /// The pages of other origins that may read responses.
+    /// Lets pages of other origins read the responses. It replaces the task's CORS headers.
     pub cors: Option<CorsConfig>,
 }
 
 impl RouteOptions {
-    /// Returns true if the cache may answer.
-    pub fn is_cached(&self) -> bool {
-        self.cache == Some(true)
-    }
-
-    /// Returns true if the proxy obeys the control headers of responses.
-    pub fn obeys_control_headers(&self) -> bool {
-        self.control_headers == Some(true)
-    }
-
     /// Returns the protocols that a client may switch to.
     pub(crate) fn upgrades(&self) -> &[Upgrade] {
         self.upgrades.as_deref().unwrap_or(&USUAL_UPGRADES)

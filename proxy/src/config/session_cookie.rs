@@ -6,6 +6,7 @@ use std::str::FromStr;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_source::KeySource;
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 
 use crate::config::invalid_text::{InvalidText, shown};
 
@@ -40,6 +41,8 @@ impl SessionCookie {
 }
 
 read_from_text!(SessionCookie);
+
+impl TextForm for SessionCookie {}
 
 impl FromStr for SessionCookie {
     type Err = InvalidText;

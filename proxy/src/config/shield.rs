@@ -9,9 +9,11 @@ use std::time::Duration;
 use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_input::schema::TextForm;
 use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::Challenge;
 use mandoline_shield::rate::{RateLimit, RequestRate};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::condition_index::{ClientFindings, ConditionIndex, Places};
@@ -38,14 +40,17 @@ pub struct ShieldConfig {
 }
 
 /// How tasks are protected from too many requests.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "overload")]
 pub struct OverloadConfig {
-    /// How many requests a task gets at a time. Without it, the proxy finds that out.
+    /// How many requests each task gets at a time from this proxy. By default the proxy measures
+    /// that.
     pub concurrent: Option<NonZeroU32>,
-    /// How long a request waits for its turn.
+    /// How long a request may wait. The default is 2s, or twice the task's usual latency if that is
+    /// longer.
     pub wait: Option<HumanDuration>,
-    /// True if no request waits.
+    /// Whether the proxy only counts, and lets no request wait. Use it with `concurrent`.
     #[serde(rename = "dry_run")]
     pub is_dry_run: bool,
 }
@@ -340,6 +345,8 @@ impl LimitBy {
 }
 
 const NOTHING_TO_COUNT_BY: &str = "is nothing that a limit can count by: use network, network:24/56, identity, key, or a part of the head such as header:x-user or cookie:session";
+
+impl TextForm for LimitBy {}
 
 impl FromStr for LimitBy {
     type Err = InvalidText;

@@ -2,35 +2,45 @@
 
 use std::time::Duration;
 
-use mandoline_input::units::duration;
+use mandoline_input::units::AsDuration;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};
 
 /// The timeouts of a proxy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "timeouts")]
 pub struct Timeouts {
-    /// For a connection to a task. Within a data centre it takes a millisecond; after 1 s, the first retransmission of
-    /// a lost packet, something is wrong.
-    #[serde(deserialize_with = "duration")]
+    /// How long a task may take to accept a connection.
+    ///
+    /// Within a data centre it takes a millisecond; after 1 s, the first retransmission of a lost
+    /// packet, something is wrong.
+    #[serde(with = "AsDuration")]
     pub connect: Duration,
-    /// For the rest of a request's head, once it has begun.
-    #[serde(deserialize_with = "duration")]
+    /// How long a client may take for a TLS handshake, or to finish a request's head.
+    #[serde(with = "AsDuration")]
     pub header: Duration,
-    /// For the next request on a client's connection. Longer than common clients keep an idle connection.
-    #[serde(deserialize_with = "duration")]
+    /// How long a client's connection stays open without a request.
+    ///
+    /// Longer than common clients keep an idle connection.
+    #[serde(with = "AsDuration")]
     pub client_idle: Duration,
-    /// For the beginning of a task's response. The timeout restarts with each piece of the request body that is sent.
-    #[serde(deserialize_with = "duration")]
+    /// How long a task may take to begin its response, before a 504. Progress of the request's body
+    /// restarts it.
+    #[serde(with = "AsDuration")]
     pub response: Duration,
-    /// For the next piece of a response, for a client to read it, and for the rest of a request's body once its response
-    /// is complete. This is long because an event stream may be silent for minutes.
-    #[serde(deserialize_with = "duration")]
+    /// How long a response may stall, because the task sends nothing or the client reads nothing.
+    ///
+    /// This is long because an event stream may be silent for minutes.
+    #[serde(with = "AsDuration")]
     pub stall: Duration,
-    /// For an idle connection to a task. This is below the 5 s of Node, the shortest common default. The proxy closes
-    /// the connection first, so it never sends a request into a closing one.
-    #[serde(deserialize_with = "duration")]
+    /// How long an idle HTTP/1.1 connection to a task stays open.
+    ///
+    /// This is below the 5 s of Node, the shortest common default. The proxy closes the connection
+    /// first, so it never sends a request into a closing one.
+    #[serde(with = "AsDuration")]
     pub idle: Duration,
     /// For all the time that a request is held while its slice moves. This is several times the default lease (5 s),
     /// after which the slice has an owner again, and about as long as callers wait.
@@ -40,12 +50,14 @@ pub struct Timeouts {
     /// clients that give up. Without this limit a patient client would wait as long as a pause can last, an hour.
     #[serde(skip)]
     pub pause: Duration,
-    /// For the next byte through a tunnel, in either direction. This is several times the usual 30 s between two
-    /// WebSocket pings, and shorter than routers remember an idle connection.
-    #[serde(deserialize_with = "duration")]
+    /// How long a tunnel, such as a WebSocket, stays open without data.
+    ///
+    /// This is several times the usual 30 s between two WebSocket pings, and shorter than routers
+    /// remember an idle connection.
+    #[serde(with = "AsDuration")]
     pub tunnel: Duration,
-    /// For requests in flight, once the proxy is shutting down.
-    #[serde(deserialize_with = "duration")]
+    /// How long requests in flight may take when the proxy stops.
+    #[serde(with = "AsDuration")]
     pub grace: Duration,
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use mandoline_core::task::{Address, AddressError};
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 use crate::config::tls::UpstreamTls;
@@ -34,6 +35,13 @@ pub enum UpstreamProtocol {
 
 read_from_text!(UpstreamProtocol);
 
+impl TextForm for UpstreamProtocol {
+    const NAME: Option<&str> = Some("protocol");
+    const ABOUT: &str = "`http1`, `http2` or `auto`. `auto` means HTTP/2 for gRPC, and otherwise HTTP/1.1, or \
+        with TLS the server's choice (ALPN).";
+    const PATTERN: Option<&str> = Some(r"^(auto|http1|http2)$");
+}
+
 impl FromStr for UpstreamProtocol {
     type Err = InvalidText;
 
@@ -58,6 +66,10 @@ pub enum Endpoint {
 
 /// The longest path of a Unix socket (`sun_path` on Linux, minus the final zero).
 pub const UNIX_MAX_BYTES: usize = 107;
+
+impl TextForm for Endpoint {
+    const PATTERN: Option<&str> = Some(r"^(unix:/.+|.+:[0-9]{1,5})$");
+}
 
 impl FromStr for Endpoint {
     type Err = InvalidText;

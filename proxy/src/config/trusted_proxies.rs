@@ -6,21 +6,25 @@ use std::str::FromStr;
 
 use http::header::{self, HeaderName};
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 use crate::config::network::IpNetwork;
 
 /// The proxies in front of this one, and the forwarding headers that it trusts and sends.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "forwarded")]
 pub struct TrustedProxies {
-    /// The networks of the proxies in front. Forwarding headers from all other clients are removed.
+    /// The networks of the proxies in front. 127.0.0.1 also covers Unix sockets.
     pub trusted: Vec<IpNetwork>,
-    /// The headers that those proxies always set themselves. They may pass on all others from the client, so this proxy
-    /// removes those.
+    /// The headers that those proxies always set themselves. Other forwarding headers are removed.
+    /// Do not name both `x-forwarded-for` and `forwarded`.
+    #[schemars(extend("default" = ["x-forwarded-for", "x-forwarded-proto"]))]
     pub headers: Vec<ForwardingHeader>,
-    /// If true, tasks get `X-Forwarded-For`, `-Proto` and `-Host` in addition to `Forwarded`.
+    /// Whether tasks get `X-Forwarded-For`, `-Proto` and `-Host` besides `Forwarded`.
     pub x_forwarded: bool,
 }
 
@@ -81,6 +85,12 @@ read_from_text!(ForwardingHeader);
 
 const NOT_FORWARDING: &str =
     "is not a forwarding header: use one such as x-forwarded-for, x-forwarded-proto or forwarded";
+
+impl TextForm for ForwardingHeader {
+    const PATTERN: Option<&str> = Some(
+        r"^([fF][oO][rR][wW][aA][rR][dD][eE][dD]|[xX]-[rR][eE][aA][lL]-[iI][pP]|[xX]-[fF][oO][rR][wW][aA][rR][dD][eE][dD]-[A-Za-z0-9!#$%&'*+.^`|~-]*)$",
+    );
+}
 
 impl FromStr for ForwardingHeader {
     type Err = InvalidText;

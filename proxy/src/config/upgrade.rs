@@ -5,13 +5,16 @@ use std::str::FromStr;
 
 use http::header::HeaderValue;
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 
 /// What happens to a tunnel when its task loses its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum OnMove {
     /// The proxy ends it, so the client reconnects to the new owner.
     Close,
@@ -53,6 +56,14 @@ read_from_text!(Upgrade);
 
 const NOT_A_PROTOCOL: &str =
     "is not a valid protocol name: use a name from the Upgrade header, such as websocket";
+
+impl TextForm for Upgrade {
+    const FORBIDDEN: Option<&str> = Some(
+        r"^([hH]2[cC]?|[hH]3|[hH][tT][tT][pP]|[tT][lL][sS]|[cC][oO][nN][nN][eE][cC][tT]-[uU][dD][pP])(/|$)",
+    );
+    const PATTERN: Option<&str> =
+        Some(r"^[A-Za-z0-9!#$%&'*+.^_`|~-]+(/[A-Za-z0-9!#$%&'*+.^_`|~-]+)?$");
+}
 
 impl FromStr for Upgrade {
     type Err = InvalidText;

@@ -5,16 +5,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mandoline_core::user_error::UserError;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
 use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 
 /// The transport to the tasks of a job, or to the servers of a pool.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(inline)]
 pub(crate) struct TransportSection {
+    /// The HTTP version towards the tasks or servers.
+    #[schemars(extend("default" = "auto"))]
     protocol: UpstreamProtocol,
+    /// Turns on TLS towards the tasks or servers.
     pub(crate) tls: Option<TaskTlsSection>,
 }
 
@@ -27,12 +32,18 @@ impl TransportSection {
 }
 
 /// TLS to tasks and servers.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "task_tls")]
+#[schemars(description = "TLS towards a task, a pool's server, a table or a service.")]
 pub(crate) struct TaskTlsSection {
+    /// A file with the CAs of the server's certificate (PEM).
     ca: PathBuf,
+    /// A file with the proxy's client certificate (PEM), for servers that ask for one.
     cert: Option<PathBuf>,
+    /// A file with the private key of `cert` (PEM).
     key: Option<PathBuf>,
+    /// The name that the server's certificate must have. The default is the host of its address.
     name: Option<String>,
 }
 

@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::key_hash::KEY_MAX_BYTES;
-use mandoline_input::units::{bytes, duration};
+use mandoline_input::units::{AsBytes, AsDuration};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::error::TrySendError;
@@ -35,23 +36,24 @@ pub type Translation = Option<Arc<[u8]>>;
 const WAITING_MAX: usize = 10_000;
 
 /// The limits of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(inline)]
 pub struct LookupLimits {
-    /// The time for a request to wait for the table.
-    #[serde(rename = "timeout", deserialize_with = "duration")]
+    /// How long a request waits for the table, 1ms to 24h.
+    #[serde(rename = "timeout", with = "AsDuration")]
     pub within: Duration,
-    /// The lifetime of a cached answer.
-    #[serde(deserialize_with = "duration")]
+    /// How long a result stays cached, up to 24h.
+    #[serde(with = "AsDuration")]
     pub ttl: Duration,
-    /// The lifetime of a cached negative answer.
-    #[serde(deserialize_with = "duration")]
+    /// How long the absence of a key stays cached, up to 24h.
+    #[serde(with = "AsDuration")]
     pub negative_ttl: Duration,
-    /// The additional time that an expired answer may be used while the table is unavailable.
-    #[serde(deserialize_with = "duration")]
+    /// How long an expired result still serves while the table is unavailable, up to 24h.
+    #[serde(with = "AsDuration")]
     pub stale: Duration,
-    /// The memory for keys and answers, in bytes.
-    #[serde(deserialize_with = "bytes")]
+    /// The memory of the cache, at least 64KiB. The oldest entries leave first.
+    #[serde(with = "AsBytes")]
     pub cache_bytes: usize,
 }
 

@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::headers::strip_hop_by_hop;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
+use mandoline_input::schema::TextForm;
 use mandoline_proto::external::envoy_auth::authorization_client::AuthorizationClient;
 use mandoline_proto::external::envoy_auth::{
     self as pb, AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse,
@@ -62,6 +63,10 @@ pub enum AuthServiceUrl {
     Http(ServiceUrl),
     /// `grpc://host:port`: Envoy's `ext_authz`.
     Grpc(Address),
+}
+
+impl TextForm for AuthServiceUrl {
+    const PATTERN: Option<&str> = Some(r"^(https?|grpc)://.+");
 }
 
 impl FromStr for AuthServiceUrl {

@@ -12,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use mandoline_access::tls_advice::describe;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
+use mandoline_input::schema::TextForm;
 use mandoline_proto::external::grpc_health::health_client::HealthClient;
 use mandoline_proto::external::grpc_health::{HealthCheckRequest, ServingStatus};
 use tokio::time::timeout;
@@ -38,6 +39,10 @@ pub enum HealthCheck {
     },
     /// It says SERVING of this service, or of itself where there is no name: `grpc.health.v1`.
     Grpc(String),
+}
+
+impl TextForm for HealthCheck {
+    const PATTERN: Option<&str> = Some(r"^(tcp|grpc|grpc:[^/].*|/[^ ]*|http://[^ ]+)$");
 }
 
 impl FromStr for HealthCheck {

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mandoline_core::user_error::chain;
+use mandoline_input::schema::TextForm;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_proto::external::otlp_traces::trace_service_client::TraceServiceClient;
 use mandoline_proto::external::otlp_traces::{
@@ -35,6 +36,10 @@ const EXPORT_WAIT: Duration = Duration::from_secs(10);
 /// The address of a collector, which takes OTLP over gRPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectorUrl(String);
+
+impl TextForm for CollectorUrl {
+    const PATTERN: Option<&str> = Some(r"^http://.+");
+}
 
 impl FromStr for CollectorUrl {
     type Err = InvalidText;

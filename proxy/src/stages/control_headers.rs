@@ -30,7 +30,7 @@ pub(crate) async fn obey(
     response: &mut Response<ResponseBody>,
 ) {
     if let Some(value) = remove_rare(response.headers_mut(), &HOLD) {
-        let length = seconds(&value).filter(|_| admitted.route.options().obeys_control_headers());
+        let length = seconds(&value).filter(|_| admitted.route.options().control_headers);
         let holds = &request.worker.pauses.registry().service_holds;
         let is_set = length.is_some_and(|length| holds.set(&admitted.job.name, keyed.key, length));
         if !is_set {
@@ -47,7 +47,7 @@ pub(crate) async fn obey(
 /// Forgets the responses that a change has made invalid.
 async fn forget_groups(request: &IncomingRequest, admitted: &Admitted, response: &HeaderMap) {
     let Some(cache) = &request.setup.config.services.cache else { return };
-    if admitted.route.cache.is_none() && !admitted.route.options().obeys_control_headers() {
+    if admitted.route.cache.is_none() && !admitted.route.options().control_headers {
         return request.worker.counters.count(CounterId::IgnoredControls);
     }
     // The client knows this host.

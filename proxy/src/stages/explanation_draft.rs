@@ -178,7 +178,7 @@ impl ExplanationDraft {
         if route.is_llm {
             self.says("it goes to a model server: its load counts in tokens, and a long queue may send it to another one");
         }
-        if route.options().obeys_control_headers() {
+        if route.options().control_headers {
             self.says("the proxy obeys the control headers of its response");
         }
     }

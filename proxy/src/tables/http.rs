@@ -17,6 +17,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
 use mandoline_http1::encode::percent_encode;
+use mandoline_input::schema::TextForm;
 use serde_json::Value;
 
 use crate::config::invalid_text::InvalidText;
@@ -77,6 +78,10 @@ pub struct LookupUrl {
 
 const NOT_A_LOOKUP_URL: &str = "is not a lookup URL: use one such as http://127.0.0.1:9000/shards?domain={key}, with {key} in place of the key";
 
+impl TextForm for LookupUrl {
+    const PATTERN: Option<&str> = Some(r"^https?://[^/?#{}]+.*\{key\}");
+}
+
 impl FromStr for LookupUrl {
     type Err = InvalidText;
 
@@ -128,6 +133,10 @@ pub struct AnswerField {
 }
 
 const NOT_A_POINTER: &str = "is not a JSON pointer: use one such as /shard or /shop/shard";
+
+impl TextForm for AnswerField {
+    const PATTERN: Option<&str> = Some(r"^/[^(),]*$");
+}
 
 impl FromStr for AnswerField {
     type Err = InvalidText;

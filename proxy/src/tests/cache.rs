@@ -58,7 +58,7 @@ impl Scene {
         .await;
         let cache = ResponseCache::new(CacheLimits { bytes: 1 << 20, response_bytes: 1 << 10 });
         let stage = Stage::with(Owners::all(task.address).await, |config| {
-            config.routes[0].options.cache = Some(true);
+            config.routes[0].options.cache = true;
             config.services.cache = Some(cache.clone());
             change(config);
         });
@@ -210,7 +210,7 @@ async fn headers_beside_the_key_do_not_reach_the_task() {
     })
     .await;
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        config.routes[0].options.cache = Some(true);
+        config.routes[0].options.cache = true;
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
     });
     let mut wire = stage.connect().await;
@@ -230,7 +230,7 @@ async fn routes_have_responses_of_their_own() {
     })
     .await;
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        config.routes[0].options.cache = Some(true);
+        config.routes[0].options.cache = true;
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
         let mut canary = config.routes[0].clone();
         let name = HeaderKey(http::HeaderName::from_static("x-canary"));
@@ -260,7 +260,7 @@ async fn a_stored_response_is_compressed_once_for_all() {
     })
     .await;
     let stage = Stage::with(Owners::all(task.address).await, |config| {
-        config.routes[0].options.cache = Some(true);
+        config.routes[0].options.cache = true;
         config.routes[0].options.compress = vec!["gzip".parse().unwrap()];
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
     });

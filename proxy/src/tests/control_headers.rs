@@ -16,7 +16,7 @@ async fn start(value: &'static str, is_trusted: bool) -> (Stage, Clock, Backend)
     .await;
     let owners = Owners::all(task.address).await;
     let (stage, clock) = Clock::stage(owners, |config| {
-        config.routes[0].options.control_headers = Some(is_trusted);
+        config.routes[0].options.control_headers = is_trusted;
     })
     .await;
     (stage, clock, task)
@@ -62,8 +62,8 @@ async fn a_change_elsewhere_makes_stored_responses_invalid() {
             let mut admin = config.routes[0].clone();
             admin.matches.path = Some("/admin/*".parse().unwrap());
             admin.name = "admin".into();
-            admin.options.control_headers = Some(is_trusted);
-            config.routes[0].options.cache = Some(true);
+            admin.options.control_headers = is_trusted;
+            config.routes[0].options.cache = true;
             config.routes.push(admin);
             config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
         });

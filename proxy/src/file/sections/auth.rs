@@ -12,15 +12,17 @@ use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::key_set::{KeySet, KeySetOrigin};
 use mandoline_identity::token::{AssertionSigner, TokenRules};
 use mandoline_input::text::Text;
-use mandoline_input::units::duration;
+use mandoline_input::units::AsDuration;
 use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tracing::warn;
 
 use crate::config::auth::{AcceptedAuth, CredentialSource};
 use crate::config::headers::{FieldName, HeaderKey};
 use crate::config::timeouts::TIMEOUT_MAX;
+use crate::file::key_form::KeyForm;
 use crate::file::named_texts::NamedTexts;
 use crate::file::remote_texts::RemoteText;
 use crate::file::sections::names::{ANONYMOUS, suggest};
@@ -32,36 +34,61 @@ use crate::services::plan::{AuthPlan, ProofPlan};
 use crate::upstreams::http_client::ServiceUrl;
 
 /// A way for callers to prove who they are.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "auth")]
+#[schemars(description = "An auth method. It has exactly one of `jwt`, `api_keys` and `service`.")]
+#[schemars(extend("oneOf" = [
+    { "required": ["jwt"] },
+    { "required": ["api_keys"] },
+    { "required": ["service"], "not": { "required": ["from"] } },
+]))]
 pub(crate) struct AuthSection {
+    /// Accepts JSON web tokens.
     jwt: Option<JwtSection>,
+    /// A file or `document:NAME` with a name and a key's SHA-256 digest on each line.
     api_keys: Option<PathBuf>,
+    /// Asks a service about each request.
     service: Option<ServiceSection>,
+    /// Where the head has the proof, such as `cookie:session`. The default is `Authorization:
+    /// Bearer` for tokens, and `x-api-key` for API keys.
+    #[schemars(with = "Option<Text<KeyForm>>")]
     from: Option<Text<KeyFrom>>,
 }
 
 /// JSON web tokens.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "jwt")]
 struct JwtSection {
+    /// The issuer's JWK set: its `jwks_uri`, a file, or `document:NAME`.
     keys: String,
+    /// The accepted values of `iss`. By default any issuer passes.
     #[serde(default)]
     issuers: Vec<String>,
+    /// The accepted values of `aud`. By default only tokens without `aud` pass.
     #[serde(default)]
     audiences: Vec<String>,
+    /// The claim that names the caller, such as `client_id` for machines.
+    #[schemars(extend("default" = "sub"))]
     subject: Option<String>,
+    /// The TLS settings for the issuer. By default the system's CAs apply.
     tls: Option<TaskTlsSection>,
 }
 
 /// A service that decides about each request.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "auth_service")]
 struct ServiceSection {
+    /// An `http://` or `https://` URL, or `grpc://HOST:PORT` for Envoy's `ext_authz`.
     url: Text<AuthServiceUrl>,
+    /// The header of the service's response that names the caller.
     subject: Option<FieldName>,
-    #[serde(default = "usual_timeout", deserialize_with = "duration")]
+    /// How long the service may take, 1ms to 24h, before the client gets a 503.
+    #[serde(default = "usual_timeout", with = "AsDuration")]
     timeout: Duration,
+    /// The TLS settings for an `https` URL. By default the system's CAs apply.
     tls: Option<TaskTlsSection>,
 }
 
@@ -211,10 +238,13 @@ pub(crate) fn accepted_auth(
 }
 
 /// The headers that tell tasks who sends a request.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "verified_headers")]
 pub(crate) struct VerifiedHeadersSection {
+    /// A file with the Ed25519 key (PEM) that signs `mandoline-assertion`.
     pub(crate) signing_key: Option<PathBuf>,
+    /// Maps claims of a token, or headers of an auth service, to headers for the task.
     claims: BTreeMap<String, FieldName>,
 }
 

@@ -10,9 +10,11 @@ use mandoline::documents::{DocumentName, Documents};
 use mandoline_core::name::JobName;
 use mandoline_core::purges::PURGES_DOCUMENT;
 use mandoline_core::user_error::UserError;
+use mandoline_input::schema::TextForm;
 use mandoline_input::text::{Text, TextOr};
 use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_input::yaml_file::{self, ParsedFile};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::limits::ProxyLimits;
@@ -29,10 +31,11 @@ use crate::file::sections::route::{RouteSection, ambiguity_error};
 use crate::file::sections::shield::ShieldRuleSection;
 
 /// The documents that a proxy uses.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "documents")]
 pub(crate) struct DocumentsSection {
-    /// Documents with routes and what routes need.
+    /// The documents with more configuration: names that may end with `*`, or entries with limits.
     #[serde(default)]
     include: Vec<TextOr<DocumentPattern, LimitedDocuments>>,
     /// The file that keeps all documents for the next start.
@@ -40,11 +43,16 @@ pub(crate) struct DocumentsSection {
 }
 
 /// Documents that may only have routes, from these hosts to these jobs and pools.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "limited_documents")]
 struct LimitedDocuments {
+    /// The name of the limited documents, which may end with `*`. If several entries match, all
+    /// their limits apply.
     documents: Text<DocumentPattern>,
+    /// The hosts that their routes may take. `*.example.com` covers all subdomains.
     hosts: Vec<Text<RouteHostPattern>>,
+    /// The jobs and pools that their routes may lead to.
     jobs: Vec<Text<JobName>>,
 }
 
@@ -53,6 +61,14 @@ struct LimitedDocuments {
 enum DocumentPattern {
     One(DocumentName),
     Below(Box<str>),
+}
+
+impl TextForm for DocumentPattern {
+    const NAME: Option<&str> = Some("document_pattern");
+    const ABOUT: &str =
+        "The name of a document. With a final `*`, it stands for all names that begin that way.";
+    const PATTERN: Option<&str> =
+        Some(r"^([A-Za-z0-9][A-Za-z0-9._-]*/)*([A-Za-z0-9][A-Za-z0-9._-]*\*?|\*)$");
 }
 
 impl FromStr for DocumentPattern {

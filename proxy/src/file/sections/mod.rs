@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use mandoline_core::name::JobName;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file::deserializer::Spanned;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::DebugHeader;
@@ -37,25 +38,45 @@ use crate::file::sections::route::RouteSection;
 use crate::file::sections::shield::ShieldSection;
 
 /// All sections that have no flags.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(inline)]
 pub struct FileSections {
+    /// Several addresses for requests, each with its own protocols, in place of `listen`.
+    #[schemars(length(min = 1))]
     pub(crate) listeners: Option<Vec<Spanned<ListenerSection>>>,
+    /// The routes. The most specific one takes a request.
+    #[schemars(length(min = 1))]
     pub(crate) routes: Option<Vec<Spanned<RouteSection>>>,
+    /// Settings for single jobs, by name.
     pub(crate) jobs: BTreeMap<Text<JobName>, Spanned<JobSection>>,
+    /// Servers that are not sharded, by a name that no job has.
     pub(crate) pools: BTreeMap<Text<JobName>, Spanned<PoolSection>>,
+    /// Tables that translate keys, by name.
     pub(crate) lookups: BTreeMap<LookupName, Spanned<LookupSection>>,
+    /// The methods by which callers prove who they are, by name.
+    #[schemars(extend("propertyNames" = { "not": { "const": names::ANONYMOUS } }))]
     pub(crate) auth: BTreeMap<AuthName, Spanned<AuthSection>>,
+    /// Further headers that tell tasks who sends a request.
     pub(crate) verified_headers: Option<Spanned<VerifiedHeadersSection>>,
+    /// The timeouts. All but `grace` must be above 0s and at most 24h.
     pub(crate) timeouts: Timeouts,
-    /// The defaults depend on the process's limit of open files, which rises at the start. So they are not set here.
+    /// The limits on connections, messages and memory.
     pub(crate) limits: Option<ProxyLimits>,
+    /// The limits and exemptions of pauses. Beyond a limit, a request gets a 503.
     pub(crate) pauses: PausesSection,
+    /// Turns on the access log.
     pub(crate) access_log: Option<AccessLogSection>,
+    /// Lets clients ask for an explanation in the response.
     pub(crate) debug: Option<DebugHeader>,
+    /// Turns on tracing.
     pub(crate) traces: Option<TracesSection>,
+    /// Which proxies in front may name the client, and how tasks learn it.
     pub(crate) forwarded: TrustedProxies,
+    /// Lets the proxy use the documents of `mandoline config set`.
     pub(crate) documents: Option<DocumentsSection>,
+    /// The memory for routes with `cache`.
     pub(crate) response_cache: CacheMemorySection,
+    /// Rules and limits that keep unwanted requests from tasks.
     pub(crate) shield: Option<ShieldSection>,
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 use mandoline_input::yaml_file::closest;
 
 use crate::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;
@@ -21,6 +22,10 @@ macro_rules! names {
         pub(crate) struct $type(pub(crate) Arc<str>);
 
         read_from_text!($type);
+
+        impl TextForm for $type {
+            const PATTERN: Option<&str> = Some("^[A-Za-z0-9._-]{1,63}$");
+        }
 
         impl FromStr for $type {
             type Err = String;

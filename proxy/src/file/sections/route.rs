@@ -11,6 +11,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file::deserializer::Spanned;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::headers::HeaderKey;
@@ -18,25 +19,45 @@ use crate::config::pattern::{RouteHostPattern, RoutePathPattern};
 use crate::config::route::{RouteConfig, RouteDestination, RouteOptions};
 use crate::config::route_table::{AmbiguousRoutes, Match};
 use crate::config::session_cookie::SessionCookie;
+use crate::file::key_form::KeyForm;
 
 /// A route: the requests that it matches, and their destination.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "route")]
+#[schemars(
+    description = "A route: conditions that a request must all meet, and the job or pool that serves it."
+)]
 pub(crate) struct RouteSection {
+    /// The route's name in logs and metrics. The default is made of its conditions.
+    #[schemars(length(min = 1))]
     name: Option<String>,
+    /// Matches this host, or with `*.example.com` all subdomains.
     host: Option<Text<RouteHostPattern>>,
+    /// `/carts` matches this path alone, and `/carts/*` also everything below. Percent-encoding is
+    /// optional.
     path: Option<Text<RoutePathPattern>>,
+    /// Matches any of these methods.
     #[serde(default)]
+    #[schemars(with = "Vec<String>")]
     methods: Vec<Text<Method>>,
+    /// Matches requests that have these headers with exactly these values.
     #[serde(default)]
     headers: BTreeMap<String, String>,
+    /// The job whose tasks serve the requests.
     pub(crate) job: Option<Text<JobName>>,
+    /// Where requests have their key. A `session_cookie` replaces the default.
+    #[schemars(with = "Option<Text<KeyForm>>", extend("default" = "path:1"))]
     key: Option<Text<KeyFrom>>,
+    /// The pool that serves the requests, in place of `job` and `key`.
     pool: Option<Text<JobName>>,
-    /// The name of the lookup that translates the key.
+    /// The lookup that translates the key, which must not be grouped.
     pub(crate) lookup: Option<Spanned<String>>,
+    /// A file or `document:NAME` with a Lua script.
     pub(crate) script: Option<Spanned<PathBuf>>,
-    /// The names of the auth methods that the route accepts, if its requests need one.
+    /// The accepted auth methods. `anonymous` admits requests without a proof. A service must come
+    /// last, and excludes `anonymous`.
+    #[schemars(length(min = 1))]
     pub(crate) auth: Option<Vec<Spanned<String>>>,
     #[serde(rename = "..")]
     options: RouteOptions,
@@ -139,7 +160,7 @@ impl RouteSection {
 
     /// Returns true if the cache may answer, or tasks can make stored responses invalid.
     pub(crate) fn needs_cache(&self) -> bool {
-        self.options.is_cached() || self.options.obeys_control_headers()
+        self.options.cache || self.options.control_headers
     }
 }
 

@@ -10,6 +10,7 @@ use http::Method;
 use http::header::HeaderName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
+use mandoline_input::schema::TextForm;
 use mandoline_input::text::{Text, unwrap_texts};
 use mandoline_input::units::ByteSize;
 use mandoline_input::yaml_file;
@@ -18,6 +19,7 @@ use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use mandoline_shield::rate::RequestRate;
 use mandoline_shield::spelling::{percent_decoded, plain_path, plain_query};
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::conditions::{HeaderCondition, RequestConditions};
@@ -34,35 +36,66 @@ use crate::file::sections::route::standard_method;
 pub const DEFAULT_RULES: &str = include_str!("default_rules.yaml");
 
 /// Rules and limits.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(rename = "shield")]
 pub struct ShieldSection {
+    /// The rules and limits, in order. Those of documents follow.
     pub(crate) rules: Vec<Spanned<ShieldRuleSection>>,
+    /// The default rules to keep, by name. All apply unless this is set, and `[]` turns them off.
     default_rules: Option<Vec<Spanned<String>>>,
+    /// Whether the whole shield only reports what it would do.
     dry_run: bool,
+    /// The proof of work for `action: challenge`.
     challenge: ChallengeSection,
+    /// Makes requests wait in the proxy while their task is overloaded.
     overload: Option<OverloadConfig>,
-    /// The host at which other proxies reach `watch_listen`.
+    /// The host at which other proxies reach this one, such as the name in its certificate. The
+    /// default is its address.
     pub(crate) advertise: Option<String>,
 }
 
 /// A rule: conditions, and what happens to requests that meet them all.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "shield_rule")]
+#[schemars(
+    description = "A rule: conditions that a request must all meet, and an `action`, a `rate` or `concurrent`."
+)]
 pub(crate) struct ShieldRuleSection {
+    /// The rule's name in logs, metrics and the header `RateLimit`.
     name: RuleName,
+    /// Matches any of these hosts. `*.example.com` covers all subdomains.
     host: Option<Vec<Text<RouteHostPattern>>>,
+    /// Matches any of these paths, in which `*` is any text. `/admin/*` also matches `/admin`.
     path: Option<Vec<String>>,
+    /// Matches any of these queries, in which `*` is any text.
     query: Option<Vec<String>>,
+    /// Matches any of these methods.
+    #[schemars(with = "Option<Vec<String>>")]
     methods: Option<Vec<Text<Method>>>,
+    /// Matches if each header has one of its values, in which `*` is any text. The name `'*'` is
+    /// any header, and `''` matches a missing one.
     headers: Option<BTreeMap<String, Vec<String>>>,
+    /// Matches clients in these networks, or in lists of them: files, `document:NAME`, or URLs with
+    /// a checksum.
     networks: Option<Vec<String>>,
+    /// Matches requests whose `Content-Length` is above this size.
     body_over: Option<ByteSize>,
+    /// `allow`, `refuse` or `challenge`. Only `challenge` can stand beside `rate` or `concurrent`.
     action: Option<ShieldAction>,
+    /// How many requests a client may send in a period of up to 24h, such as `100/s` or `5/30s`.
+    #[schemars(with = "Option<String>", pattern(r"^ *[1-9][0-9]* */ *[0-9]*[a-z]+ *$"))]
     rate: Option<Text<RequestRate>>,
+    /// How many requests may come at once after a break. The default is one period of `rate`.
     burst: Option<NonZeroU32>,
+    /// How many requests a client may have in flight.
     concurrent: Option<u32>,
+    /// What counts as one client: `network`, `network:24/56`, `identity`, `key`, a part such as
+    /// `header:x-user`, or a list of these. `[]` counts all requests together.
+    #[schemars(extend("default" = "network"))]
     by: Option<Vec<Text<LimitBy>>>,
+    /// Whether the rule only reports what it would do.
     #[serde(default)]
     dry_run: bool,
 }
@@ -72,6 +105,10 @@ pub(crate) struct ShieldRuleSection {
 struct ShieldAction(RuleAction);
 
 read_from_text!(ShieldAction);
+
+impl TextForm for ShieldAction {
+    const PATTERN: Option<&str> = Some(r"^(allow|refuse|challenge)$");
+}
 
 impl FromStr for ShieldAction {
     type Err = String;
