@@ -24,6 +24,7 @@ use crate::balance::draft::planned_moves::{EditLog, PlannedMoves};
 use crate::balance::draft::replicas::PartReplicas;
 use crate::balance::draft::scan::SliceScan;
 use crate::balance::draft::slices::PartSlices;
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::proportion::{part_share, scale, space_of};
 use crate::balance::round::Round;
 use crate::balance::tuning::Tuning;
@@ -33,8 +34,7 @@ use crate::plan::{Edit, Plan, Reason, SLICES_MAX};
 use crate::slice::Slice;
 use crate::spec::Ratio;
 
-/// The assignment as it would be after the edits so far. Its slices are called *parts*, and its tasks *holders*. Both
-/// are numbers.
+/// The assignment as it would be after the edits so far. Its slices are called *parts*, and its tasks *holders*.
 ///
 /// Phases read the fields. Only the methods `cut`, `shift`, `assign` and `merge` change the assignment.
 pub(super) struct Draft<'a> {
@@ -49,9 +49,9 @@ pub(super) struct Draft<'a> {
     /// Parts that must stay where they are.
     pub(super) fixed: FixedParts,
     /// Parts that need more holders, or another one: they have too few, or one that is leaving.
-    pub(super) vacant: Vec<u32>,
+    pub(super) vacant: Vec<PartId>,
     /// Parts with several holders, or heavy enough for more.
-    pub(super) heavy: Vec<u32>,
+    pub(super) heavy: Vec<PartId>,
     /// The load of parts and holders, and its limits. The job's load comes first, then other metrics.
     pub(super) meters: Vec<LoadMeter>,
     /// The load of the whole job.
@@ -118,7 +118,7 @@ impl<'a> Draft<'a> {
             holders,
             slices,
             replicas: scan.replicas,
-            fixed: FixedParts::new(&round.ongoing.moving),
+            fixed: FixedParts::new(round.moving_parts()),
             vacant: scan.vacant,
             heavy: scan.heavy,
             meters,
@@ -141,7 +141,7 @@ impl<'a> Draft<'a> {
         }
         for recent in &self.round.ongoing.recent_moves {
             let Some(from) = self.holders.find(recent.from) else { continue };
-            let part = self.round.assignment.slices.index_of(recent.slice.first()) as u32;
+            let part = PartId::at(self.round.assignment.slices.index_of(recent.slice.first()));
             if self.slices.of(part) == recent.slice && !self.replicas.has(part, from) {
                 let share = self.share(LOAD, part);
                 self.meters[LOAD].add(from, share);
@@ -151,9 +151,9 @@ impl<'a> Draft<'a> {
 
     /// Counts slices in a hand-off as given to their next holder, whichever round began the hand-off.
     fn count_hand_offs(&mut self) {
-        for part in &self.round.ongoing.moving {
-            let share = self.share(LOAD, *part);
-            self.replicas.of(*part).iter().for_each(|to| self.budget.give(*to, share));
+        for part in self.round.moving_parts() {
+            let share = self.share(LOAD, part);
+            self.replicas.of(part).iter().for_each(|to| self.budget.give(*to, share));
         }
     }
 
@@ -180,7 +180,7 @@ impl<'a> Draft<'a> {
     fn imbalance(&self, load: impl Fn(&Holder) -> u64) -> Ratio {
         let meter = &self.meters[LOAD];
         let serving = || self.holders.all().filter(|holder| self.holders[*holder].serving);
-        let load = |holder: u32| load(&self.holders[holder]);
+        let load = |holder: HolderId| load(&self.holders[holder]);
         let ordinary = |holder| scale(load(holder), 1_000, meter.weight_at(holder, 1_000));
         let max = serving().map(ordinary).max().unwrap_or(0);
         let mean = scale(serving().map(load).sum(), 1_000, meter.capacity());
@@ -200,7 +200,7 @@ impl Draft<'_> {
 
     /// Cuts a part before `at`, with a load of `low` below. Other metrics are assumed to lie evenly. Returns the upper
     /// part, or `None` if one side would be empty.
-    pub(super) fn cut(&mut self, part: u32, at: SliceKey, low: u64) -> Option<u32> {
+    pub(super) fn cut(&mut self, part: PartId, at: SliceKey, low: u64) -> Option<PartId> {
         if self.fixed.is_moving(part) {
             return None;
         }
@@ -228,14 +228,20 @@ impl Draft<'_> {
     }
 
     /// Cuts a part in the middle, assuming that its load lies evenly. Returns `None` for a single key.
-    pub(crate) fn halve(&mut self, part: u32) -> Option<u32> {
+    pub(crate) fn halve(&mut self, part: PartId) -> Option<PartId> {
         let middle = self.slices.of(part).middle()?;
         let load = self.load(part);
         self.cut(part, middle, load / 2)
     }
 
     /// Moves a replica. Adds one if `from` is `None`, and removes one if `to` is `None`.
-    pub(super) fn shift(&mut self, part: u32, from: Option<u32>, to: Option<u32>, reason: Reason) {
+    pub(super) fn shift(
+        &mut self,
+        part: PartId,
+        from: Option<HolderId>,
+        to: Option<HolderId>,
+        reason: Reason,
+    ) {
         debug_assert!(!self.fixed.is_moving(part), "a part in a hand-off stays");
         debug_assert!(from.is_none_or(|from| self.replicas.has(part, from)), "the giver has it");
         debug_assert!(to.is_none_or(|to| !self.replicas.has(part, to)), "the taker lacks it");
@@ -252,7 +258,7 @@ impl Draft<'_> {
     }
 
     /// Moves a part to even out load, and charges the budget.
-    pub(crate) fn even_out(&mut self, part: u32, from: u32, to: u32, reason: Reason) {
+    pub(crate) fn even_out(&mut self, part: PartId, from: HolderId, to: HolderId, reason: Reason) {
         let moved = self.price(part);
         self.budget.spend(moved);
         self.budget.give(to, moved);
@@ -260,7 +266,7 @@ impl Draft<'_> {
     }
 
     /// Returns how much of the budget a part's move spends.
-    pub(super) fn price(&self, part: u32) -> u64 {
+    pub(super) fn price(&self, part: PartId) -> u64 {
         self.share(self.budget.meter, part)
     }
 
@@ -272,7 +278,7 @@ impl Draft<'_> {
     }
 
     /// Makes `to` the only holders of a part, all for the same reason.
-    pub(super) fn assign(&mut self, part: u32, to: Vec<u32>, reason: Reason) {
+    pub(super) fn assign(&mut self, part: PartId, to: Vec<HolderId>, reason: Reason) {
         let mut old = self.replicas.of(part).to_vec();
         old.sort_unstable();
         for holder in to.iter().filter(|holder| old.binary_search(holder).is_err()) {
@@ -284,7 +290,7 @@ impl Draft<'_> {
         self.put(part, to);
     }
 
-    fn replace(&mut self, part: u32, from: u32, to: u32) {
+    fn replace(&mut self, part: PartId, from: HolderId, to: HolderId) {
         let replicas = self.replicas.of(part).len() as u64;
         for meter in &mut self.meters {
             let share = meter.weight(part) / replicas;
@@ -297,7 +303,7 @@ impl Draft<'_> {
         self.replicas.replace(part, from, to);
     }
 
-    fn put(&mut self, part: u32, new: Vec<u32>) {
+    fn put(&mut self, part: PartId, new: Vec<HolderId>) {
         let old = self.replicas.of(part);
         self.meters.iter_mut().for_each(|meter| meter.reassign(part, old, &new));
         let (load, space) = (self.load(part), space_of(self.slices.of(part)));

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::plan::Reason;
 
 /// Moves parts from the most loaded tasks to tasks below the floor, within the churn budget.
@@ -16,7 +17,7 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
     draft.replicas.list_parts(|_| true);
     draft.meters[LOAD].sort();
     let order = draft.meters[LOAD].ordered();
-    let cold: Vec<u32> =
+    let cold: Vec<HolderId> =
         order.take_while(|(pressure, _)| *pressure < limits.floor).map(|(_, cold)| cold).collect();
     for taker in cold {
         for _ in 0..draft.slices.count() {
@@ -27,14 +28,14 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
 }
 
 /// Finds the best part for the most loaded task to give to this one, such that both stay on their side of the mean.
-fn next(draft: &mut Draft<'_>, taker: u32) -> Option<(u32, u32)> {
+fn next(draft: &mut Draft<'_>, taker: HolderId) -> Option<(PartId, HolderId)> {
     let limits = draft.meters[LOAD].limits;
     let (_, from) = draft.meters[LOAD].ordered().next_back().filter(|(_, from)| *from != taker)?;
     let room = draft.meters[LOAD].room(taker, limits.fill_to);
     let wanted = room.min(draft.budget.fill_left(taker));
     let spare = draft.meters[LOAD].above(from, limits.fill_to);
     let bound = wanted.min(spare).min(draft.budget.left());
-    let fits = |draft: &Draft<'_>, part: u32| {
+    let fits = |draft: &Draft<'_>, part: PartId| {
         (1..=bound).contains(&draft.share(LOAD, part))
             && !draft.fixed.has(part)
             && draft.may_take(part, taker, Some(from))

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::proportion::{scale, space_of};
 use crate::key_hash::SliceKey;
 use crate::plan::Reason;
@@ -14,7 +15,7 @@ use crate::slice::Slice;
 use crate::spec::Ratio;
 
 /// Cuts parts that are too wide to be spread evenly, and returns the added pieces.
-pub(super) fn cut_wide(draft: &mut Draft<'_>, mut parts: Vec<u32>) -> Vec<u32> {
+pub(super) fn cut_wide(draft: &mut Draft<'_>, mut parts: Vec<PartId>) -> Vec<PartId> {
     let widest = even_share(draft) / PIECES;
     let mut added = Vec::new();
     while let Some(part) = parts.pop() {
@@ -64,12 +65,12 @@ fn even_share(draft: &Draft<'_>) -> u64 {
 }
 
 /// Returns the tasks with room for load and far less key space than another, each after its key space.
-fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, u32)> {
+fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, HolderId)> {
     let meter = &draft.meters[LOAD];
     let serving = || draft.holders.all().filter(|holder| meter.takes(*holder));
     let spaces = || serving().map(|holder| (draft.holders[holder].crowding(), holder));
     let most = spaces().map(|(space, _)| space).max().unwrap_or(0);
-    let takes = |(space, holder): &(u64, u32)| {
+    let takes = |(space, holder): &(u64, HolderId)| {
         most - space > BEGIN_GAP.of(share) && meter.pressure(*holder) <= meter.limits.mean
     };
     spaces().filter(takes).collect()
@@ -77,7 +78,7 @@ fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, u32)> {
 
 /// A part that its holder can give away.
 struct SparePart {
-    part: u32,
+    part: PartId,
     weight: u64,
     space: u64,
 }
@@ -86,10 +87,10 @@ struct SparePart {
 /// `offers` has the remaining spare parts of each giver so far.
 fn next(
     draft: &mut Draft<'_>,
-    offers: &mut BTreeMap<u32, Vec<SparePart>>,
-    to: u32,
+    offers: &mut BTreeMap<HolderId, Vec<SparePart>>,
+    to: HolderId,
     share: u64,
-) -> Option<(u32, u32)> {
+) -> Option<(PartId, HolderId)> {
     let above = share.max(draft.holders[to].crowding() + END_GAP.of(share));
     let mut tried = None;
     for _ in 0..GIVERS_MAX {
@@ -106,12 +107,12 @@ fn next(
 
 /// Lists the spare parts of a holder, those with the fewest sockets first, and then by a hash. A choice by load
 /// would pick the parts that noise has raised or lowered.
-fn spare_parts(draft: &mut Draft<'_>, holder: u32, share: u64) -> Vec<SparePart> {
+fn spare_parts(draft: &mut Draft<'_>, holder: HolderId, share: u64) -> Vec<SparePart> {
     let mut parts = draft.replicas.parts_of(holder);
     parts.retain(|part| !draft.fixed.has(*part));
-    let hash = |part: u32| SliceKey::of(&draft.slices.of(part).first().0.to_le_bytes());
+    let hash = |part: PartId| SliceKey::of(&draft.slices.of(part).first().0.to_le_bytes());
     parts.sort_by_cached_key(|part| (draft.sockets(*part), hash(*part)));
-    let spare = |part: u32| {
+    let spare = |part: PartId| {
         let space = space_of(draft.slices.of(part)) / draft.replicas.of(part).len() as u64;
         SparePart { part, weight: draft.share(LOAD, part), space }
     };
@@ -120,7 +121,12 @@ fn spare_parts(draft: &mut Draft<'_>, holder: u32, share: u64) -> Vec<SparePart>
 
 /// Finds the first part that brings the key space of two tasks closer, and leaves the taker with no more load than the
 /// mean and the giver.
-fn first_fit(draft: &Draft<'_>, parts: &[SparePart], from: u32, to: u32) -> Option<usize> {
+fn first_fit(
+    draft: &Draft<'_>,
+    parts: &[SparePart],
+    from: HolderId,
+    to: HolderId,
+) -> Option<usize> {
     let meter = &draft.meters[LOAD];
     let on_smaller_task = |gap: u64| meter.weight_at(from, gap).min(meter.weight_at(to, gap));
     let space_gap = on_smaller_task(draft.holders[from].crowding() - draft.holders[to].crowding());

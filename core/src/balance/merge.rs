@@ -2,6 +2,7 @@
 
 use crate::assignment::SliceAssignment;
 use crate::balance::draft::Draft;
+use crate::balance::ids::PartId;
 
 /// Merges cold neighbours with the same holders while there are more slices than needed. Parts cut in this round can
 /// merge in the next one, and parts in a hand-off after it ends.
@@ -17,8 +18,9 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     let slices = &draft.round.assignment.slices;
     let mut runs = Vec::new();
     // The first part of the run, and its weight on each meter.
-    let (mut first, mut weights) = (0, vec![0; cold.len()]);
-    for part in 0..slices.count() as u32 {
+    let mut first = PartId::at(0);
+    let mut weights = vec![0; cold.len()];
+    for part in (0..slices.count()).map(PartId::at) {
         let own = || draft.meters.iter().map(|meter| meter.weight(part));
         weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight += own);
         let joins = part > first
@@ -28,7 +30,7 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
             && draft.slices.is_whole(first)
             && draft.slices.is_whole(part)
             && draft.fixed.has(first) == draft.fixed.has(part)
-            && may_join(slices.value_at(first as usize), slices.value_at(part as usize))
+            && may_join(slices.value_at(first.index()), slices.value_at(part.index()))
             && !draft.fixed.is_moving(first)
             && !draft.fixed.is_moving(part)
             && !draft.hands_over(first)
@@ -36,18 +38,14 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
         if joins {
             spare -= 1;
         } else {
-            if part > first + 1 {
-                runs.push((first, part - 1));
-            }
+            runs.push(first.index()..part.index());
             first = part;
             weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight = own);
         }
     }
-    if slices.count() as u32 > first + 1 {
-        runs.push((first, slices.count() as u32 - 1));
-    }
-    for (first, last) in runs {
-        draft.merge(slices.slice_at(first as usize).first(), slices.slice_at(last as usize).last());
+    runs.push(first.index()..slices.count());
+    for run in runs.into_iter().filter(|run| run.len() > 1) {
+        draft.merge(slices.slice_at(run.start).first(), slices.slice_at(run.end - 1).last());
     }
 }
 

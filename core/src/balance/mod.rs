@@ -6,6 +6,7 @@
 //! Emergencies (an unserved slice, a leaving task) are always handled. Moves that only even out load spend a churn
 //! budget.
 
+mod ids;
 mod round;
 mod tuning;
 mod proportion;

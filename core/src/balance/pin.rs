@@ -3,6 +3,7 @@
 //! nothing else: `Holder::keeper`.
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::split::cut_out;
 use crate::plan::{Reason, SLICES_MAX};
 use crate::slice::Slice;
@@ -23,7 +24,7 @@ pub(super) fn pin(draft: &mut Draft<'_>) {
     }
     for home in &round.policy.spec.homes {
         for part in parts_within(draft, home.slice) {
-            let away: Vec<u32> = draft.replicas.of(part).to_vec();
+            let away: Vec<HolderId> = draft.replicas.of(part).to_vec();
             for holder in away {
                 if draft.fixed.has(part) || draft.may_hold(part, holder, Some(holder)) {
                     continue;
@@ -80,11 +81,11 @@ pub(super) fn give_back(draft: &mut Draft<'_>) {
 }
 
 /// Cuts at both ends of a range, and returns the parts within it that are not in a hand-off.
-fn parts_within(draft: &mut Draft<'_>, range: Slice) -> Vec<u32> {
+fn parts_within(draft: &mut Draft<'_>, range: Slice) -> Vec<PartId> {
     cut_out(draft, range);
     let slices = &draft.round.assignment.slices;
-    let whole = slices.index_of(range.first()) as u32..=slices.index_of(range.last()) as u32;
-    let within = |part: &u32| {
+    let whole = (slices.index_of(range.first())..=slices.index_of(range.last())).map(PartId::at);
+    let within = |part: &PartId| {
         draft.slices.of(*part).overlap(range).is_some() && !draft.fixed.is_moving(*part)
     };
     whole.chain(draft.slices.added()).filter(within).collect()

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::key_space;
 use crate::plan::Reason;
 
@@ -25,7 +26,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     for part in vacant {
         let holders = draft.replicas.of(part).iter().copied();
         let leaving = holders.filter(|holder| !draft.holders[*holder].serving);
-        for from in leaving.collect::<Vec<u32>>() {
+        for from in leaving.collect::<Vec<HolderId>>() {
             evict(draft, part, from);
         }
         // A pinned part is served by that one task, however many replicas the spec asks for.
@@ -47,7 +48,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
 
 /// Returns the number of replicas for an unserved part. All of its load has to move anyway, so it gets as many replicas
 /// at once as a hot slice.
-fn orphans_need(draft: &Draft<'_>, part: u32) -> usize {
+fn orphans_need(draft: &Draft<'_>, part: PartId) -> usize {
     let Draft { round, tuning, .. } = draft;
     let (weight, mean) = (draft.meters[LOAD].weight(part), draft.meters[LOAD].limits.mean);
     let is_light = weight <= tuning.grow_above.of(mean);
@@ -58,12 +59,12 @@ fn orphans_need(draft: &Draft<'_>, part: u32) -> usize {
     usize::try_from(weight.div_ceil(tuning.grow_to.of(mean).max(1))).map_or(most, |n| n.min(most))
 }
 
-fn is_vacant(draft: &Draft<'_>, part: u32, wanted: usize) -> bool {
+fn is_vacant(draft: &Draft<'_>, part: PartId, wanted: usize) -> bool {
     let holders = draft.replicas.of(part);
     holders.len() < wanted || holders.iter().any(|holder| !draft.holders[*holder].serving)
 }
 
-fn evict(draft: &mut Draft<'_>, part: u32, from: u32) {
+fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
     let reason = match draft.holders[from].keeper {
         true => Reason::Confine,
         false => Reason::Drain,
@@ -80,7 +81,7 @@ fn evict(draft: &mut Draft<'_>, part: u32, from: u32) {
 }
 
 /// Finds the best task for a part. The newest revision and the home region come first where there is a choice.
-fn next(draft: &mut Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
+fn next(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     if let Some(back) = draft.returned(part).filter(|back| draft.may_take(part, *back, from)) {
         return Some(back);
     }
@@ -96,21 +97,21 @@ fn next(draft: &mut Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
 }
 
 /// Finds the task with the least key space that may have a part.
-fn emptiest(draft: &Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
+fn emptiest(draft: &Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     let ordered = || draft.holders.by_space().take(CHOICE_MAX).map(|(_, holder)| holder);
     let newest = newest(draft, part, from, ordered());
     newest.or_else(|| ordered().find(|holder| draft.may_take(part, *holder, from)))
 }
 
 /// Finds the least loaded task that may have a part.
-fn least_pressed(draft: &mut Draft<'_>, part: u32, from: Option<u32>) -> Option<u32> {
+fn least_pressed(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     draft.meters[LOAD].sort();
     let draft = &*draft;
     let coldest = || draft.meters[LOAD].ordered().map(|(_, holder)| holder);
     // With a reservation, load is assumed on all keys, so the holder with the fewest keys has the most room.
     let is_reserved = draft.round.policy.spec.reservation.millionths() > 0;
     let choices = if is_reserved { RESERVED_CHOICES } else { 1 };
-    let fits = |holder: &u32| draft.may_take(part, *holder, from);
+    let fits = |holder: &HolderId| draft.may_take(part, *holder, from);
     let fitting = coldest().take(CHOICE_MAX).filter(fits).take(choices);
     let found = newest(draft, part, from, coldest().take(CHOICE_MAX));
     let found = found.or_else(|| fitting.min_by_key(|holder| draft.holders[*holder].space));
@@ -120,13 +121,13 @@ fn least_pressed(draft: &mut Draft<'_>, part: u32, from: Option<u32>) -> Option<
 /// In a rollout, finds the first task of the newest revision that has room for a part.
 fn newest(
     draft: &Draft<'_>,
-    part: u32,
-    from: Option<u32>,
-    mut among: impl Iterator<Item = u32>,
-) -> Option<u32> {
+    part: PartId,
+    from: Option<HolderId>,
+    mut among: impl Iterator<Item = HolderId>,
+) -> Option<HolderId> {
     let limit = draft.meters[LOAD].limits.ceiling;
-    let has_room = |holder: u32| draft.meters[LOAD].pressure(holder) < limit;
-    let is_newest = |holder: u32| draft.holders[holder].newest && has_room(holder);
+    let has_room = |holder: HolderId| draft.meters[LOAD].pressure(holder) < limit;
+    let is_newest = |holder: HolderId| draft.holders[holder].newest && has_room(holder);
     among.find(|holder| is_newest(*holder) && draft.may_take(part, *holder, from))
 }
 

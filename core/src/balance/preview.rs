@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::HolderId;
 use crate::balance::proportion::scale;
 use crate::load::Load;
 use crate::plan::Plan;
@@ -64,7 +65,7 @@ impl RoundPreview {
                 tasks: draft.holders.all().map(task).collect(),
             }
         };
-        let task = |holder: u32| TaskPreview {
+        let task = |holder: HolderId| TaskPreview {
             session: draft.holders[holder].session,
             before: Load::from_milli(draft.holders[holder].start),
             after: Load::from_milli(draft.holders[holder].load),

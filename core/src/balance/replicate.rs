@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::plan::Reason;
 use crate::spec::Ratio;
 
@@ -19,7 +20,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
     let tuning = draft.tuning;
     let came = draft.holders.has_newcomer();
     let cuts = draft.slices.added();
-    let mut heavy: Vec<u32> = draft.heavy.iter().copied().chain(cuts).collect();
+    let mut heavy: Vec<PartId> = draft.heavy.iter().copied().chain(cuts).collect();
     heavy.sort_by_key(|part| Reverse(draft.meters[LOAD].weight(*part)));
     for part in heavy {
         let weight = draft.meters[LOAD].weight(part);
@@ -54,7 +55,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
     }
 }
 
-fn shrink(draft: &mut Draft<'_>, part: u32, kept: usize) {
+fn shrink(draft: &mut Draft<'_>, part: PartId, kept: usize) {
     let mut holders = draft.replicas.of(part).to_vec();
     // Leaving tasks go first, then misplaced ones, then the most loaded.
     holders.sort_by_key(|holder| {
@@ -67,7 +68,7 @@ fn shrink(draft: &mut Draft<'_>, part: u32, kept: usize) {
 }
 
 /// Adds replicas up to `wanted`, on the least loaded tasks. A task that is overloaded by it sheds something else later.
-pub(super) fn grow(draft: &mut Draft<'_>, part: u32, wanted: usize) {
+pub(super) fn grow(draft: &mut Draft<'_>, part: PartId, wanted: usize) {
     let old = draft.replicas.of(part).to_vec();
     let weight = draft.meters[LOAD].weight(part);
     // The load of the new replicas comes out of the budget.
@@ -87,9 +88,9 @@ pub(super) fn grow(draft: &mut Draft<'_>, part: u32, wanted: usize) {
 }
 
 /// Returns the least loaded holders that may have a part and lack it.
-fn takers(draft: &mut Draft<'_>, part: u32, count: usize) -> Vec<u32> {
+fn takers(draft: &mut Draft<'_>, part: PartId, count: usize) -> Vec<HolderId> {
     draft.meters[LOAD].sort();
     let coldest = draft.meters[LOAD].ordered().map(|(_, holder)| holder);
-    let fits = |holder: &u32| draft.may_take(part, *holder, None);
+    let fits = |holder: &HolderId| draft.may_take(part, *holder, None);
     coldest.filter(fits).take(count).collect()
 }

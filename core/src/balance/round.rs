@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::assignment::Assignment;
+use crate::balance::ids::PartId;
 use crate::load::Load;
 use crate::quarantine::Quarantine;
 use crate::report::HotKey;
@@ -121,6 +122,11 @@ pub struct Round {
 }
 
 impl Round {
+    /// Returns the parts that may not be touched.
+    pub(super) fn moving_parts(&self) -> impl Iterator<Item = PartId> {
+        self.ongoing.moving.iter().map(|index| PartId::at(*index as usize))
+    }
+
     /// Creates a round from an assignment, its loads and a policy.
     pub fn new(assignment: Arc<Assignment>, loads: Vec<Load>, policy: BalancePolicy) -> Self {
         Self {

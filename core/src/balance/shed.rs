@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::balance::band::PressureLimits;
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::proportion::scale;
 use crate::balance::split::split_by_metric;
 use crate::key_hash::SliceKey;
@@ -34,7 +35,7 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
         LOAD => BTreeSet::new(),
         _ => split_by_metric(draft, meter, &over),
     };
-    draft.replicas.list_parts(|holder| over[holder as usize]);
+    draft.replicas.list_parts(|holder| over[holder.index()]);
     draft.meters[meter].sort();
     let mut solid = None;
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this would go in circles.
@@ -56,7 +57,7 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
 
 /// Moves the excess of a holder. Tries takers that stay well below the limit, then takers that stay below it, then a
 /// piece cut to fit.
-fn give(draft: &mut Draft<'_>, meter: usize, hot: u32) {
+fn give(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
     give_parts(draft, meter, hot, |limits| limits.take_to);
     if draft.meters[meter].pressure(hot) > draft.meters[meter].limits.ceiling {
         give_parts(draft, meter, hot, |limits| limits.ceiling);
@@ -69,7 +70,7 @@ fn give(draft: &mut Draft<'_>, meter: usize, hot: u32) {
 fn give_parts(
     draft: &mut Draft<'_>,
     meter: usize,
-    hot: u32,
+    hot: HolderId,
     below: impl Fn(&PressureLimits) -> u64 + Copy,
 ) {
     let give_to = draft.meters[meter].limits.give_to;
@@ -93,21 +94,21 @@ fn give_parts(
 }
 
 /// Sorts parts by falling score, and equal ones by their number.
-fn best_first(scores: impl Iterator<Item = (u32, u64)>) -> Vec<u32> {
-    let mut scores: Vec<(u32, u64)> = scores.collect();
+fn best_first(scores: impl Iterator<Item = (PartId, u64)>) -> Vec<PartId> {
+    let mut scores: Vec<(PartId, u64)> = scores.collect();
     scores.sort_unstable_by_key(|&(part, score)| (Reverse(score), part));
     scores.into_iter().map(|(part, _)| part).collect()
 }
 
 /// Cuts a part so that one piece has just the excess, and moves that piece.
-fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: u32) {
+fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
     let limits = draft.meters[meter].limits;
     let excess = draft.meters[meter].above(hot, limits.give_to);
     let most = draft.parts_max();
     if draft.slices.count() >= most || meter != LOAD {
         return;
     }
-    let whole = |draft: &Draft<'_>, part: &u32| {
+    let whole = |draft: &Draft<'_>, part: &PartId| {
         draft.replicas.of(*part).len() == 1
             && draft.slices.of(*part).width() > 1
             && !draft.fixed.has(*part)
@@ -144,10 +145,10 @@ fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: u32) {
 ///
 /// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot be split. Returns
 /// false if no move helps. `known` is that load of each holder, computed on first use and kept up to date.
-fn displace(draft: &mut Draft<'_>, hot: u32, known: &mut Option<Vec<u64>>) -> bool {
+fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) -> bool {
     let limits = draft.meters[LOAD].limits;
     let excess = draft.meters[LOAD].above(hot, limits.give_to);
-    let mut candidates: Vec<(u64, u32)> = draft
+    let mut candidates: Vec<(u64, PartId)> = draft
         .replicas
         .parts_of(hot)
         .into_iter()
@@ -167,8 +168,8 @@ fn displace(draft: &mut Draft<'_>, hot: u32, known: &mut Option<Vec<u64>>) -> bo
     for (share, part) in candidates {
         let held = draft.meters[LOAD].held(hot);
         // The part must be better off there than here, and the taker must be able to make room for it.
-        let fits = |holder: u32| {
-            let after = solid[holder as usize] + share;
+        let fits = |holder: HolderId| {
+            let after = solid[holder.index()] + share;
             let room = draft.meters[LOAD].weight_at(holder, limits.give_to);
             holder != hot
                 && draft.holders[holder].serving
@@ -179,10 +180,10 @@ fn displace(draft: &mut Draft<'_>, hot: u32, known: &mut Option<Vec<u64>>) -> bo
             .holders
             .all()
             .filter(|holder| fits(*holder))
-            .min_by_key(|to| (solid[*to as usize], draft.meters[LOAD].pressure(*to), *to));
+            .min_by_key(|to| (solid[to.index()], draft.meters[LOAD].pressure(*to), *to));
         if let Some(to) = to {
-            solid[hot as usize] = solid[hot as usize].saturating_sub(share);
-            solid[to as usize] += share;
+            solid[hot.index()] = solid[hot.index()].saturating_sub(share);
+            solid[to.index()] += share;
             draft.even_out(part, hot, to, Reason::Displace);
             return true;
         }
@@ -190,7 +191,7 @@ fn displace(draft: &mut Draft<'_>, hot: u32, known: &mut Option<Vec<u64>>) -> bo
     false
 }
 
-fn is_solid(draft: &Draft<'_>, part: u32) -> bool {
+fn is_solid(draft: &Draft<'_>, part: PartId) -> bool {
     draft.replicas.of(part).len() > 1 || draft.slices.of(part).width() == 1
 }
 
@@ -201,7 +202,7 @@ fn solid(draft: &Draft<'_>) -> Vec<u64> {
         if draft.meters[LOAD].weight(part) > 0 && is_solid(draft, part) {
             let share = draft.share(LOAD, part);
             for holder in draft.replicas.of(part) {
-                solid[*holder as usize] += share;
+                solid[holder.index()] += share;
             }
         }
     }
@@ -217,7 +218,12 @@ mod tests {
         // A metric in bytes, over a load in requests, gives scores near the largest unit.
         for unit in [1, 1 << 41, 1 << 42, 1 << 61] {
             let scores = [(7, 2 * unit), (1, unit), (9, 3 * unit), (4, 2 * unit), (0, 0)];
-            assert_eq!(best_first(scores.into_iter()), [9, 4, 7, 1, 0], "unit {unit}");
+            let scores = scores.map(|(part, score)| (PartId::at(part), score));
+            assert_eq!(
+                best_first(scores.into_iter()),
+                [9, 4, 7, 1, 0].map(PartId::at),
+                "unit {unit}"
+            );
         }
     }
 }

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 use crate::load::Load;
 use crate::plan::SLICES_MAX;
 use crate::report::load_within;
@@ -49,12 +50,12 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
     }
     let mean = draft.meters[LOAD].limits.mean;
     let (heavy, light) = (draft.tuning.grow_above.of(mean), draft.tuning.merge_below.of(mean));
-    let is_heavy_group = |part: &u32| {
+    let is_heavy_group = |part: &PartId| {
         let slice = || draft.slices.of(*part);
         draft.meters[LOAD].weight(*part) > heavy
             && Slice::group_around(slice().first()).contains(slice().last())
     };
-    let mut parts: Vec<u32> = draft.slices.all().filter(is_heavy_group).collect();
+    let mut parts: Vec<PartId> = draft.slices.all().filter(is_heavy_group).collect();
     while let Some(part) = parts.pop() {
         if draft.meters[LOAD].weight(part) > light.max(1)
             && draft.slices.count() < draft.parts_max()
@@ -69,12 +70,16 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
 /// holders of these parts.
 ///
 /// A metric is known only for whole slices. So this is a search, which each report takes one step further.
-pub(super) fn split_by_metric(draft: &mut Draft<'_>, meter: usize, over: &[bool]) -> BTreeSet<u32> {
+pub(super) fn split_by_metric(
+    draft: &mut Draft<'_>,
+    meter: usize,
+    over: &[bool],
+) -> BTreeSet<HolderId> {
     let heavy = draft.tuning.grow_above.of(draft.meters[meter].limits.mean);
-    let is_heavy = |part: &u32| {
+    let is_heavy = |part: &PartId| {
         draft.share(meter, *part) > heavy
             && !draft.fixed.has(*part)
-            && draft.replicas.of(*part).iter().any(|holder| over[*holder as usize])
+            && draft.replicas.of(*part).iter().any(|holder| over[holder.index()])
     };
     let mut holders = BTreeSet::new();
     for part in draft.slices.all().filter(is_heavy).collect::<Vec<_>>() {
@@ -82,7 +87,8 @@ pub(super) fn split_by_metric(draft: &mut Draft<'_>, meter: usize, over: &[bool]
         while pieces.len() < SEARCH_PIECES
             && draft.slices.count() + pieces.len() <= draft.parts_max()
         {
-            let uppers: Vec<u32> = pieces.iter().filter_map(|piece| draft.halve(*piece)).collect();
+            let uppers: Vec<PartId> =
+                pieces.iter().filter_map(|piece| draft.halve(*piece)).collect();
             if uppers.is_empty() {
                 break;
             }
@@ -100,7 +106,7 @@ pub(super) fn split(draft: &mut Draft<'_>) {
         return;
     }
     // The heap returns the greatest entry, so reverse the slice to get the lowest among equals.
-    let entry = |draft: &Draft<'_>, part: u32| {
+    let entry = |draft: &Draft<'_>, part: PartId| {
         (draft.meters[LOAD].weight(part), Reverse(draft.slices.of(part)), part)
     };
     let mut heap: BinaryHeap<_> = draft.slices.all().map(|part| entry(draft, part)).collect();

@@ -1,6 +1,7 @@
 //! How much load a round may move to even it out.
 
 use crate::balance::draft::LOAD;
+use crate::balance::ids::HolderId;
 use crate::balance::round::Round;
 use crate::spec::Ratio;
 
@@ -61,20 +62,20 @@ impl ChurnBudget {
     }
 
     /// Counts load as given to a holder.
-    pub(crate) fn give(&mut self, holder: u32, load: u64) {
-        self.given[holder as usize] += load;
+    pub(crate) fn give(&mut self, holder: HolderId, load: u64) {
+        self.given[holder.index()] += load;
     }
 
     /// Returns true if a holder may be given this load too.
-    pub(crate) fn may_give(&self, holder: u32, load: u64) -> bool {
-        !self.is_bounded || self.given[holder as usize] + load <= self.given_max
+    pub(crate) fn may_give(&self, holder: HolderId, load: u64) -> bool {
+        !self.is_bounded || self.given[holder.index()] + load <= self.given_max
     }
 
     /// Returns the load that an empty holder may still be given.
-    pub(crate) fn fill_left(&self, holder: u32) -> u64 {
+    pub(crate) fn fill_left(&self, holder: HolderId) -> u64 {
         match self.is_free {
             true => u64::MAX,
-            false => self.given_max.saturating_sub(self.given[holder as usize]),
+            false => self.given_max.saturating_sub(self.given[holder.index()]),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The tasks of a round as the draft sees them, and the labels that say where a part may go.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Index, Range};
+use std::ops::Index;
 
+use crate::balance::ids::HolderId;
 use crate::balance::proportion::scale;
 use crate::balance::round::Round;
 use crate::region::REGION;
@@ -59,7 +60,7 @@ pub(super) struct PartTally {
     pub(super) space: u64,
 }
 
-/// All tasks of a round, in order of their sessions. Elsewhere a holder is its index in this list.
+/// All tasks of a round, in order of their sessions.
 pub(crate) struct Holders<'a> {
     list: Vec<Holder>,
     index: SessionIndex,
@@ -69,7 +70,7 @@ pub(crate) struct Holders<'a> {
     /// The number of values of the `spread` label among serving tasks.
     zones: usize,
     /// Holders that may be given slices, by key space.
-    by_space: Option<BTreeSet<(u64, u32)>>,
+    by_space: Option<BTreeSet<(u64, HolderId)>>,
 }
 
 impl<'a> Holders<'a> {
@@ -148,8 +149,8 @@ impl<'a> Holders<'a> {
     }
 
     /// Returns all holders.
-    pub(crate) const fn all(&self) -> Range<u32> {
-        0..self.list.len() as u32
+    pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = HolderId> + use<> {
+        (0..self.list.len()).map(HolderId::at)
     }
 
     /// Iterates over all holders with their data.
@@ -158,8 +159,8 @@ impl<'a> Holders<'a> {
     }
 
     /// Returns the index of a session, if its task is there.
-    pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
-        self.index.find(session)
+    pub(crate) fn find(&self, session: SessionId) -> Option<HolderId> {
+        self.index.find(session).map(|index| HolderId::at(index as usize))
     }
 
     /// Returns the number of tasks that may be given slices.
@@ -173,14 +174,18 @@ impl<'a> Holders<'a> {
     }
 
     /// Returns true if a holder is in a region, or if no serving task is.
-    pub(super) fn is_in(&self, holder: u32, region: &str) -> bool {
+    pub(super) fn is_in(&self, holder: HolderId, region: &str) -> bool {
         let known = self.regions.iter().position(|known| *known == region);
         known.is_none_or(|region| self[holder].region == Some(region as u32))
     }
 
     /// Returns true if the replicas of a part stay spread over the values of the `spread` label when this holder joins
     /// the others.
-    pub(super) fn stay_spread(&self, holder: u32, others: impl Iterator<Item = u32>) -> bool {
+    pub(super) fn stay_spread(
+        &self,
+        holder: HolderId,
+        others: impl Iterator<Item = HolderId>,
+    ) -> bool {
         if self.zones < 2 {
             return true;
         }
@@ -202,15 +207,15 @@ impl<'a> Holders<'a> {
     }
 
     /// Adds load and key space to a holder.
-    pub(super) fn add(&mut self, holder: u32, load: u64, space: u64) {
-        let holder = &mut self.list[holder as usize];
+    pub(super) fn add(&mut self, holder: HolderId, load: u64, space: u64) {
+        let holder = &mut self.list[holder.index()];
         holder.load += load;
         holder.space += space;
     }
 
     /// Takes load and key space from a holder.
-    pub(super) fn take(&mut self, holder: u32, load: u64, space: u64) {
-        let holder = &mut self.list[holder as usize];
+    pub(super) fn take(&mut self, holder: HolderId, load: u64, space: u64) {
+        let holder = &mut self.list[holder.index()];
         holder.load = holder.load.saturating_sub(load);
         holder.space = holder.space.saturating_sub(space);
     }
@@ -218,14 +223,15 @@ impl<'a> Holders<'a> {
     /// Sorts the holders that may be given slices by key space.
     pub(crate) fn sort_by_space(&mut self) {
         self.list.iter_mut().for_each(|holder| holder.sorted_at = holder.crowding());
-        let takers = (0..).zip(&self.list).filter(|(_, holder)| holder.capacity > 0);
+        let takers =
+            (0..).map(HolderId::at).zip(&self.list).filter(|(_, holder)| holder.capacity > 0);
         self.by_space = Some(takers.map(|(place, holder)| (holder.sorted_at, place)).collect());
     }
 
     /// Updates the place of a holder in the order by key space, if there is one.
-    pub(super) fn sort_again(&mut self, holder: u32) {
+    pub(super) fn sort_again(&mut self, holder: HolderId) {
         let Some(order) = &mut self.by_space else { return };
-        let it = &mut self.list[holder as usize];
+        let it = &mut self.list[holder.index()];
         let after = it.crowding();
         let before = std::mem::replace(&mut it.sorted_at, after);
         if order.remove(&(before, holder)) {
@@ -239,12 +245,16 @@ impl<'a> Holders<'a> {
     }
 
     /// Returns the sorted holder that comes before this one, or the one with the most key space.
-    pub(crate) fn next_emptier(&self, than: Option<(u64, u32)>) -> Option<(u64, u32)> {
-        self.by_space.as_ref()?.range(..than.unwrap_or((u64::MAX, u32::MAX))).next_back().copied()
+    pub(crate) fn next_emptier(&self, than: Option<(u64, HolderId)>) -> Option<(u64, HolderId)> {
+        self.by_space
+            .as_ref()?
+            .range(..than.unwrap_or((u64::MAX, HolderId::MAX)))
+            .next_back()
+            .copied()
     }
 
     /// Returns the sorted holders, the one with the least key space first.
-    pub(crate) fn by_space(&self) -> impl Iterator<Item = (u64, u32)> {
+    pub(crate) fn by_space(&self) -> impl Iterator<Item = (u64, HolderId)> {
         self.by_space.iter().flatten().copied()
     }
 }
@@ -258,11 +268,11 @@ impl PartTally {
     }
 }
 
-impl Index<u32> for Holders<'_> {
+impl Index<HolderId> for Holders<'_> {
     type Output = Holder;
 
-    fn index(&self, holder: u32) -> &Holder {
-        &self.list[holder as usize]
+    fn index(&self, holder: HolderId) -> &Holder {
+        &self.list[holder.index()]
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::balance::band::PressureLimits;
 use crate::balance::draft::replicas::PartReplicas;
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::proportion::scale;
 use crate::balance::round::MetricLoads;
 use crate::balance::tuning::Tuning;
@@ -23,8 +24,8 @@ pub(crate) struct LoadMeter {
     /// The capacity of each holder, in thousandths of an ordinary task. Zero if it may not be given anything.
     capacity: Vec<u64>,
     /// Serving holders by pressure, computed on first use.
-    order: Option<BTreeSet<(u64, u32)>>,
-    detached: Option<u32>,
+    order: Option<BTreeSet<(u64, HolderId)>>,
+    detached: Option<HolderId>,
 }
 
 impl LoadMeter {
@@ -48,9 +49,9 @@ impl LoadMeter {
         let weight: Vec<u64> = metric.loads.iter().map(|load| load.milli()).collect();
         let mut held = vec![0; capacity.len()];
         for (part, weight) in weight.iter().enumerate() {
-            let holders = replicas.of(part as u32);
+            let holders = replicas.of(PartId::at(part));
             for holder in holders {
-                held[*holder as usize] += weight / holders.len() as u64;
+                held[holder.index()] += weight / holders.len() as u64;
             }
         }
         let mean = scale(weight.iter().sum(), 1_000, capacity.iter().sum());
@@ -59,45 +60,45 @@ impl LoadMeter {
     }
 
     /// Returns the weight of a part, summed over its replicas.
-    pub(crate) fn weight(&self, part: u32) -> u64 {
-        self.weight[part as usize]
+    pub(crate) fn weight(&self, part: PartId) -> u64 {
+        self.weight[part.index()]
     }
 
     /// Returns the weight that a holder carries.
-    pub(crate) fn held(&self, holder: u32) -> u64 {
-        self.held[holder as usize]
+    pub(crate) fn held(&self, holder: HolderId) -> u64 {
+        self.held[holder.index()]
     }
 
     /// Returns the pressure of a holder.
-    pub(crate) fn pressure(&self, holder: u32) -> u64 {
-        self.for_ordinary(holder, self.held[holder as usize])
+    pub(crate) fn pressure(&self, holder: HolderId) -> u64 {
+        self.for_ordinary(holder, self.held[holder.index()])
     }
 
     /// Converts an amount on this holder to the equivalent on an ordinary task.
-    pub(crate) fn for_ordinary(&self, holder: u32, amount: u64) -> u64 {
-        let capacity = self.capacity[holder as usize];
+    pub(crate) fn for_ordinary(&self, holder: HolderId, amount: u64) -> u64 {
+        let capacity = self.capacity[holder.index()];
         if capacity == ORDINARY { amount } else { scale(amount, ORDINARY, capacity) }
     }
 
     /// Returns true if a holder may be given anything.
-    pub(crate) fn takes(&self, holder: u32) -> bool {
-        self.capacity[holder as usize] > 0
+    pub(crate) fn takes(&self, holder: HolderId) -> bool {
+        self.capacity[holder.index()] > 0
     }
 
     /// Returns the weight at which a holder reaches a pressure.
-    pub(crate) fn weight_at(&self, holder: u32, pressure: u64) -> u64 {
-        let capacity = self.capacity[holder as usize];
+    pub(crate) fn weight_at(&self, holder: HolderId, pressure: u64) -> u64 {
+        let capacity = self.capacity[holder.index()];
         if capacity == ORDINARY { pressure } else { scale(pressure, capacity, ORDINARY) }
     }
 
     /// Returns the weight that a holder can take before it reaches a pressure.
-    pub(crate) fn room(&self, holder: u32, pressure: u64) -> u64 {
-        self.weight_at(holder, pressure).saturating_sub(self.held[holder as usize])
+    pub(crate) fn room(&self, holder: HolderId, pressure: u64) -> u64 {
+        self.weight_at(holder, pressure).saturating_sub(self.held[holder.index()])
     }
 
     /// Returns the weight that a holder has above a pressure.
-    pub(crate) fn above(&self, holder: u32, pressure: u64) -> u64 {
-        self.held[holder as usize].saturating_sub(self.weight_at(holder, pressure))
+    pub(crate) fn above(&self, holder: HolderId, pressure: u64) -> u64 {
+        self.held[holder.index()].saturating_sub(self.weight_at(holder, pressure))
     }
 
     /// Returns the total capacity of the serving holders, in thousandths of an ordinary task.
@@ -115,8 +116,8 @@ impl LoadMeter {
         self.serving().map(|holder| self.pressure(holder)).min().unwrap_or(0)
     }
 
-    fn serving(&self) -> impl Iterator<Item = u32> {
-        (0..self.held.len() as u32).filter(|holder| self.takes(*holder))
+    fn serving(&self) -> impl Iterator<Item = HolderId> {
+        (0..self.held.len()).map(HolderId::at).filter(|holder| self.takes(*holder))
     }
 
     /// Sorts the serving holders by pressure, unless they are sorted. They stay in order from then on.
@@ -128,12 +129,12 @@ impl LoadMeter {
     }
 
     /// Returns the serving holders by pressure, lowest first. Returns nothing before [`sort`](Self::sort).
-    pub(crate) fn ordered(&self) -> impl DoubleEndedIterator<Item = (u64, u32)> {
+    pub(crate) fn ordered(&self) -> impl DoubleEndedIterator<Item = (u64, HolderId)> {
         self.order.iter().flatten().copied()
     }
 
     /// Takes a holder out of the order while it gives much away, which saves updating its position each time.
-    pub(crate) fn detach(&mut self, holder: u32) {
+    pub(crate) fn detach(&mut self, holder: HolderId) {
         debug_assert_eq!(self.detached, None, "one holder at a time is out of the order");
         let pressure = self.pressure(holder);
         if let Some(order) = &mut self.order {
@@ -151,25 +152,25 @@ impl LoadMeter {
     }
 
     /// Adds weight to a holder.
-    pub(super) fn add(&mut self, holder: u32, weight: u64) {
-        self.set(holder, self.held[holder as usize].saturating_add(weight));
+    pub(super) fn add(&mut self, holder: HolderId, weight: u64) {
+        self.set(holder, self.held[holder.index()].saturating_add(weight));
     }
 
     /// Takes weight from a holder.
-    pub(super) fn take(&mut self, holder: u32, weight: u64) {
-        self.set(holder, self.held[holder as usize].saturating_sub(weight));
+    pub(super) fn take(&mut self, holder: HolderId, weight: u64) {
+        self.set(holder, self.held[holder.index()].saturating_sub(weight));
     }
 
     /// Moves the weight of a part from its old holders to the new ones.
-    pub(super) fn reassign(&mut self, part: u32, old: &[u32], new: &[u32]) {
-        let weight = self.weight[part as usize];
+    pub(super) fn reassign(&mut self, part: PartId, old: &[HolderId], new: &[HolderId]) {
+        let weight = self.weight[part.index()];
         old.iter().for_each(|holder| self.take(*holder, weight / old.len() as u64));
         new.iter().for_each(|holder| self.add(*holder, weight / new.len() as u64));
     }
 
     /// Divides the weight of a part between its lower piece and a new part.
-    pub(super) fn cut(&mut self, part: u32, [lower, upper]: [u64; 2], holders: &[u32]) {
-        let old = std::mem::replace(&mut self.weight[part as usize], lower);
+    pub(super) fn cut(&mut self, part: PartId, [lower, upper]: [u64; 2], holders: &[HolderId]) {
+        let old = std::mem::replace(&mut self.weight[part.index()], lower);
         self.weight.push(upper);
         // Rounding may leave a difference of a few thousandths.
         let each = holders.len().max(1) as u64;
@@ -179,12 +180,12 @@ impl LoadMeter {
         }
     }
 
-    fn set(&mut self, holder: u32, held: u64) {
+    fn set(&mut self, holder: HolderId, held: u64) {
         let before = self.pressure(holder);
-        self.held[holder as usize] = held;
+        self.held[holder.index()] = held;
         let after = self.pressure(holder);
         if let Some(order) = &mut self.order
-            && self.capacity[holder as usize] > 0
+            && self.capacity[holder.index()] > 0
             && self.detached != Some(holder)
         {
             order.remove(&(before, holder));

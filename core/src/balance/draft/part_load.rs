@@ -1,6 +1,7 @@
 //! The load of the job and of its parts, and what it costs to move a part.
 
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::PartId;
 use crate::balance::proportion::{even_share, scale};
 use crate::balance::round::Round;
 use crate::balance::tuning::Tuning;
@@ -61,20 +62,20 @@ impl LoadTotals {
 impl Draft<'_> {
     /// Returns the weight that a part adds to each of its holders.
     #[inline]
-    pub(crate) fn share(&self, meter: usize, part: u32) -> u64 {
+    pub(crate) fn share(&self, meter: usize, part: PartId) -> u64 {
         self.replicas.share(part, self.meters[meter].weight(part))
     }
 
     /// Returns the load of a part, without the reserve.
-    pub(crate) fn load(&self, part: u32) -> u64 {
+    pub(crate) fn load(&self, part: PartId) -> u64 {
         let reserve = self.totals.reserve_on(self.slices.of(part));
         self.meters[LOAD].weight(part).saturating_sub(reserve)
     }
 
     /// Returns the weight of a part in the long run.
-    pub(crate) fn usual(&self, part: u32) -> u64 {
+    pub(crate) fn usual(&self, part: PartId) -> u64 {
         let now = self.meters[LOAD].weight(part);
-        let origin = self.slices.origin(part) as usize;
+        let origin = self.slices.origin(part).index();
         let Some(usual) = self.round.usual.get(origin) else { return now };
         if self.slices.is_whole(part) {
             return usual.milli();
@@ -83,13 +84,13 @@ impl Draft<'_> {
     }
 
     /// Returns true if a part has no load, and in the long run less than the reserve assumes everywhere.
-    pub(crate) fn is_cold(&self, part: u32) -> bool {
+    pub(crate) fn is_cold(&self, part: PartId) -> bool {
         // The forecast settles this for most parts, and is cheaper to read than their slices.
-        let is_loaded = self.round.loads.get(part as usize).is_some_and(|load| load.milli() > 0);
+        let is_loaded = self.round.loads.get(part.index()).is_some_and(|load| load.milli() > 0);
         if (is_loaded && self.slices.is_whole(part)) || self.load(part) > 0 {
             return false;
         }
-        let origin = self.slices.origin(part) as usize;
+        let origin = self.slices.origin(part).index();
         let Some(usual) = self.round.usual.get(origin) else { return true };
         let whole = self.round.assignment.slices.slice_at(origin);
         usual.milli() <= self.totals.usual_reserve_on(whole)
@@ -101,9 +102,9 @@ impl Draft<'_> {
     ///
     /// If the application reports move costs, the cost is the part's share of them instead.
     #[inline]
-    fn cost(&self, part: u32, slice: Slice) -> u64 {
+    fn cost(&self, part: PartId, slice: Slice) -> u64 {
         if self.totals.move_costs > 0
-            && let Some(cost) = self.round.costs.get(part as usize)
+            && let Some(cost) = self.round.costs.get(part.index())
         {
             return scale(self.totals.weight(), *cost, self.totals.move_costs);
         }
@@ -116,8 +117,8 @@ impl Draft<'_> {
     }
 
     /// Returns the sockets that a move of a part would close. Those of a cut slice lie as its load.
-    pub(crate) fn sockets(&self, part: u32) -> u64 {
-        let origin = self.slices.origin(part) as usize;
+    pub(crate) fn sockets(&self, part: PartId) -> u64 {
+        let origin = self.slices.origin(part).index();
         let Some(sockets) = self.round.sockets.get(origin) else { return 0 };
         match self.slices.is_whole(part) {
             true => *sockets,
@@ -130,9 +131,9 @@ impl Draft<'_> {
     pub(crate) fn scores(
         &self,
         meter: usize,
-        parts: &[u32],
+        parts: &[PartId],
         excess: u64,
-    ) -> impl Iterator<Item = (u32, u64)> {
+    ) -> impl Iterator<Item = (PartId, u64)> {
         // The slices lie all over memory. In a loop that does nothing else, the processor fetches many at once.
         let slices: Vec<Slice> = parts.iter().map(|part| self.slices.of(*part)).collect();
         parts.iter().zip(slices).map(move |(&part, slice)| {

@@ -3,10 +3,16 @@
 use crate::balance::band::PressureLimits;
 use crate::balance::draft::meter::LoadMeter;
 use crate::balance::draft::{Draft, LOAD};
+use crate::balance::ids::{HolderId, PartId};
 
 impl Draft<'_> {
     /// Returns true if the spec lets a holder have a part: the part's home and the spread of its replicas allow it.
-    pub(crate) fn may_hold(&self, part: u32, holder: u32, instead_of: Option<u32>) -> bool {
+    pub(crate) fn may_hold(
+        &self,
+        part: PartId,
+        holder: HolderId,
+        instead_of: Option<HolderId>,
+    ) -> bool {
         if self.home_of(part).is_some_and(|region| !self.holders.is_in(holder, region)) {
             return false;
         }
@@ -15,12 +21,17 @@ impl Draft<'_> {
     }
 
     /// Returns true if a holder lacks a part and may have it.
-    pub(crate) fn may_take(&self, part: u32, holder: u32, instead_of: Option<u32>) -> bool {
+    pub(crate) fn may_take(
+        &self,
+        part: PartId,
+        holder: HolderId,
+        instead_of: Option<HolderId>,
+    ) -> bool {
         !self.replicas.has(part, holder) && self.may_hold(part, holder, instead_of)
     }
 
     /// Returns true if a holder stays within the band of each metric besides the load when it takes a part.
-    pub(crate) fn other_metrics_allow(&self, part: u32, holder: u32) -> bool {
+    pub(crate) fn other_metrics_allow(&self, part: PartId, holder: HolderId) -> bool {
         (LOAD + 1..self.meters.len()).all(|meter| {
             let limit = self.meters[meter].limits.ceiling;
             self.share(meter, part) <= self.meters[meter].room(holder, limit)
@@ -28,7 +39,7 @@ impl Draft<'_> {
     }
 
     /// Returns the home region of a part.
-    fn home_of(&self, part: u32) -> Option<&str> {
+    fn home_of(&self, part: PartId) -> Option<&str> {
         let homes = &self.round.policy.spec.homes;
         if homes.is_empty() {
             return None;
@@ -42,10 +53,10 @@ impl Draft<'_> {
     pub(crate) fn find_taker(
         &mut self,
         meter: usize,
-        part: u32,
-        from: Option<u32>,
+        part: PartId,
+        from: Option<HolderId>,
         below: impl Fn(&PressureLimits) -> u64,
-    ) -> Option<u32> {
+    ) -> Option<HolderId> {
         let replicas = (self.replicas.of(part).len() + usize::from(from.is_none())).max(1) as u64;
         // The weight of the part on a meter, and the pressure below which the taker must stay.
         let need = |meter: &LoadMeter| (meter.weight(part) / replicas, below(&meter.limits));
@@ -54,7 +65,7 @@ impl Draft<'_> {
         let (weight, edge) = need(main);
         let moved = self.meters[self.budget.meter].weight(part) / replicas;
         let others = &self.meters[if self.round.lacks_load() { LOAD + 1 } else { LOAD }..];
-        let has_room = |holder: u32| {
+        let has_room = |holder: HolderId| {
             let fits = |meter: &LoadMeter| {
                 let (weight, edge) = need(meter);
                 weight <= meter.room(holder, edge)
@@ -80,7 +91,7 @@ impl Draft<'_> {
     }
 
     /// Returns the holder that had a part before it crashed, if it is back.
-    pub(crate) fn returned(&self, part: u32) -> Option<u32> {
+    pub(crate) fn returned(&self, part: PartId) -> Option<HolderId> {
         let returns = &self.round.ongoing.returns;
         let first = self.slices.of(part).first();
         let at = returns.partition_point(|(slice, _)| slice.last() < first);

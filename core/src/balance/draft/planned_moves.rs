@@ -1,6 +1,7 @@
 //! The edits of a draft, and the moves that they come down to.
 
 use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, PartId};
 use crate::load::Load;
 use crate::plan::{Edit, Move, Reason};
 use crate::task::SessionId;
@@ -8,8 +9,8 @@ use crate::task::SessionId;
 /// A part came to a holder, left one, or both.
 #[derive(Clone, Copy)]
 pub(super) struct DraftMove {
-    pub(super) part: u32,
-    pub(super) to: Option<u32>,
+    pub(super) part: PartId,
+    pub(super) to: Option<HolderId>,
     pub(super) reason: Reason,
 }
 
@@ -23,12 +24,12 @@ pub(super) struct EditLog {
 
 impl EditLog {
     /// Records that a part has a new holder, or one fewer.
-    pub(super) fn shift(&mut self, part: u32, to: Option<u32>, reason: Reason) {
+    pub(super) fn shift(&mut self, part: PartId, to: Option<HolderId>, reason: Reason) {
         self.moves.push(DraftMove { part, to, reason });
     }
 
     /// Records the moves of a part for a piece cut off it, too.
-    pub(super) fn copy_moves(&mut self, part: u32, piece: u32) {
+    pub(super) fn copy_moves(&mut self, part: PartId, piece: PartId) {
         let moves = self.moves.iter().filter(|step| step.part == part);
         let copies: Vec<_> = moves.map(|step| DraftMove { part: piece, ..*step }).collect();
         self.moves.extend(copies);
@@ -37,7 +38,7 @@ impl EditLog {
 
 impl Draft<'_> {
     /// Returns true if a part has other holders than before.
-    pub(super) fn has_moved(&self, part: u32) -> bool {
+    pub(super) fn has_moved(&self, part: PartId) -> bool {
         if self.log.moves.is_empty() {
             return false;
         }
@@ -47,12 +48,12 @@ impl Draft<'_> {
     }
 
     /// Returns true if a part goes to its new holder by a hand-off, and so stays where it is for now.
-    pub(crate) fn hands_over(&self, part: u32) -> bool {
+    pub(crate) fn hands_over(&self, part: PartId) -> bool {
         if self.log.moves.is_empty() {
             return false;
         }
         let old = &self.slices.before(part).replicas;
-        let came = |holder: &&u32| old.of(self.holders[**holder].session).is_none();
+        let came = |holder: &&HolderId| old.of(self.holders[**holder].session).is_none();
         // The first task to serve a part does so at once.
         let at_once = usize::from(old.as_slice().is_empty());
         let mut later = self.replicas.of(part).iter().filter(came).skip(at_once);
@@ -60,7 +61,7 @@ impl Draft<'_> {
     }
 
     /// Returns true if the current holder must serve until the new one is ready, or must let go first.
-    fn is_waited_for(&self, part: u32, holder: u32) -> bool {
+    fn is_waited_for(&self, part: PartId, holder: HolderId) -> bool {
         self.slices.before(part).replicas.is_exclusive() || self.holders[holder].prepares
     }
 }
@@ -92,9 +93,9 @@ impl<'a> PlannedMoves<'a> {
         let (draft, part) = (self.draft, steps[0].part);
         let old = draft.slices.before(part).replicas.as_slice();
         let new = draft.replicas.of(part);
-        let session = |holder: &u32| draft.holders[*holder].session;
+        let session = |holder: &HolderId| draft.holders[*holder].session;
         let stays = |old: &SessionId| new.iter().any(|holder| session(holder) == *old);
-        let had = |holder: &u32| old.iter().any(|replica| replica.session == session(holder));
+        let had = |holder: &HolderId| old.iter().any(|replica| replica.session == session(holder));
         let mut gone = old.iter().map(|replica| replica.session).filter(|old| !stays(old));
         let came = new.iter().filter(|holder| !had(holder));
         for (at, holder) in came.enumerate() {
@@ -109,20 +110,26 @@ impl<'a> PlannedMoves<'a> {
         }
     }
 
-    fn push(&mut self, part: u32, from: Option<SessionId>, to: Option<u32>, reason: Reason) {
+    fn push(
+        &mut self,
+        part: PartId,
+        from: Option<SessionId>,
+        to: Option<HolderId>,
+        reason: Reason,
+    ) {
         debug_assert!(from.is_some() || to.is_some(), "a move has a giver or a taker");
         let draft = self.draft;
         let load = draft.replicas.share(part, draft.load(part));
         // A lost task is not among the holders.
         let giver = from.and_then(|from| draft.holders.find(from));
-        let side = giver.or(to).unwrap_or_default() as usize;
+        let side = giver.or(to).map_or(0, HolderId::index);
         let before = self.loads[side];
         if let Some(giver) = giver {
-            let left = &mut self.loads[giver as usize];
+            let left = &mut self.loads[giver.index()];
             *left = left.saturating_sub(load);
         }
         if let Some(to) = to {
-            self.loads[to as usize] += load;
+            self.loads[to.index()] += load;
         }
         self.edits.push(Edit::Move(Move {
             slice: draft.slices.of(part),
@@ -137,7 +144,7 @@ impl<'a> PlannedMoves<'a> {
 }
 
 /// Returns the last reason for which a part came to a holder, or else the reason of its last move.
-fn reason(steps: &[DraftMove], to: Option<u32>) -> Reason {
+fn reason(steps: &[DraftMove], to: Option<HolderId>) -> Reason {
     let found = steps.iter().rev().find(|step| step.to == to);
     found.unwrap_or_else(|| steps.last().expect("a part that changed has steps")).reason
 }

@@ -3,6 +3,7 @@
 use crate::balance::draft::holders::{Holders, PartTally};
 use crate::balance::draft::part_load::LoadTotals;
 use crate::balance::draft::replicas::PartReplicas;
+use crate::balance::ids::{HolderId, PartId};
 use crate::balance::proportion::space_of;
 use crate::balance::round::Round;
 
@@ -14,9 +15,9 @@ pub(super) struct SliceScan {
     /// What each holder has.
     pub(super) held: Vec<PartTally>,
     /// Parts with fewer holders than the spec asks for, or with a holder that is leaving.
-    pub(super) vacant: Vec<u32>,
+    pub(super) vacant: Vec<PartId>,
     /// Parts with several holders, or heavy enough for more.
-    pub(super) heavy: Vec<u32>,
+    pub(super) heavy: Vec<PartId>,
 }
 
 impl SliceScan {
@@ -32,7 +33,7 @@ impl SliceScan {
         let wanted = (round.policy.spec.replicas.min as usize).min(holders.serving_count()).max(1);
         let leaving: Vec<bool> = holders.iter().map(|holder| !holder.serving).collect();
         let some_leave = leaving.contains(&true);
-        let leaves = |holder: u32| some_leave && leaving[holder as usize];
+        let leaves = |holder: HolderId| some_leave && leaving[holder.index()];
         let mut scan = Self {
             replicas: PartReplicas::new(count, leaving.len()),
             weights: Vec::with_capacity(count),
@@ -50,12 +51,12 @@ impl SliceScan {
             let (is_vacant, is_shared) = if let [one] = replicas
                 && let Some(holder) = holders.find(one.session)
             {
-                scan.held[holder as usize].add(tally);
+                scan.held[holder.index()].add(tally);
                 scan.replicas.push_one(holder);
                 (wanted > 1 || leaves(holder), false)
             } else {
                 let found = replicas.iter().filter_map(|replica| holders.find(replica.session));
-                let group: Vec<u32> = found.collect();
+                let group: Vec<HolderId> = found.collect();
                 let flags = (
                     group.len() < wanted || group.iter().any(|holder| leaves(*holder)),
                     !group.is_empty(),
@@ -64,25 +65,22 @@ impl SliceScan {
                 flags
             };
             if is_vacant {
-                scan.vacant.push(part as u32);
+                scan.vacant.push(PartId::at(part));
             }
             if is_shared || weight > heavy_above {
-                scan.heavy.push(part as u32);
+                scan.heavy.push(PartId::at(part));
             }
         }
         scan
     }
 
     /// Adds a part that several holders share, or none.
-    fn add_shared(
-        &mut self,
-        holders: Vec<u32>,
-        PartTally { parts, weight, load, space }: PartTally,
-    ) {
+    fn add_shared(&mut self, holders: Vec<HolderId>, tally: PartTally) {
+        let PartTally { parts, weight, load, space } = tally;
         let each = holders.len().max(1) as u64;
         let share =
             PartTally { parts, weight: weight / each, load: load / each, space: space / each };
-        holders.iter().for_each(|holder| self.held[*holder as usize].add(share));
+        holders.iter().for_each(|holder| self.held[holder.index()].add(share));
         self.replicas.push(holders);
     }
 }
