@@ -8,6 +8,7 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand_xoshiro::SplitMix64;
 
+use crate::backoff::Backoff;
 use crate::command::NodeId;
 use crate::time::jitter;
 
@@ -49,8 +50,7 @@ pub struct Dialer<A> {
     leader: Option<(NodeId, A)>,
     /// The leader that this process could not reach.
     unreached_leader: Option<NodeId>,
-    pause: Duration,
-    pause_max: Duration,
+    backoff: Backoff,
     prng: SplitMix64,
 }
 
@@ -92,8 +92,7 @@ impl<A: Clone + PartialEq> Dialer<A> {
             round: Round::new(),
             leader: None,
             unreached_leader: None,
-            pause: PAUSE_FIRST,
-            pause_max: PAUSE_MAX,
+            backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
             prng: SplitMix64::seed_from_u64(seed),
         }
     }
@@ -114,10 +113,8 @@ impl<A: Clone + PartialEq> Dialer<A> {
             *at = first + 1;
             return Ok(Attempt { assigners, unreached_leader });
         }
-        let pause = self.pause;
-        self.pause = (2 * pause).min(self.pause_max);
         self.round = Round::new();
-        Err(jitter(&mut self.prng, pause))
+        Err(jitter(&mut self.prng, self.backoff.pause()))
     }
 
     /// Returns an attempt at the leader itself, if this process has given up on it.
@@ -168,8 +165,7 @@ impl<A: Clone + PartialEq> Dialer<A> {
     /// intervals to come back. An assigner that is silent takes one and a half, so no pause is longer than one.
     pub fn attached(&mut self, heartbeat: Duration) {
         self.round = Round::new();
-        self.pause_max = PAUSE_MAX.min(heartbeat);
-        self.pause = PAUSE_FIRST.min(self.pause_max);
+        self.backoff = Backoff::new(PAUSE_FIRST.min(heartbeat), PAUSE_MAX.min(heartbeat));
     }
 
     /// Records that the connection to an assigner broke. That assigner is asked again at once.
@@ -189,10 +185,10 @@ impl<A: Clone + PartialEq> Dialer<A> {
     /// Records that the leader refused the task, so that only time can help.
     pub fn refused(&mut self, by: &A, why: RefusalCause) {
         self.round.at = self.addresses.len();
-        self.pause = match why {
+        self.backoff.continue_at(match why {
             RefusalCause::NameTaken => PAUSE_FOR_NAME,
             RefusalCause::Other => PAUSE_AFTER_REFUSAL,
-        };
+        });
         // The first one after the pause, since it reaches the leader.
         if let Some(place) = self.addresses.iter().position(|address| address == by) {
             self.addresses.rotate_left(place);

@@ -9,6 +9,7 @@
 #[macro_use]
 pub mod text;
 pub mod time;
+pub mod backoff;
 pub mod origin;
 pub mod user_error;
 pub mod closest;

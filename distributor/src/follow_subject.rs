@@ -8,6 +8,7 @@ use std::hash::BuildHasher;
 use std::time::Duration;
 
 use mandoline_access::tls_advice::describe;
+use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
 use mandoline_core::task::Address;
 use mandoline_core::time::jitter;
@@ -25,7 +26,7 @@ use crate::connect::{Connector, SourceChannel, is_access_refusal};
 /// The timeout for a source to send its first message. A source that does not know the subject stays silent.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest wait after a round without an answer.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Something that all proxies know, at a version.
 pub trait Subject {
@@ -78,7 +79,7 @@ impl<S: Subject> SubjectFollower<S> {
         let mut prng = SplitMix64::seed_from_u64(RandomState::new().hash_one(&self.watcher));
         // A random start spreads watchers with the same list over its sources.
         let mut at = prng.random_range(0..self.sources.len().max(1) as u64) as usize;
-        let mut pause = BACKOFF.0;
+        let mut backoff = BACKOFF;
         loop {
             let mut heard = false;
             for _ in 0..self.sources.len() {
@@ -90,8 +91,10 @@ impl<S: Subject> SubjectFollower<S> {
                     break;
                 }
             }
-            pause = if heard { BACKOFF.0 } else { (2 * pause).min(BACKOFF.1) };
-            sleep(jitter(&mut prng, pause)).await;
+            if heard {
+                backoff.reset();
+            }
+            sleep(jitter(&mut prng, backoff.pause())).await;
         }
     }
 

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -20,8 +21,7 @@ use crate::snapshot::{NoTask, Target};
 
 /// The first and the longest pause for a task behind the clerk. Tasks and callers get an assignment at the same moment,
 /// so the first pause is nearly always enough.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(320);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(320));
 
 /// The attempts of one request.
 ///
@@ -55,7 +55,7 @@ pub struct Attempts<'a> {
     // The generation by which the last task was chosen.
     asked_by: Generation,
     refusal: Option<Refusal>,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// The result of a failed attempt.
@@ -92,7 +92,7 @@ impl<'a> Attempts<'a> {
     pub fn new(clerk: &'a Clerk, key: SliceKey, patience: Duration) -> Self {
         let began = Instant::now();
         let (deadline, asked_by) = (began + patience, Generation::ZERO);
-        Self { clerk, key, began, deadline, asked_by, refusal: None, pause: PAUSE }
+        Self { clerk, key, began, deadline, asked_by, refusal: None, backoff: BACKOFF }
     }
 
     /// Returns the next task to ask. The first time it returns at once. After a refusal it waits until a retry can
@@ -106,7 +106,7 @@ impl<'a> Attempts<'a> {
         }
         let target = self.clerk.route_at(self.key)?;
         if target.generation() > self.asked_by {
-            self.pause = PAUSE;
+            self.backoff.reset();
         }
         self.asked_by = target.generation();
         Ok(target)
@@ -159,16 +159,14 @@ impl<'a> Attempts<'a> {
         let known = match refusal {
             Refusal::NotOwner(known) | Refusal::InTransit(known) => known,
             Refusal::Unreached => {
-                let pause = self.pause.min(left);
-                self.pause = (2 * self.pause).min(PAUSE_MAX);
+                let pause = self.backoff.pause().min(left);
                 // The first of two: a newer assignment, or the next attempt at the same task.
                 let _news = self.clerk.wait_for(self.asked_by.next(), pause).await;
                 return Ok(left > pause);
             }
         };
         if known < self.asked_by {
-            let until = (Instant::now() + self.pause).min(self.deadline);
-            self.pause = (2 * self.pause).min(PAUSE_MAX);
+            let until = (Instant::now() + self.backoff.pause()).min(self.deadline);
             sleep_until(until).await;
             return Ok(until < self.deadline);
         }

@@ -13,6 +13,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
+use mandoline_core::backoff::Backoff;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -101,7 +102,7 @@ impl ServicePods {
         );
         let client = SliceClient { server, account: args.service_account, list, retry_at: None };
         let (watch, last_notice, slices, tasks) = Default::default();
-        let retries = Retries { began: Instant::now(), pause: Duration::ZERO, last_problem: None };
+        let retries = Retries { began: Instant::now(), backoff: None, last_problem: None };
         Self { service, port: args.port, client, watch, slices, tasks, retries, last_notice }
     }
 
@@ -192,7 +193,8 @@ pub(crate) fn api_server() -> Result<Address, UserError> {
 struct Retries {
     /// The beginning of the last connection.
     began: Instant,
-    pause: Duration,
+    /// `None` before the first retry, which follows at once.
+    backoff: Option<Backoff>,
     last_problem: Option<String>,
 }
 
@@ -204,10 +206,12 @@ impl Retries {
     /// Waits before the next connection.
     async fn wait(&mut self) {
         if self.has_lasted() {
-            self.pause = Duration::ZERO;
+            self.backoff = None;
         }
-        sleep(self.pause).await;
-        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        match &mut self.backoff {
+            Some(backoff) => sleep(backoff.pause()).await,
+            None => self.backoff = Some(Backoff::new(PAUSE_MIN, PAUSE_MAX)),
+        }
         self.began = Instant::now();
     }
 

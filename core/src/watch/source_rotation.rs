@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
+use crate::backoff::Backoff;
 use crate::watch::{BACKOFF_FIRST, BACKOFF_MAX};
 
 /// The turn among sources and peers.
@@ -48,7 +49,7 @@ impl SourceRotation {
     /// Moves on to the next source after a failure. Returns the longest pause before asking it.
     pub(super) fn advance(&mut self, prng: &mut SplitMix64) -> Duration {
         let round = self.failures / self.count as u32;
-        let pause = BACKOFF_FIRST.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
+        let pause = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX).after(round);
         self.current = self.next_source(prng);
         debug_assert!(self.current < self.count, "the next source is in the list");
         self.failures = self.failures.saturating_add(1);

@@ -14,6 +14,7 @@ use mandoline::gateways::Region;
 use mandoline::slicelet::Slicelet;
 use mandoline_access::caller::Caller;
 use mandoline_access::callers::Need;
+use mandoline_core::backoff::Backoff;
 use mandoline_core::internal_jobs::limits_job;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
@@ -183,8 +184,7 @@ const BATCH_MAX: usize = 256;
 const CALL_WITHIN: Duration = Duration::from_millis(200);
 /// After a failed call, questions have no answer for this long, and twice as long after each further one. So requests do not
 /// wait for a proxy that is gone.
-const PAUSE: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// A connection without questions closes.
 const IDLE: Duration = Duration::from_secs(60);
 
@@ -196,7 +196,8 @@ async fn ask(
     tables: Weak<LimitTables>,
 ) {
     let (mut batch, mut client) = (Vec::new(), None);
-    let (mut down_until, mut pause) = (None, PAUSE);
+    let mut down_until = None;
+    let mut backoff = BACKOFF;
     while let Ok(1..) = timeout(IDLE, questions.recv_many(&mut batch, BATCH_MAX)).await {
         if down_until.is_some_and(|until| Instant::now() < until) {
             batch.clear();
@@ -222,7 +223,7 @@ async fn ask(
         };
         match timeout(CALL_WITHIN, call).await.ok().flatten() {
             Some(reply) => {
-                pause = PAUSE;
+                backoff.reset();
                 let (mut answers, mut slots) = (reply.answers.iter(), reply.slots.iter());
                 for question in batch.drain(..) {
                     // If an answer comes late, the request has gone on without it.
@@ -245,8 +246,8 @@ async fn ask(
             }
             None => {
                 batch.clear();
-                (client, down_until) = (None, Some(Instant::now() + pause));
-                pause = (pause * 2).min(PAUSE_MAX);
+                client = None;
+                down_until = Some(Instant::now() + backoff.pause());
             }
         }
     }

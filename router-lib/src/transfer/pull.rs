@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mandoline_core::backoff::Backoff;
 use mandoline_core::name::JobName;
 use mandoline_core::task::{Address, Task};
 use mandoline_core::user_error::chain;
@@ -231,7 +232,8 @@ impl Import {
             Pass::Last => &shared.last,
         };
         let _place = line.acquire().await.expect("the semaphore is never closed");
-        let (mut failures, mut pause) = (0, PAUSE_FIRST);
+        let mut failures = 0;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let (mut inflow, mut resumed) = (self.start_pass(wanted), 0);
         loop {
             let before = inflow.offset;
@@ -243,14 +245,14 @@ impl Import {
             };
             tracing::debug!(hand_off = %self.hand_off, at = inflow.offset, broke, "The pull's connection broke");
             if before < inflow.offset {
-                (failures, pause) = (0, PAUSE_FIRST);
+                failures = 0;
+                backoff.reset();
             }
             failures += 1;
             if failures >= shared.limits.tries {
                 return Err(PullError::Lost { tries: failures, problem: broke });
             }
-            sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            sleep(backoff.pause()).await;
             *problem = broke;
             if is_gone {
                 // The import must end before it starts again.

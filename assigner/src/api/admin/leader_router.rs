@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
+use mandoline_core::backoff::Backoff;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds};
 use mandoline_proto::metadata::{CALLER, FORWARDED, OPERATOR};
@@ -33,8 +34,7 @@ const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const LEADER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The waits between two attempts to find the leader. The first is short: a newly elected leader leads as soon as it
 /// has committed an entry of its own, milliseconds later. The others grow up to a tenth of an election.
-const BACKOFF_MIN: Duration = Duration::from_millis(3);
-const BACKOFF_MAX: Duration = Duration::from_millis(50);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(3), Duration::from_millis(50));
 
 /// How long calls share a connection. It keeps the certificate and the authority from its start, even if it reconnects, and
 /// both may be replaced.
@@ -241,8 +241,7 @@ struct LeaderSearch<'a> {
     deadline: Instant,
     // The reason why the latest candidate was the wrong one.
     missed: Option<String>,
-    // The wait after the next wrong candidate.
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl<'a> LeaderSearch<'a> {
@@ -250,7 +249,7 @@ impl<'a> LeaderSearch<'a> {
         let role = router.consensus.role();
         let was_forwarded = request.metadata().contains_key(FORWARDED);
         let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
-        Self { router, role, was_forwarded, deadline, missed: None, backoff: BACKOFF_MIN }
+        Self { router, role, was_forwarded, deadline, missed: None, backoff: BACKOFF }
     }
 
     /// Finds the leader. Waits while there is none, and after a wrong candidate.
@@ -259,8 +258,7 @@ impl<'a> LeaderSearch<'a> {
             if let Some(why) = self.missed.take() {
                 // Waits for a change of the leader, or for a moment: a new leader may have to learn first that it
                 // leads.
-                let until = self.deadline.min(Instant::now() + self.backoff);
-                self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+                let until = self.deadline.min(Instant::now() + self.backoff.pause());
                 let gone = matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
                 if gone || Instant::now() >= self.deadline {
                     return Err(no_leader(LEADER_SEARCH_TIMEOUT, &why));

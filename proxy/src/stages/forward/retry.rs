@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
 
 use crate::own_responses::proxy_error::ProxyError;
@@ -223,9 +224,8 @@ impl Retries {
     /// Returns the pause before another task is asked: none for the first, and longer ones for the next.
     fn pause_before_next(&mut self) -> Duration {
         self.unreached += 1;
-        let doublings = self.unreached.saturating_sub(2).min(16);
-        let pause = (UNREACHED_PAUSE * (1 << doublings)).min(UNREACHED_PAUSE_MAX);
-        if self.unreached > 1 { pause } else { Duration::ZERO }
+        let backoff = Backoff::new(UNREACHED_PAUSE, UNREACHED_PAUSE_MAX);
+        self.unreached.checked_sub(2).map_or(Duration::ZERO, |pauses| backoff.after(pauses))
     }
 
     fn await_news(&mut self, told: Option<Generation>, tried: &Tried) -> Next {
