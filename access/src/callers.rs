@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use chrono::{Days, NaiveDate, NaiveTime};
 use mandoline_core::internal_jobs::internal_spec;
 use ring::digest::{SHA256, digest};
 
@@ -317,6 +318,8 @@ pub struct LastDay {
     date: [u16; 3],
     /// Its end, in seconds since 1970.
     ends: i64,
+    /// Whether the text was no date, such as `2027-02-31`. Released versions took it for one.
+    is_mistyped: bool,
 }
 
 impl LastDay {
@@ -338,9 +341,15 @@ impl std::str::FromStr for LastDay {
         let wrong = || CallersError::Day(text.to_owned());
         let parts: Vec<u16> = text.trim().split('-').map_while(|part| part.parse().ok()).collect();
         let [year, month, day] = parts[..] else { return Err(wrong()) };
-        let start = format!("{year:04}{month:02}{day:02}000000Z");
-        let begins = certificate::generalized_time(start.as_bytes()).ok_or_else(wrong)?;
-        Ok(Self { date: [year, month, day], ends: begins + 86_400 })
+        let month_begins = NaiveDate::from_ymd_opt(year.into(), month.into(), 1)
+            .filter(|_| year <= 9_999 && (1..=31).contains(&day))
+            .ok_or_else(wrong)?;
+        let ends = month_begins + Days::new(day.into());
+        Ok(Self {
+            date: [year, month, day],
+            ends: ends.and_time(NaiveTime::MIN).and_utc().timestamp(),
+            is_mistyped: text.parse::<NaiveDate>().is_err(),
+        })
     }
 }
 
@@ -490,6 +499,13 @@ impl CallerList {
     pub fn useless_names(&self) -> impl Iterator<Item = (&str, &str)> {
         let useless = self.certificates.iter().filter(|(name, _)| is_useless(name));
         useless.map(|(name, caller)| (name.as_str(), caller.name.as_str()))
+    }
+
+    /// Returns the last days that were not written as a date, each with its caller.
+    pub fn mistyped_days(&self) -> impl Iterator<Item = (LastDay, &str)> {
+        self.tokens.values().filter_map(|(caller, until)| {
+            Some((until.filter(|day| day.is_mistyped)?, caller.name.as_str()))
+        })
     }
 
     /// Returns the callers whose last token ends soon or has ended, and its last day.

@@ -6,6 +6,8 @@ use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use chrono::NaiveDateTime;
+
 /// The readable facts of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
@@ -129,39 +131,18 @@ impl<'a> DerReader<'a> {
     }
 }
 
-/// Parses `YYYYMMDDHHMMSSZ` into seconds since 1970.
-pub(crate) fn generalized_time(text: &[u8]) -> Option<i64> {
-    time((GENERALIZED_TIME, text))
-}
-
 /// Parses `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ` into seconds since 1970.
 fn time((tag, text): (u8, &[u8])) -> Option<i64> {
-    let number = |digits: &[u8]| -> Option<i64> {
-        let plain = digits.iter().all(u8::is_ascii_digit);
-        std::str::from_utf8(digits).ok().filter(|_| plain)?.parse().ok()
-    };
-    let (year, rest) = match tag {
-        UTC_TIME => {
-            let (year, rest) = text.split_at_checked(2)?;
-            let year = number(year)?;
-            (if year < 50 { 2000 + year } else { 1900 + year }, rest)
-        }
-        GENERALIZED_TIME => {
-            let (year, rest) = text.split_at_checked(4)?;
-            (number(year)?, rest)
-        }
+    // RFC 5280 has another first year than `%y`.
+    let century = match (tag, text) {
+        (UTC_TIME, [b'0'..=b'4', ..]) => "20",
+        (UTC_TIME, _) => "19",
+        (GENERALIZED_TIME, _) => "",
         _ => return None,
     };
-    let [rest @ .., b'Z'] = rest else { return None };
-    if rest.len() != 10 {
-        return None;
-    }
-    let parts: Vec<i64> = rest.chunks(2).map(number).collect::<Option<_>>()?;
-    let [month @ 1..=12, day @ 1..=31, hour, minute, second] = parts[..] else { return None };
-    // Days since 1970, in years that begin in March, so that the leap day comes last.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
-    Some((days - 719_469) * 86_400 + hour * 3600 + minute * 60 + second)
+    let text = format!("{century}{}", str::from_utf8(text).ok()?);
+    let time = NaiveDateTime::parse_from_str(&text, "%Y%m%d%H%M%SZ").ok()?;
+    (text.len() == "YYYYMMDDHHMMSSZ".len()).then(|| time.and_utc().timestamp())
 }
 
 fn subject(rest: &[u8]) -> Option<String> {

@@ -11,7 +11,7 @@ use mandoline_access::callers::{CallerList, NamedCaller, TokenDigest};
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
-use mandoline_terminal::access_file::{check_names, read_access_file};
+use mandoline_terminal::access_file::{check_callers, read_access_file};
 use mandoline_terminal::status_output::OutputArgs;
 use mandoline_terminal::text_table::TextTable;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -159,7 +159,7 @@ fn cannot_write(path: &Path, error: &std::io::Error) -> UserError {
 
 fn check(args: &CheckArgs) -> Result<(), UserError> {
     let callers = read_access_file(&args.file)?;
-    check_names(&callers, &args.file)?;
+    check_callers(&callers, &args.file)?;
     let mut table = TextTable::new(&["CALLER", "MAY", "PROVED BY"]);
     for caller in callers.all() {
         let rights: Vec<String> = caller.may.iter().map(ToString::to_string).collect();

@@ -30,7 +30,7 @@ struct CallerSection {
 pub fn follow_access_file(path: &Path) -> Result<AccessFile, UserError> {
     let again = path.to_owned();
     let callers = read_access_file(path)?;
-    if let Err(warning) = check_names(&callers, path) {
+    if let Err(warning) = check_callers(&callers, path) {
         yaml_file::log_warning(&warning);
     }
     Ok(AccessFile::new(callers, move || read_access_file(&again).map_err(|error| error.line())))
@@ -48,8 +48,16 @@ pub fn read_access_file(path: &Path) -> Result<CallerList, UserError> {
     CallerList::new(callers).map_err(|error| UserError::new(format!("{}: {error}", path.display())))
 }
 
-/// Checks that certificates can have the names in an access file. The other callers work all the same.
-pub fn check_names(callers: &CallerList, path: &Path) -> Result<(), UserError> {
+/// Finds likely mistakes in an access file. Released versions accepted them, so a process only warns.
+pub fn check_callers(callers: &CallerList, path: &Path) -> Result<(), UserError> {
+    if let Some((day, caller)) = callers.mistyped_days().next() {
+        let path = path.display();
+        return Err(UserError::new(format!(
+            "{path}: the last day of a token of {caller} is no date"
+        ))
+        .because(format!("it was read as {day}"))
+        .try_this("write a day of the calendar and nothing after it: `DIGEST until 2027-03-01`"));
+    }
     let Some((name, caller)) = callers.useless_names().next() else { return Ok(()) };
     Err(UserError::new(format!(
         "{}: no certificate can prove {name:?} for {caller}",
@@ -90,11 +98,25 @@ mod tests {
     }
 
     #[test]
+    fn a_last_day_that_is_no_date_is_read_but_fails_the_check() {
+        for (day, passes) in [
+            ("2027-03-01", true),
+            ("2028-2-29", true),
+            ("2027-02-31", false),
+            ("2027-03-01-soon", false),
+        ] {
+            let file = format!("callers:\n  a: {{tokens: [DIGEST until {day}], may: [peer]}}\n");
+            let checked = check_callers(&read(&file).unwrap(), Path::new("access.yaml"));
+            assert_eq!(checked.is_ok(), passes, "{day}");
+        }
+    }
+
+    #[test]
     fn a_name_that_no_certificate_can_prove_is_read_but_fails_the_check() {
         let passes = |name: &str| {
             let callers =
                 read(&format!("callers:\n  a: {{certificates: ['{name}'], may: [peer]}}\n"));
-            check_names(&callers.unwrap(), Path::new("access.yaml")).is_ok()
+            check_callers(&callers.unwrap(), Path::new("access.yaml")).is_ok()
         };
         for name in
             ["URI:spiffe://x/ann", "DNS:ann.org", "CN=ann", "ann@x.org", "10.0.0.1", "fd00::1"]
