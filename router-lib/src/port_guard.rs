@@ -122,8 +122,7 @@ impl PortGuard {
         if let Some(Err(why)) = self.check.as_ref().map(|check| check(&chain)) {
             return Some(Err(why));
         }
-        let parsed = certificate::parse(chain.first()?);
-        Some(parsed.map(|parsed| parsed.names).ok_or("its certificate cannot be read"))
+        Some(certificate::proven_names(chain.first()?))
     }
 
     fn refuse(&self, why: String) -> Status {

@@ -61,8 +61,7 @@ impl ClientCertificates {
         if let Err(error) = self.0.verify_client_cert(own, others, now) {
             return Some(Err(explain(&error)));
         }
-        let parsed = certificate::parse(own);
-        Some(parsed.map(|parsed| parsed.names).ok_or("its certificate cannot be read"))
+        Some(certificate::proven_names(own))
     }
 }
 

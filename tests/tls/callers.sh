@@ -47,3 +47,7 @@ openssl ca -config "$work/ca.conf" -revoke caller-revoked.pem
 openssl ca -config "$work/ca.conf" -gencrl -out callers.crl
 openssl req -x509 -new -key caller.key -sha256 -days 36500 -subj /CN=foreign \
   -addext 'basicConstraints=critical,CA:FALSE' -addext 'subjectAltName=URI:spiffe://example.org/ann' -out caller-foreign.pem
+
+# Names of all kinds. Nothing verifies this one, so it signs itself.
+openssl req -x509 -new -key caller.key -days 36500 -subj /CN=several -out caller-several.pem -addext \
+  'subjectAltName=DNS:B.example.org,email:a@example.org,URI:spiffe://example.org/a,IP:10.0.0.1,DNS:*.a.example.org'
