@@ -16,88 +16,70 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use mandoline_core::command::NodeId;
 use mandoline_core::name::JobName;
+use mandoline_core::named_enum;
 use tokio::time::Instant;
 
 pub use crate::alarms::collector::AlarmCollector;
 
-/// Defines the kinds of alarms with their names.
-macro_rules! alarm_kinds {
-    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// The kind of an alarm.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum AlarmKind {
-            $($(#[$doc])* $kind,)*
-        }
-
-        impl AlarmKind {
-            /// All kinds.
-            pub const ALL: &[Self] = &[$(Self::$kind),*];
-
-            /// Returns the name, as metrics and commands show it.
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Self::$kind => $name,)*
-                }
-            }
-        }
-    };
-}
-
-alarm_kinds! {
-    /// The cluster has no leader.
-    NoLeader = "no_leader",
-    /// A member does not answer the leader.
-    MemberUnreachable = "member_unreachable",
-    /// A node of another cluster calls this one.
-    ForeignCluster = "foreign_cluster",
-    /// Members run different versions.
-    VersionsDiffer = "versions_differ",
-    /// A member lacks the operators' token of the others.
-    OperatorTokensDiffer = "operator_tokens_differ",
-    /// The clocks of two members differ.
-    ClocksDiffer = "clocks_differ",
-    /// The certificate of a node expires soon.
-    CertificateExpires = "certificate_expires",
-    /// The disk of a node is nearly full.
-    DiskNearlyFull = "disk_nearly_full",
-    /// The disk of a node is slow.
-    DiskSlow = "disk_slow",
-    /// A member lacks entries of the log, and receives none.
-    MemberBehind = "member_behind",
-    /// A node has nearly used up its file descriptors.
-    DescriptorsNearlyUsed = "descriptors_nearly_used",
-    /// Slices have no task.
-    SlicesUnserved = "slices_unserved",
-    /// Too many tasks are missing at once, so nothing is reassigned.
-    TasksMissing = "tasks_missing",
-    /// Callers avoid a task that sends heartbeats.
-    TasksFailing = "tasks_failing",
-    /// Tasks reach the leader only through another node.
-    TasksRelayed = "tasks_relayed",
-    /// A region is the home of keys, and has no task.
-    HomeWithoutTask = "home_without_task",
-    /// Keys crash tasks.
-    KeysQuarantined = "keys_quarantined",
-    /// A drain would lose the state of tasks.
-    StateLostByDrain = "state_lost_by_drain",
-    /// A slice is on its way for long.
-    MoveStuck = "move_stuck",
-    /// Callers do not read the newest assignment.
-    CallersLag = "callers_lag",
-    /// Callers keep sending keys to tasks that do not own them.
-    CallersMisroute = "callers_misroute",
-    /// Tasks have no secret, so other processes can speak for them.
-    TasksWithoutSecret = "tasks_without_secret",
-    /// The access file of a node cannot be used.
-    AccessFileInvalid = "access_file_invalid",
-    /// Members have different access files.
-    AccessFilesDiffer = "access_files_differ",
-    /// The token of a caller ends soon.
-    TokenExpires = "token_expires",
-    /// Callers show the token that all share, although there are names.
-    SharedTokenUsed = "shared_token_used",
-    /// Proxies cannot use the newest version of a document.
-    DocumentsRejected = "documents_rejected",
+named_enum! {
+    /// The kind of an alarm.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum AlarmKind {
+        /// The cluster has no leader.
+        NoLeader = "no_leader",
+        /// A member does not answer the leader.
+        MemberUnreachable = "member_unreachable",
+        /// A node of another cluster calls this one.
+        ForeignCluster = "foreign_cluster",
+        /// Members run different versions.
+        VersionsDiffer = "versions_differ",
+        /// A member lacks the operators' token of the others.
+        OperatorTokensDiffer = "operator_tokens_differ",
+        /// The clocks of two members differ.
+        ClocksDiffer = "clocks_differ",
+        /// The certificate of a node expires soon.
+        CertificateExpires = "certificate_expires",
+        /// The disk of a node is nearly full.
+        DiskNearlyFull = "disk_nearly_full",
+        /// The disk of a node is slow.
+        DiskSlow = "disk_slow",
+        /// A member lacks entries of the log, and receives none.
+        MemberBehind = "member_behind",
+        /// A node has nearly used up its file descriptors.
+        DescriptorsNearlyUsed = "descriptors_nearly_used",
+        /// Slices have no task.
+        SlicesUnserved = "slices_unserved",
+        /// Too many tasks are missing at once, so nothing is reassigned.
+        TasksMissing = "tasks_missing",
+        /// Callers avoid a task that sends heartbeats.
+        TasksFailing = "tasks_failing",
+        /// Tasks reach the leader only through another node.
+        TasksRelayed = "tasks_relayed",
+        /// A region is the home of keys, and has no task.
+        HomeWithoutTask = "home_without_task",
+        /// Keys crash tasks.
+        KeysQuarantined = "keys_quarantined",
+        /// A drain would lose the state of tasks.
+        StateLostByDrain = "state_lost_by_drain",
+        /// A slice is on its way for long.
+        MoveStuck = "move_stuck",
+        /// Callers do not read the newest assignment.
+        CallersLag = "callers_lag",
+        /// Callers keep sending keys to tasks that do not own them.
+        CallersMisroute = "callers_misroute",
+        /// Tasks have no secret, so other processes can speak for them.
+        TasksWithoutSecret = "tasks_without_secret",
+        /// The access file of a node cannot be used.
+        AccessFileInvalid = "access_file_invalid",
+        /// Members have different access files.
+        AccessFilesDiffer = "access_files_differ",
+        /// The token of a caller ends soon.
+        TokenExpires = "token_expires",
+        /// Callers show the token that all share, although there are names.
+        SharedTokenUsed = "shared_token_used",
+        /// Proxies cannot use the newest version of a document.
+        DocumentsRejected = "documents_rejected",
+    }
 }
 
 impl AlarmKind {
@@ -206,7 +188,7 @@ impl AlarmBoard {
             !before.iter().any(|known| (known.kind, &known.about) == (alarm.kind, &alarm.about))
         };
         for alarm in alarms.iter().filter(is_new) {
-            tracing::warn!(alarm = alarm.kind.name(), advice = alarm.advice, "{}", alarm.what);
+            tracing::warn!(alarm = alarm.kind.as_str(), advice = alarm.advice, "{}", alarm.what);
         }
         self.0.store(Arc::new(alarms));
     }
@@ -241,7 +223,7 @@ mod tests {
     #[test]
     fn each_kind_has_a_name_of_its_own() {
         let names: std::collections::BTreeSet<_> =
-            AlarmKind::ALL.iter().map(|kind| kind.name()).collect();
+            AlarmKind::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(names.len(), AlarmKind::ALL.len());
         for name in names {
             let anchor = format!("`{name}`");

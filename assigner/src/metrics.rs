@@ -130,7 +130,7 @@ impl AssignerMetrics {
         }
         let count = |kind| {
             let alarms = alarms.iter().filter(|alarm| alarm.kind == kind).count();
-            (labels!("alarm" => kind.name()), alarms)
+            (labels!("alarm" => kind.as_str()), alarms)
         };
         record(&page, &ALARMS, &AlarmKind::ALL.iter().copied().map(count).collect::<Vec<_>>());
         page.text()

@@ -22,13 +22,23 @@ use crate::task::{SessionId, TaskInfo};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-display!(ClusterId(number) => "{number:032x}");
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(number) = self;
+        write!(f, "{number:032x}")
+    }
+}
 
 /// The identity of a node. It is minted by the log and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-display!(NodeId(number) => "n{number}");
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(number) = self;
+        write!(f, "n{number}")
+    }
+}
 
 named_enum! {
     /// Why a session ended.
@@ -58,7 +68,12 @@ impl From<Command> for LogEntry {
     }
 }
 
-display!(LogEntry { command, .. } => "{command}");
+impl fmt::Display for LogEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { command, .. } = self;
+        write!(f, "{command}")
+    }
+}
 
 /// A decision of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! The order of assignments. Each change has a greater generation than the one before, even after a backup is restored.
 
+use std::fmt;
 use std::str::FromStr;
 
 /// The version of an assignment. Only `ClusterState::apply` mints generations.
@@ -35,7 +36,12 @@ impl Generation {
     }
 }
 
-display!(Generation { incarnation, number } => "{incarnation}.{number}");
+impl fmt::Display for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { incarnation, number } = self;
+        write!(f, "{incarnation}.{number}")
+    }
+}
 
 /// The error for an invalid generation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

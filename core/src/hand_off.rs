@@ -20,7 +20,12 @@ pub struct HandOffId {
     pub first: SliceKey,
 }
 
-display!(HandOffId { began, first } => "{began}/{first}");
+impl fmt::Display for HandOffId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { began, first } = self;
+        write!(f, "{began}/{first}")
+    }
+}
 
 /// The error for an invalid hand-off id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,6 +3,7 @@
 //! The hash has a written specification and an implementation in nearly every language
 //! (<https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>), so all callers agree on it.
 
+use std::fmt;
 use std::str::FromStr;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -44,7 +45,12 @@ impl SliceKey {
 }
 
 // Prints sixteen hex digits, so that the text sorts like the values.
-display!(SliceKey(place) => "{place:016x}");
+impl fmt::Display for SliceKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(place) = self;
+        write!(f, "{place:016x}")
+    }
+}
 
 /// The longest reported part of a key, in bytes. It is enough to recognize the key, and keeps a report of 256 keys
 /// small.

@@ -14,6 +14,7 @@
 //! region, and the client gets an error.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +90,12 @@ impl FromStr for Gateway {
     }
 }
 
-display!(Gateway { region, address } => "{region}={address}");
+impl fmt::Display for Gateway {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { region, address } = self;
+        write!(f, "{region}={address}")
+    }
+}
 
 /// The regions known to a caller: its own, and those with gateways.
 #[derive(Clone, Debug)]

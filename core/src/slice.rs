@@ -1,6 +1,7 @@
 //! A range of slice keys that includes both ends. So it needs no sentinel for the end of the key space, and is never
 //! empty.
 
+use std::fmt;
 use std::str::FromStr;
 
 use crate::key_hash::SliceKey;
@@ -72,7 +73,12 @@ impl Slice {
     }
 }
 
-display!(Slice { first, last } => "{first}..{last}");
+impl fmt::Display for Slice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { first, last } = self;
+        write!(f, "{first}..{last}")
+    }
+}
 
 /// The error for an invalid slice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -46,7 +46,12 @@ impl Ratio {
 }
 
 // Prints the ratio in percent.
-display!(Ratio(millionths) => "{}%", f64::from(*millionths) / 10_000.0);
+impl fmt::Display for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(millionths) = self;
+        write!(f, "{}%", f64::from(*millionths) / 10_000.0)
+    }
+}
 
 /// How many tasks may serve one slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

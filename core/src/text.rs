@@ -39,33 +39,32 @@ macro_rules! text_type {
     };
 }
 
-/// Prints a type as `write!` does, by its fields.
-macro_rules! display {
-    ($type:ident $fields:tt => $($text:tt)+) => {
-        impl std::fmt::Display for $type {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                let Self $fields = self;
-                write!(f, $($text)+)
-            }
-        }
-    };
-}
-
-/// Defines an enum with a name for each variant, which `Display` prints.
+/// Defines an enum with a name for each variant, which `Display` prints, and the list of all variants.
+#[macro_export]
 macro_rules! named_enum {
-    ($(#[$about:meta])* pub enum $type:ident {
+    ($(#[$about:meta])* $vis:vis enum $type:ident {
         $($(#[$variant_about:meta])* $variant:ident = $name:literal,)+
     }) => {
         $(#[$about])*
-        pub enum $type {
+        $vis enum $type {
             $($(#[$variant_about])* $variant,)+
+        }
+
+        impl $type {
+            /// All variants, in order.
+            $vis const ALL: [Self; [$($name),+].len()] = [$(Self::$variant),+];
+
+            /// Returns the name.
+            $vis const fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)+
+                }
+            }
         }
 
         impl std::fmt::Display for $type {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.pad(match self {
-                    $(Self::$variant => $name,)+
-                })
+                f.pad(self.as_str())
             }
         }
     };

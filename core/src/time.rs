@@ -1,5 +1,6 @@
 //! Time as an argument. It comes from any monotonic clock of the caller, or from a simulator.
 
+use std::fmt;
 use std::ops::{Add, AddAssign};
 use std::time::Duration;
 
@@ -49,7 +50,12 @@ impl AddAssign<Duration> for Time {
     }
 }
 
-display!(Time(nanos) => "{}.{:03}s", nanos / 1_000_000_000, nanos / 1_000_000 % 1_000);
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(nanos) = self;
+        write!(f, "{}.{:03}s", nanos / 1_000_000_000, nanos / 1_000_000 % 1_000)
+    }
+}
 
 /// Draws a duration between half of `length` and all of it, so that callers that failed together do not return
 /// together.

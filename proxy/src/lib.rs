@@ -7,8 +7,6 @@
 //! listen -> identify -> admit -> shield -> authenticate -> cache -> key -> pause -> route -> overload -> forward -> observe
 //! ```
 
-#[macro_use]
-mod text;
 mod lock;
 mod preferences;
 pub mod file_stamp;

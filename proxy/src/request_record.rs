@@ -10,6 +10,7 @@ use http::{Method, Uri, Version};
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
+use mandoline_core::named_enum;
 use mandoline_core::task::{Address, SessionId};
 
 named_enum! {

@@ -134,11 +134,11 @@ fn self_test(args: &ClusterArgs) -> Result<ExitCode, UserError> {
         let seed = found.as_ref().map(|violation| violation.seed);
         let check = found.as_ref().map(|violation| violation.violation.check);
         if args.json {
-            sim::print_json(&FlawJson { flaw: flaw.name(), check, seed })?;
+            sim::print_json(&FlawJson { flaw: flaw.as_str(), check, seed })?;
         } else {
             let by = check.unwrap_or("no check");
             let seed = seed.map_or_else(String::new, |seed| format!(" at seed {seed}"));
-            sim::print(&format!("{}: noticed by {by}{seed}\n", flaw.name()))?;
+            sim::print(&format!("{}: noticed by {by}{seed}\n", flaw.as_str()))?;
         }
     }
     Ok(if missed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
@@ -211,7 +211,7 @@ impl From<&SweepReport> for SweepJson {
             seeds: swept.seeds,
             violations: swept.failed_seeds.iter().map(violation).collect(),
             simulated_hours: swept.simulated.as_secs_f64() / 3_600.0,
-            faults: kinds.map(|(kind, count)| (kind.name(), count)).collect(),
+            faults: kinds.map(|(kind, count)| (kind.as_str(), count)).collect(),
             counts: swept.tally.counts().collect(),
         }
     }
@@ -226,7 +226,7 @@ fn as_text(args: &ClusterArgs, swept: &SweepReport) -> String {
         swept.failed_seeds.len()
     );
     let kinds =
-        FaultKind::ALL.iter().zip(swept.tally.faults).map(|(kind, count)| (kind.name(), count));
+        FaultKind::ALL.iter().zip(swept.tally.faults).map(|(kind, count)| (kind.as_str(), count));
     for (name, count) in kinds.chain(swept.tally.counts()).filter(|(_, count)| *count > 0) {
         writeln!(text, "  {count:>12} {}", name.replace('_', " ")).expect("a string takes it");
     }

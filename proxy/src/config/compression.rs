@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use mandoline_core::named_enum;
 use mandoline_input::read_from_text;
 use mandoline_input::schema::TextForm;
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use mandoline_core::named_enum;
 use mandoline_lua::budget::CallLimits;
 use mandoline_lua::error::ScriptError;
 use mandoline_lua::sandbox::Sandbox;

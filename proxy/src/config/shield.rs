@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::named_enum;
 use mandoline_input::schema::TextForm;
 use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::Challenge;

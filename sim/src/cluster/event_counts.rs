@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use mandoline_core::assignment::{Assignment, SliceAssignment};
 use mandoline_core::hand_off::{HandOffId, Transit};
+use mandoline_core::named_enum;
 use mandoline_core::slice::Slice;
 
 use crate::cluster::fault_scenario::FaultKind;
 
-named! {
+named_enum! {
     /// A counted event that is no fault.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum CountedEvent {
         /// Events of the queue.
         Events = "events",
@@ -92,7 +94,7 @@ impl EventCounts {
 
     /// Returns all counts except faults, by name.
     pub fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        CountedEvent::ALL.iter().map(|count| (count.name(), self.of(*count)))
+        CountedEvent::ALL.iter().map(|count| (count.as_str(), self.of(*count)))
     }
 }
 

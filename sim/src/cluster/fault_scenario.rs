@@ -1,15 +1,16 @@
 //! Fault scenarios: the faults that a cluster must survive, and how often each kind comes.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use mandoline_core::name::JobName;
+use mandoline_core::named_enum;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
-named! {
+named_enum! {
     /// The faults that a cluster must survive.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FaultScenario {
         /// No faults: only an ordinary network, draining tasks and shifting load.
         Calm = "calm",
@@ -37,23 +38,18 @@ named! {
 )]
 pub struct FaultScenarioError(String);
 
-impl fmt::Display for FaultScenario {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
-}
-
 impl FromStr for FaultScenario {
     type Err = FaultScenarioError;
 
     fn from_str(text: &str) -> Result<Self, FaultScenarioError> {
-        let named = Self::ALL.into_iter().find(|scenario| scenario.name() == text);
+        let named = Self::ALL.into_iter().find(|scenario| scenario.as_str() == text);
         named.ok_or_else(|| FaultScenarioError(text.chars().take(40).collect()))
     }
 }
 
-named! {
+named_enum! {
     /// A kind of fault, or another event that disturbs a cluster.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FaultKind {
         /// The process of a task dies, and another one starts later under its name.
         TaskCrash = "task_crashes",

@@ -86,7 +86,7 @@ impl FaultSchedule {
                                 << self.setup.assigners
                     }
                 };
-                ground.record_at(0, None, || format!("{} cuts {some:b}", kind.name()));
+                ground.record_at(0, None, || format!("{} cuts {some:b}", kind.as_str()));
                 ground.network.cut(some, all & !some);
                 if kind == FaultKind::Partition {
                     ground.network.cut(all & !some, some);

@@ -3,14 +3,17 @@
 //! A flaw changes messages, commands, state or margins in the simulator, never the code of `core`. `mandoline sim
 //! cluster --self-test` runs each flaw until one of its checks catches it.
 
+use mandoline_core::named_enum;
+
 use crate::check::{
     coverage, fencing, generations, imported_state, kept_tasks, retained_state, service,
     single_owner, slices_served,
 };
 use crate::cluster::fault_scenario::FaultScenario;
 
-named! {
+named_enum! {
     /// A way to break the protocol.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Flaw {
         /// Leases have no margin for clock drift.
         NoMargin = "no margin for clock drift",

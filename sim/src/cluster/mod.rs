@@ -21,25 +21,6 @@
 //! [`LeaseHolder`]: mandoline_core::lease::LeaseHolder
 //! [`Watcher`]: mandoline_core::watch::Watcher
 
-/// Defines an enum whose cases have names, with the list of all cases in order.
-macro_rules! named {
-    ($(#[$about:meta])* pub enum $of:ident { $($(#[$doc:meta])* $case:ident = $name:literal,)* }) => {
-        $(#[$about])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum $of { $($(#[$doc])* $case,)* }
-
-        impl $of {
-            /// All cases, in order.
-            pub const ALL: [Self; [$($name),*].len()] = [$(Self::$case),*];
-
-            /// Returns its name.
-            pub const fn name(self) -> &'static str {
-                match self { $(Self::$case => $name,)* }
-            }
-        }
-    };
-}
-
 mod clock;
 mod network;
 mod replicated_log;

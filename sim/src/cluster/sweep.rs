@@ -172,7 +172,7 @@ mod tests {
             Flaw::SplitWhileReleasing,
             Flaw::NoAdvance,
         ] {
-            assert!(hunt(flaw, 5, &AtomicBool::new(false)).is_some(), "{}", flaw.name());
+            assert!(hunt(flaw, 5, &AtomicBool::new(false)).is_some(), "{}", flaw.as_str());
         }
     }
 }

@@ -104,7 +104,7 @@ fn alarm(alarm: &Alarm) -> pb::Alarm {
         }
     };
     pb::Alarm {
-        name: alarm.kind.name().to_owned(),
+        name: alarm.kind.as_str().to_owned(),
         what: alarm.what.clone(),
         advice: alarm.advice.clone(),
         lasts_ms: millis(alarm.since.elapsed()),
