@@ -3,7 +3,7 @@
 //! The input is read as a page, a header and an answer. Then it becomes a text within a valid page
 //! and a valid answer, such as a model's name, where it must not change the numbers.
 
-use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
 use mandoline_proxy::llm::server_load::{from_header, from_page};
 use mandoline_proxy::llm::usage::UsageReader;

@@ -13,4 +13,4 @@ mod own_share;
 mod queues;
 mod among_others;
 mod alone;
-pub mod router;
+pub mod server_choice;

@@ -11,11 +11,11 @@ use mandoline::clerk::{Clerk, State};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::{SessionId, Task};
-use mandoline_llm::router::key_order;
+use mandoline_llm::server_choice::key_order;
 use mandoline_proto::external::envoy_ext_proc::ProcessingRequest;
 use mandoline_proto::external::envoy_ext_proc::processing_request::Request;
 use mandoline_proxy::llm::job::LlmJob;
-use mandoline_proxy::llm::request::LlmRequest;
+use mandoline_proxy::llm::request::{LlmOutcome, LlmRequest};
 use tracing::warn;
 
 use crate::exchange::LastPart;
@@ -74,7 +74,7 @@ impl Endpoints {
         let mut request =
             LlmRequest::new(Arc::clone(&self.job), &held.head, key, held.body_bytes());
         // Until a good response arrives.
-        request.has_failed = true;
+        request.record_outcome(LlmOutcome::Failed);
         let choice = request.choose(self.is_alone, |task| usable(task).is_some());
         let choice = choice.ok_or_else(|| why_no_endpoint(&assignment))?;
         if self.max_queue_tokens.is_some_and(|most| choice.load > most) {
@@ -108,7 +108,10 @@ impl Endpoints {
                     request.send(server);
                 }
                 let status = messages::status(head);
-                request.has_failed = status.is_server_error();
+                request.record_outcome(match status.is_server_error() {
+                    true => LlmOutcome::Failed,
+                    false => LlmOutcome::Served,
+                });
                 if !request.record_head(status, &messages::headers(head)) {
                     self.counters.bad_load_reports.fetch_add(1, Relaxed);
                 }

@@ -14,7 +14,7 @@ use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::{Band, BandOf, Consistency, JobSpec, Ratio, Spill};
 use mandoline_core::task::SessionId;
-use mandoline_llm::router::{Affinity, LlmRouter, Prompt};
+use mandoline_llm::server_choice::{Affinity, LlmRouter, Prompt};
 use mandoline_sim::virtual_job::{Reporters, VirtualJob};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;

@@ -10,7 +10,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
 use mandoline_distributor::clock::TokioClock;
-use mandoline_llm::router::LlmRouter;
+use mandoline_llm::server_choice::LlmRouter;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 

@@ -1,5 +1,6 @@
 //! One request to a model, from its key to the end of its answer.
 
+use std::mem;
 use std::sync::Arc;
 
 use http::header::{self, HeaderMap};
@@ -9,7 +10,10 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::key_without_session;
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
-use mandoline_llm::router::{Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage};
+use mandoline_llm::server_choice::{
+    Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage,
+};
+use tracing::debug;
 
 use crate::llm::first_token::{AnswerStart, FirstToken};
 use crate::llm::job::LlmJob;
@@ -17,22 +21,52 @@ use crate::llm::server_load;
 use crate::llm::usage::UsageReader;
 
 /// A request to a model. When it is dropped, its tokens become load of its slice.
+///
+/// For each attempt, call [`choose`](Self::choose) and [`send`](Self::send). Then record what happens,
+/// in the order in which it happens.
 #[derive(Debug)]
 pub struct LlmRequest {
     job: Arc<LlmJob>,
     /// The prompt by the length that the client has declared.
     prompt: Prompt,
-    /// Until then the prompt counts as empty, or a client could add load by declaring a length and sending nothing.
-    has_body_arrived: bool,
-    /// The server of the current attempt.
-    server: Option<SessionId>,
-    call: Option<LlmCall>,
+    body: BodyStage,
+    attempt: AttemptStage,
     answer: UsageReader,
     first_token: FirstToken,
     /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what does not exist.
     is_work: bool,
-    /// Whether the request counts as failed in the load report.
-    pub has_failed: bool,
+    outcome: LlmOutcome,
+}
+
+/// How much of the body the client has sent.
+#[derive(Clone, Copy, Debug)]
+enum BodyStage {
+    /// The prompt counts as empty, or a client could add load by declaring a length and sending nothing.
+    Arriving,
+    /// The prompt counts in full.
+    Whole,
+}
+
+/// The current attempt. `send` begins a new one from any stage.
+#[derive(Debug)]
+enum AttemptStage {
+    /// The request has no server yet.
+    Unsent,
+    /// The server waits for the rest of the body, so the router does not count the request. The end
+    /// of the body or an error leads to `Counted`.
+    Uploading(SessionId),
+    /// The router counts the request at its server: in the queue until the first token or an error,
+    /// and in flight until the attempt ends.
+    Counted(LlmCall),
+}
+
+/// How a request counts in the load report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LlmOutcome {
+    /// It counts as load.
+    Served,
+    /// It counts as load, and as a failure of its slice.
+    Failed,
 }
 
 impl LlmRequest {
@@ -43,41 +77,56 @@ impl LlmRequest {
         Self {
             job,
             prompt: Prompt { key, tokens, affinity },
-            has_body_arrived: false,
-            server: None,
-            call: None,
+            body: BodyStage::Arriving,
+            attempt: AttemptStage::Unsent,
             answer: UsageReader::default(),
             first_token: FirstToken::default(),
             is_work: head.method == Method::POST && affinity != Affinity::Storage,
-            has_failed: false,
+            outcome: LlmOutcome::Served,
         }
     }
 
-    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_llm::router::LlmRouter::choose).
+    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_llm::server_choice::LlmRouter::choose).
     pub fn choose(
         &self,
         is_alone: Option<bool>,
         may_use: impl Fn(&Task) -> bool,
     ) -> Option<ServerChoice> {
         let assignment = self.job.clerk.assignment()?;
-        self.job.router().choose(self.job.now(), &assignment, self.prompt, is_alone, may_use)
+        let choice = self.job.router().choose(
+            self.job.now(),
+            &assignment,
+            self.prompt,
+            is_alone,
+            may_use,
+        )?;
+        let Prompt { key, tokens, affinity } = self.prompt;
+        debug!(
+            job = %assignment.job,
+            %key,
+            tokens,
+            ?affinity,
+            task = %choice.task.info.name,
+            queued_tokens = choice.load,
+            is_spilled = choice.is_spilled,
+            "Model server chosen"
+        );
+        Some(choice)
     }
 
     /// Records that the request goes to this server, in place of the one before.
     pub fn send(&mut self, server: SessionId) {
-        if let Some(before) = self.call.take() {
-            self.job.router().end(before);
-        }
-        self.server = Some(server);
-        if self.has_body_arrived {
-            self.begin_call();
+        self.end_attempt();
+        self.attempt = AttemptStage::Uploading(server);
+        if let BodyStage::Whole = self.body {
+            self.count_attempt();
         }
     }
 
     /// Records that the whole body has arrived. From then on the request is in its server's queue.
     pub fn record_body_end(&mut self) {
-        self.has_body_arrived = true;
-        self.begin_call();
+        self.body = BodyStage::Whole;
+        self.count_attempt();
     }
 
     /// Records that the server was not reached, or broke off before it answered.
@@ -98,9 +147,11 @@ impl LlmRequest {
             400.. if self.is_work => self.record_error(LlmRouter::rejected),
             _ => {}
         }
-        let (Some(report), Some(server)) = (headers.get("endpoint-load-metrics"), self.server)
-        else {
-            return true;
+        let Some(report) = headers.get("endpoint-load-metrics") else { return true };
+        let server = match &self.attempt {
+            AttemptStage::Unsent => return true,
+            AttemptStage::Uploading(server) => *server,
+            AttemptStage::Counted(call) => call.server(),
         };
         let load = server_load::from_header(report.to_str().unwrap_or_default());
         load.map(|load| self.job.router().report(self.job.now(), server, load)).is_ok()
@@ -108,7 +159,9 @@ impl LlmRequest {
 
     /// Records a piece of the answer's body. With the first token, the request has left the server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
-        if let Some(call) = self.call.as_mut().filter(|call| call.is_queued()) {
+        if let AttemptStage::Counted(call) = &mut self.attempt
+            && call.is_queued()
+        {
             match self.first_token.read(piece) {
                 Some(AnswerStart::Token) => self.job.router().answered(call),
                 Some(AnswerStart::Error) => self.record_error(LlmRouter::refused),
@@ -118,46 +171,60 @@ impl LlmRequest {
         self.answer.read(piece);
     }
 
+    /// Records how the request has ended, as far as is known. The last record counts.
+    pub const fn record_outcome(&mut self, outcome: LlmOutcome) {
+        self.outcome = outcome;
+    }
+
     /// Returns the tokens of the request, if the answer has named them so far.
     pub fn usage(&self) -> Option<TokenUsage> {
         self.answer.usage()
     }
 
     fn record_error(&mut self, record: fn(&mut LlmRouter, Time, &mut LlmCall)) {
-        self.begin_call();
-        if let Some(call) = &mut self.call {
+        self.count_attempt();
+        if let AttemptStage::Counted(call) = &mut self.attempt {
             record(&mut self.job.router(), self.job.now(), call);
         }
     }
 
     /// Tells the router of the current attempt, unless the router knows it.
-    fn begin_call(&mut self) {
-        if let (None, Some(server)) = (&self.call, self.server)
+    fn count_attempt(&mut self) {
+        if let AttemptStage::Uploading(server) = self.attempt
             && let Some(assignment) = self.job.clerk.assignment()
         {
-            self.call = Some(self.job.router().begin(&assignment, self.arrived_prompt(), server));
+            let call = self.job.router().begin(&assignment, self.arrived_prompt(), server);
+            self.attempt = AttemptStage::Counted(call);
+        }
+    }
+
+    fn end_attempt(&mut self) {
+        if let AttemptStage::Counted(call) = mem::replace(&mut self.attempt, AttemptStage::Unsent) {
+            self.job.router().end(call);
         }
     }
 
     const fn arrived_prompt(&self) -> Prompt {
-        if self.has_body_arrived { self.prompt } else { Prompt { tokens: 0, ..self.prompt } }
+        match self.body {
+            BodyStage::Arriving => Prompt { tokens: 0, ..self.prompt },
+            BodyStage::Whole => self.prompt,
+        }
     }
 }
 
 impl Drop for LlmRequest {
     fn drop(&mut self) {
-        let (usage, Prompt { key, tokens, affinity }) = (self.usage(), self.arrived_prompt());
-        if let Some(call) = self.call.take() {
-            self.job.router().end(call);
-        }
+        self.end_attempt();
+        let Prompt { key, tokens, affinity } = self.arrived_prompt();
         // It has taken the shortest queue, so a move of its slice would change nothing.
         let may_spill = || self.job.clerk.assignment().is_some_and(|it| it.spill.is_some());
         if affinity == Affinity::None && may_spill() {
             return;
         }
-        let cost = usage.unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();
+        let cost =
+            self.usage().unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();
         self.job.clerk.offer_at(key, cost).expect("the tokens have a bound");
-        if self.has_failed {
+        if self.outcome == LlmOutcome::Failed {
             self.job.clerk.failed_at(key, cost).expect("the tokens have a bound");
         }
     }

@@ -4,7 +4,7 @@
 //! the tools and the instructions of a request after them. So the whole answer is searched. The last `usage` with numbers
 //! counts, since a model's call of a tool may have one too.
 
-use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_choice::TokenUsage;
 use memchr::memmem;
 use serde::Deserialize;
 

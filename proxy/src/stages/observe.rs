@@ -21,7 +21,7 @@ use crate::config::shield::ShieldDecision;
 use crate::hold::in_flight::{InFlightId, RequestFacts};
 use crate::identity::client::{ClientInfo, Host};
 use crate::identity::header_rewrite::RequestValues;
-use crate::llm::request::LlmRequest;
+use crate::llm::request::{LlmOutcome, LlmRequest};
 use crate::metrics::counters::{CounterId, Counters};
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;
@@ -357,9 +357,10 @@ impl Drop for Exchange {
             job.owners.count_offered(key);
         }
         if let Some(llm) = &mut self.llm {
-            llm.has_failed = record.outcome == RequestOutcome::Failed;
-            if record.outcome == RequestOutcome::Answered {
-                count_tokens(&self.worker.counters, llm);
+            match record.outcome {
+                RequestOutcome::Failed => llm.record_outcome(LlmOutcome::Failed),
+                RequestOutcome::Answered => count_tokens(&self.worker.counters, llm),
+                RequestOutcome::Refused | RequestOutcome::Abandoned => {}
             }
         } else if let (Some(key), Some(job), RequestOutcome::Failed) =
             (record.key, &self.job, record.outcome)

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_choice::TokenUsage;
 use rand::Rng;
 use rand_xoshiro::SplitMix64;
 

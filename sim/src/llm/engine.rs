@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::time::Time;
-use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
 
 use crate::llm::prefix_cache::PrefixCache;

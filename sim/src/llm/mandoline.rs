@@ -8,7 +8,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
-use mandoline_llm::router::{Affinity, LlmCall, LlmRouter, Prompt, TokenUsage};
+use mandoline_llm::server_choice::{Affinity, LlmCall, LlmRouter, Prompt, TokenUsage};
 use mandoline_llm::server_state::ServerLoad;
 
 use crate::fleet::FleetMember;

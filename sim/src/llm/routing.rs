@@ -1,7 +1,7 @@
 //! The interface of a routing policy, and the two policies that ignore load.
 
 use mandoline_core::time::Time;
-use mandoline_llm::router::TokenUsage;
+use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
 
 use crate::fleet::FleetMember;

@@ -75,6 +75,11 @@ pub struct LlmCall {
 }
 
 impl LlmCall {
+    /// Returns the server that has the request.
+    pub const fn server(&self) -> SessionId {
+        self.server
+    }
+
     /// Returns true until the server has answered or failed.
     pub const fn is_queued(&self) -> bool {
         self.queued_tokens > 0
