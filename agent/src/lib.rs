@@ -28,6 +28,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::TryFutureExt as _;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
@@ -48,7 +49,7 @@ use crate::gate::Gate;
 use crate::gate::options::{GateArgs, address_of, check_server_address, free_address};
 use crate::kubernetes::KubernetesArgs;
 use crate::last_answers::wait_for_answers;
-use crate::managed_servers::register_all;
+use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::server_list::{ServerArgs, ServerSource, ServerUrl, default_name};
 
 pub use crate::child::{TIED_COMMAND, TiedArgs};
@@ -240,14 +241,19 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         serving: Mutex::default(),
     };
     let then_stop = args.then_stop.map(find_process).transpose()?;
-    let servers = ServerSource::open(args.servers, args.kubernetes, args.name, &setup.health)?;
-    let every = match servers.0 {
+    let (servers, entries) =
+        ServerSource::open(args.servers, args.kubernetes, args.name, &setup.health)?;
+    let every = match servers {
         // It waits for changes itself.
         ServerSource::EndpointSlices(_) => MIN_INTERVAL,
         _ => args.list_every.0.max(MIN_INTERVAL),
     };
     if args.command.is_empty() {
-        register_all(setup, servers, every, shutdown_signal::on_signal()?).await?;
+        let stop = shutdown_signal::on_signal()?;
+        if register_all(setup, servers, entries, every, stop).await? == TasksAtEnd::Registered {
+            info!("Agent stopped; the next agent takes the tasks over");
+            std::process::exit(0);
+        }
         if then_stop.is_some() || is_waiting {
             last_requests.await;
         }
@@ -270,10 +276,10 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         descriptors::raise();
         gate.run(listener, server_ended.clone()).await
     };
-    let registered = register_all(setup, servers, every, stop.clone());
-    let (ends, within) = ((&stop, &server_ended), args.stop_within.0);
+    let registered = register_all(setup, servers, entries, every, stop.clone()).map_ok(drop);
+    let within = args.stop_within.0;
     tokio::select! {
-        ran = run_with_child(registered, last_requests, ends, child, told, within) => ran,
+        ran = run_with_child(registered, last_requests, &stop, &server_ended, child, told, within) => ran,
         failure = gate => Err(failure),
     }
 }
@@ -284,7 +290,8 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
 async fn run_with_child(
     registered: impl Future<Output = Result<(), UserError>>,
     last_requests: impl Future<Output = ()>,
-    (stop, server_ended): (&CancellationToken, &CancellationToken),
+    stop: &CancellationToken,
+    server_ended: &CancellationToken,
     mut child: Child,
     mut told: mpsc::Receiver<AgentSignal>,
     within: Duration,

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::context::AgentContext;
 use crate::problems::is_new;
@@ -27,13 +27,14 @@ use crate::server_list::ServerSource;
 /// Begins with `entries`, and reads the list again at the interval `every`.
 pub(crate) async fn register_all(
     setup: AgentContext,
-    (mut list, entries): (ServerSource, Vec<ServerEntry>),
+    mut list: ServerSource,
+    entries: Vec<ServerEntry>,
     every: Duration,
     stop: CancellationToken,
-) -> Result<(), UserError> {
+) -> Result<TasksAtEnd, UserError> {
     setup.check(&entries)?;
     tokio::select! {
-        () = stop.cancelled() => return Ok(()),
+        () = stop.cancelled() => return Ok(TasksAtEnd::Drained),
         open = wait_for_job(&setup) => open?,
     }
     let (failures, mut failed) = mpsc::channel(1);
@@ -60,13 +61,19 @@ pub(crate) async fn register_all(
         }
     };
     if failure.is_none() && matches!(list, ServerSource::EndpointSlices(_)) {
-        // The pods run on. If the sessions break off, the next agent gets each task with its slices. A drain would move
-        // them.
-        info!("Agent stopped; the next agent takes the tasks over");
-        std::process::exit(0);
+        return Ok(TasksAtEnd::Registered);
     }
     managed.drain_all().await;
-    failure.map_or(Ok(()), Err)
+    failure.map_or(Ok(TasksAtEnd::Drained), Err)
+}
+
+/// What has become of the tasks when the agent stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TasksAtEnd {
+    Drained,
+    /// Their pods run on. If the sessions break off, the next agent gets each task with its slices,
+    /// which a drain would move. So the process has to exit without dropping the tasks.
+    Registered,
 }
 
 /// Waits until the job exists, and logs the reason once. Fails if the job needs a gate.
