@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::Extensions;
 use tokio::time::Instant;
 use tonic::{Request, Status};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::callers::{NamedCaller, Need};
 
@@ -215,6 +215,7 @@ impl CallCounts {
 
     /// Counts a refused call, and logs it now and then.
     pub fn refuse(&self, caller: &str, why: &str) {
+        debug!(caller, why, "Call refused");
         let refused = self.refused.fetch_add(1, Ordering::Relaxed) + 1;
         self.add(caller, why);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);

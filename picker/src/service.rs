@@ -13,6 +13,7 @@ use tokio::task::block_in_place;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
+use tracing::debug;
 
 use crate::endpoints::{Endpoints, RoutedRequest};
 use crate::exchange::{Exchange, LastPart, Step};
@@ -94,6 +95,7 @@ impl GatewayStream {
     }
 
     fn refuse(&self, head: &Parts, refusal: Refusal) -> Vec<ProcessingResponse> {
+        debug!(?refusal, "Request refused");
         self.picker.endpoints.counters.count_refusal(refusal);
         vec![refusal.response(head)]
     }

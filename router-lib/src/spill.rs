@@ -18,6 +18,7 @@ use mandoline_core::spill::{SpillChoice, SpillRouter, SpillTask};
 use mandoline_core::task::{SessionId, Task, TaskPhase};
 use mandoline_core::text::parse_digits;
 use mandoline_distributor::clock::TokioClock;
+use tracing::debug;
 
 use crate::counters::{ONE_UNIT, lane, lanes};
 use crate::snapshot::{NoTask, SendReceipt, Snapshot};
@@ -147,6 +148,9 @@ impl CallerSpill {
             choice = SpillChoice { seat: snapshot.find(key, turn)?, spilled: false, ..choice };
         }
         let session = snapshot.tasks[choice.seat as usize].session;
+        if choice.spilled {
+            debug!(job = %snapshot.assignment().job, %key, %session, "Request spills, because its owner is above the cap");
+        }
         let sent = SendReceipt { session, ticket: choice.sent_mark, lane: spill.lane };
         Ok(SpillRoute { found: choice.seat, sent, is_spilled: choice.spilled })
     }

@@ -16,7 +16,7 @@ use mandoline_shield::spelling::plain_path;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::gate::key_table::NamedKey;
 use crate::gate::registration::{CurrentRegistration, LAST_RELEASE, Registration};
@@ -153,6 +153,7 @@ impl AdmissionRules {
             if let Some(key_use) = keys.enter(&key).filter(|_| admission.guard.still_owned()) {
                 return Ok(Admission { _key_use: Some(key_use), ..admission });
             }
+            debug!(key = %place, "Request waits until the server has unloaded its key");
             drop(admission);
             timeout_at(deadline, changed).await.map_err(|_| GateError::Unloading)?;
         }

@@ -75,7 +75,11 @@ impl GatePort {
     ) -> Result<Answer, GateError> {
         let (in_progress, caller) = (slot.begin_request(), slot.peer());
         let (head, body) = request.into_parts();
-        let admission = self.rules.admit(&head, caller).await?;
+        let admission = self
+            .rules
+            .admit(&head, caller)
+            .await
+            .inspect_err(|why| debug!(%caller, %why, "Request refused"))?;
         let (reply, replied) = oneshot::channel();
         // hyper drops this future when the caller leaves, so the exchange has a task of its own.
         drop(tokio::spawn(async move {

@@ -9,7 +9,7 @@ use mandoline_core::balance::{self, Round};
 use mandoline_core::command::Command;
 use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::load::Load;
-use mandoline_core::plan::Plan;
+use mandoline_core::plan::{Edit, Move, Plan};
 use mandoline_core::spec::Ratio;
 use mandoline_core::time::Time;
 use tokio::task::JoinSet;
@@ -58,6 +58,7 @@ impl LeadershipTerm {
     }
 
     pub(super) fn propose(&mut self, consensus: &Consensus, command: Command) {
+        tracing::debug!(%command, "Leader decided");
         if self.queue.len() < PROPOSAL_QUEUE_MAX {
             self.queue.push_back(command);
             self.start_proposals(consensus);
@@ -137,5 +138,28 @@ fn plan(round: &Round) -> LeaderEvent {
         let none = Ratio::from_millionths(0);
         Plan { base, edits: Vec::new(), imbalance: (none, none), total: Load::ZERO, patience: 0 }
     });
+    log_plan(round, &plan);
     LeaderEvent::Planned { job, plan }
+}
+
+/// Says what a round moves and why, or what has kept it from evening out the load.
+fn log_plan(round: &Round, plan: &Plan) {
+    let job = &round.assignment.job;
+    tracing::debug!(
+        %job,
+        generation = %plan.base,
+        edits = plan.edits.len(),
+        imbalance = %plan.imbalance.0,
+        imbalance_after = %plan.imbalance.1,
+        is_frozen = round.policy.frozen,
+        is_idle = round.idle,
+        has_too_few_requests = round.too_few_requests,
+        patience = plan.patience,
+        "Round planned"
+    );
+    for edit in &plan.edits {
+        if let Edit::Move(Move { slice, from, to, reason, load, .. }) = edit {
+            tracing::debug!(%job, %slice, from = from.map(display), to = to.map(display), %reason, %load, "Move planned");
+        }
+    }
 }

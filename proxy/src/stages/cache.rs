@@ -17,6 +17,7 @@ use mandoline_http_cache::freshness::Usability;
 use mandoline_http_cache::stored_head::StoredHead;
 use mandoline_http_cache::vary::CookieNames;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::config::conditions::content_length;
 use crate::metrics::counters::CounterId;
@@ -123,10 +124,12 @@ pub(crate) async fn ask_cache(
     } else {
         match look(request, admitted, cache, &key, lead, has_credentials).await {
             Ok((found, lead)) => {
+                debug!(route = %admitted.route.counters.name, is_renewed = lead.is_some(), "Cache hit");
                 request.worker.counters.count(CounterId::CacheHits);
                 return CacheAnswer::Stored(found, lead);
             }
             Err(miss) => {
+                debug!(route = %admitted.route.counters.name, has_credentials, "Cache miss");
                 request.worker.counters.count(CounterId::CacheMisses);
                 match is_whole(&request.head) {
                     true => CacheUpdate::Store(Box::new(Fetch {

@@ -3,7 +3,7 @@
 //!
 //! Details for logs and trusted clients are collected only if somebody will read them.
 
-use std::fmt::Write;
+use std::fmt::{self, Write};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::Address;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::config::route::RouteOptions;
 use crate::config::shield::ShieldDecision;
@@ -169,6 +170,15 @@ impl Exchange {
             self.record.generation = target.generation;
         }
         self.record.tries += 1;
+        debug!(
+        job = self.job.as_ref().map(|job| display(&job.name)),
+        key = self.record.key.map(display),
+        session = %target.session(),
+        generation = %target.generation,
+        is_spilled = target.is_spilled,
+        attempt = self.record.tries,
+        "Task chosen"
+        );
         if let (Some(llm), target::NextHop::Task(_)) = (&mut self.llm, &target.to) {
             llm.send(target.session());
         }
@@ -243,6 +253,7 @@ impl Exchange {
 
     /// Records a decision of a rule or a limit of the shield.
     pub(crate) fn record_shield(&mut self, name: &Arc<str>, decision: ShieldDecision) {
+        debug!(rule = %name, %decision, "Shield decided");
         self.worker.counters.shield(name, decision.as_str());
         if let Some(info) = &mut self.info {
             let comma = if info.shield.is_empty() { "" } else { "," };
@@ -252,8 +263,10 @@ impl Exchange {
     }
 
     /// Records an error response of the proxy. `held` is the total time on hold.
-    pub(crate) fn refuse(&mut self, why: &impl ToString, held: Duration) {
+    pub(crate) fn refuse(&mut self, why: &impl fmt::Display, held: Duration) {
         self.add_hold(held);
+        let route = self.route.as_ref().map(|route| &*route.counters.name);
+        debug!(route, key = self.record.key.map(display), %why, "Request refused");
         self.set_reason(why);
     }
 
@@ -267,7 +280,7 @@ impl Exchange {
     }
 
     /// Records the reason for the outcome.
-    pub(crate) fn set_reason(&mut self, why: &impl ToString) {
+    pub(crate) fn set_reason(&mut self, why: &impl fmt::Display) {
         if let Some(info) = &mut self.info {
             info.reason = Some(why.to_string());
         }

@@ -10,6 +10,7 @@ use mandoline_input::units::HumanDuration;
 use mandoline_shield::client_hash::{ClientHash, ClientParts};
 use mandoline_shield::fair_queue::Flows;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::config::shield::ShieldDecision;
 use crate::hold::grpc_timeout::client_timeout;
@@ -79,6 +80,7 @@ async fn wait(
     }
     let left = waits.deadline.map(|deadline| deadline.saturating_duration_since(since));
     let patience = left.map_or(patience, |left| left.min(patience));
+    debug!(?patience, "Request waits for an overloaded task");
     let IncomingRequest { body, presence, .. } = &*request;
     let leaves = async {
         if !body.is_coming() {

@@ -7,6 +7,7 @@ use http::request::Parts;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::pause_flags::PauseId;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::config::PauseExemptions;
 use crate::hold::active_pauses::ActivePause;
@@ -109,6 +110,7 @@ async fn wait_for_pauses(
     let mut waited_at: Vec<PauseId> = Vec::new();
     while let Some(gate) = request.worker.pauses.find_holding(facts, &waited_at) {
         waited_at.push(gate.state.id);
+        debug!(pause = %gate.state.id, key = keyed.key.map(display), "Request waits for a pause");
         // Requests without a key are ordered only by their arrival.
         let place_of = keyed.key.unwrap_or(SliceKey::MIN);
         let (mut waiter, _) = request.held();

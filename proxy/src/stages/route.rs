@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::region::REGION;
+use tracing::debug;
 
 use crate::hold::OwnerWait;
 use crate::no_assignment::NoAssignment;
@@ -77,6 +78,7 @@ async fn wait_for_owner(
     key: SliceKey,
 ) -> Result<RequestTarget, ProxyError> {
     let (worker, setup) = (Rc::clone(&request.worker), Rc::clone(&request.setup));
+    debug!(job = %job.name, %key, "Request waits until a task serves its key");
     let (waiter, exchange) = request.held();
     let mut held = OwnerWait::new(&job.owner_queue, key, waiter);
     while held.until_owned(None, pending()).await? {
