@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 use tracing::{debug, warn};
 
-use crate::callers::{NamedCaller, Need};
+use crate::caller_list::NamedCaller;
+use crate::rights::Need;
 
 /// The caller of a request, in the request's extensions.
 #[derive(Clone, Debug)]

@@ -7,7 +7,10 @@ use mandoline_core::name::JobName;
 use mandoline_proto::pb;
 use tracing::warn;
 
-use crate::callers::{CallerList, CallersError, NamedCaller, Need, Right, TokenDigest};
+use crate::caller_list::{CallerList, NamedCaller};
+use crate::caller_token::TokenDigest;
+use crate::error::CallersError;
+use crate::rights::{Need, Right};
 
 /// The name of callers that show a token of all callers.
 const SHARED_TOKEN: &str = "shared-token";

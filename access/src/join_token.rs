@@ -19,7 +19,7 @@ use tonic::metadata::errors::InvalidMetadataValue;
 use tonic::metadata::{Ascii, MetadataValue};
 use tracing::{info, warn};
 
-use crate::callers::TokenDigest;
+use crate::caller_token::TokenDigest;
 use crate::certificate::strip_byte_order_mark;
 
 /// The token that each caller needs. Never printed. Clones share what they read.

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mandoline_access::callers::{CallerList, NamedCaller, TokenDigest};
+use mandoline_access::caller_list::{CallerList, NamedCaller};
+use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
@@ -178,7 +179,7 @@ fn without_rights(callers: &CallerList) -> impl Iterator<Item = &str> {
 
 /// Returns the certificates of a caller, and its tokens by the beginning of their digests.
 fn proofs(caller: &NamedCaller) -> Vec<String> {
-    let token = |token: &mandoline_access::callers::CallerToken| {
+    let token = |token: &mandoline_access::caller_token::CallerToken| {
         let until = token.until.map_or_else(String::new, |day| format!(" until {day}"));
         format!("token {:.8}..{until}", token.digest.to_string())
     };
@@ -192,7 +193,7 @@ fn caller_json(caller: &NamedCaller) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_access::callers::Need;
+    use mandoline_access::rights::Need;
 
     use super::*;
 

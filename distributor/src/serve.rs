@@ -17,7 +17,7 @@ use http::header::CONTENT_TYPE;
 use http_body::Frame as BodyFrame;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::generation::Generation;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::documents::revisions;

@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use http::request::Parts;
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_proto::external::envoy_ext_proc::external_processor_server::ExternalProcessor;
 use mandoline_proto::external::envoy_ext_proc::{ProcessingRequest, ProcessingResponse};
 use tokio::task::block_in_place;

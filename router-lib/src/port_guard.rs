@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderValue};
 use mandoline_access::caller::{CallCounts, Caller};
-use mandoline_access::callers::{CallerList, CallerProofError};
+use mandoline_access::caller_list::{CallerList, CallerProofError};
 use mandoline_access::certificate::{self, CertificateName};
 use mandoline_distributor::connect::TokenVerifier;
 use tokio_util::sync::CancellationToken;

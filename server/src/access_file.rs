@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
-use mandoline_access::callers::CallerList;
+use mandoline_access::caller_list::CallerList;
 use mandoline_access::certificate::now;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use mandoline_access::caller::{CallCounts, Caller};
-use mandoline_access::callers::{CallerList, CallerProofError, NamedCaller, Need};
+use mandoline_access::caller_list::{CallerList, CallerProofError, NamedCaller};
 use mandoline_access::job_callers::job_callers_message;
 use mandoline_access::join_token::JoinToken;
+use mandoline_access::rights::Need;
 use mandoline_core::name::JobName;
 use mandoline_proto::metadata::{CALLER, NODE_PROOF, RELAYED_FOR};
 use mandoline_proto::pb;
@@ -277,7 +278,7 @@ fn is_shown(token: &JoinToken, headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_access::callers::{CallerToken, TokenDigest};
+    use mandoline_access::caller_token::{CallerToken, TokenDigest};
     use tonic::Code;
 
     use super::*;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use mandoline_access::callers::{CallerList, CallerToken, NamedCaller, Right};
+use mandoline_access::caller_list::{CallerList, NamedCaller};
+use mandoline_access::caller_token::CallerToken;
+use mandoline_access::rights::Right;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file;
@@ -71,7 +73,7 @@ pub fn check_callers(callers: &CallerList, path: &Path) -> Result<(), UserError>
 
 #[cfg(test)]
 mod tests {
-    use mandoline_access::callers::Need;
+    use mandoline_access::rights::Need;
 
     use super::*;
 

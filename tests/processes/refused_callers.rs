@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mandoline_access::callers::TokenDigest;
+use mandoline_access::caller_token::TokenDigest;
 
 use crate::harness::{Process, ask, free_ports, local, run_with, until};
 

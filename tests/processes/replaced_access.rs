@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mandoline_access::callers::TokenDigest;
+use mandoline_access::caller_token::TokenDigest;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;

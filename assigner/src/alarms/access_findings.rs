@@ -70,7 +70,8 @@ mod tests {
 
     use http::header::AUTHORIZATION;
     use http::{Extensions, HeaderMap, HeaderValue};
-    use mandoline_access::callers::{CallerList, NamedCaller, TokenDigest};
+    use mandoline_access::caller_list::{CallerList, NamedCaller};
+    use mandoline_access::caller_token::TokenDigest;
     use mandoline_access::join_token::JoinToken;
     use mandoline_server::access_config::AccessConfig;
     use mandoline_server::access_file::AccessFile;

@@ -4,7 +4,7 @@
 //! anew. The leader forgets a proxy that is silent for a while.
 
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
 use mandoline_proto::flags::{millis, pause_report};
 use mandoline_proto::pb;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Empty};
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::caller_reports::CheckedCallerReport;
 use mandoline_core::command::NodeId;
 use mandoline_core::name::JobName;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use mandoline::gateways::Region;
 use mandoline::slicelet::Slicelet;
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::backoff::Backoff;
 use mandoline_core::internal_jobs::limits_job;
 use mandoline_core::task::Address;

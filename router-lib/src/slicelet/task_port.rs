@@ -255,7 +255,7 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::Arc;
 
-    use mandoline_access::callers::TokenDigest;
+    use mandoline_access::caller_token::TokenDigest;
     use mandoline_access::certificate;
     use mandoline_access::job_callers::job_callers;
     use mandoline_core::assignment::Assignment;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mandoline_access::caller::{CallCount, Caller};
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use tonic::{Request, Status};

@@ -1,7 +1,7 @@
 //! Documents: changes by operators, and their history. Purges of stored responses travel as a document, too.
 
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::command::Command;
 use mandoline_core::document_store::{DocumentEdit, DocumentError, DocumentVersion};
 use mandoline_core::documents::DocumentName;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::assignment::{Assignment, SliceAssignment};
 use mandoline_core::balance::{RoundPreview, TaskPreview};
 use mandoline_core::feature::Feature;

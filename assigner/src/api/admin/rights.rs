@@ -1,7 +1,7 @@
 //! What callers with names of their own need for each call of operators.
 
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::Pause;
 use mandoline_proto::pb;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
-use mandoline_access::callers::Need;
+use mandoline_access::rights::Need;
 use mandoline_core::command::Command;
 use mandoline_core::internal_jobs::internal_spec;
 use mandoline_core::leader::LeaderEvent;

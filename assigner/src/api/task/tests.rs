@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_access::callers::{CallerList, NamedCaller};
+use mandoline_access::caller_list::{CallerList, NamedCaller};
 use mandoline_core::command::Command;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
