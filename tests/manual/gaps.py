@@ -1,0 +1,49 @@
+"""Finds the commands and examples under Learn and Do that no test runs."""
+
+import re
+import subprocess
+from collections.abc import Iterator
+from itertools import takewhile
+
+from links import CONTENTS, resolve
+from markdown import ROOT, blocks, spans
+from others import OTHERS
+from pages import TESTS
+from reader import own_blocks
+
+
+def learn_and_do() -> list[str]:
+    """Returns the page that begins each item of the two lists."""
+    contents = (ROOT / CONTENTS).read_text()
+    lists = contents[contents.index("\n## Learn\n") : contents.index("\n## Look up\n")]
+    return [resolve(CONTENTS, link) for link in re.findall(r"^- \[.*?\]\((.*?)\)", lists, re.MULTILINE)]
+
+
+def forgotten_blocks() -> Iterator[str]:
+    """A test itself fails if it leaves out a block of its pages."""
+    followed = {page for _, _, pages in TESTS for page in pages}
+    for page in learn_and_do():
+        if page not in followed:
+            yield from (f"{block}: nobody runs this block" for block in own_blocks(page))
+    for step in sorted({step for _, step, _ in TESTS}):
+        if f'tests/manual/run "$mandoline" {step}\n' not in (ROOT / ".ci/steps" / step).read_text():
+            yield f".ci/steps/{step} does not follow its pages"
+    for page, words, runner, by in OTHERS:
+        if sum(words in block.text for block in blocks(page)) != 1:
+            yield f"{page}: others.py expects exactly one block with {words!r}"
+        if runner and (by or words) not in (ROOT / runner).read_text():
+            yield f"{runner} does not run the block of {page} with {words!r}"
+
+
+def unknown_commands(program: str) -> Iterator[str]:
+    """Commands in prose and tables have placeholders, so only their subcommands and options are checked."""
+    for page in learn_and_do():
+        for line, span in spans(page):
+            if not (found := re.search(r"(?:^|\| |sudo -u \w+ )mandoline ([a-z].*)", span)):
+                continue
+            words = found[1].split()
+            names = takewhile(re.compile("[a-z][a-z0-9-]*").fullmatch, words)
+            shown = subprocess.run([program, *names, "--help"], capture_output=True, text=True, check=False)
+            options = {word for word in words if word.startswith("--")}
+            if shown.returncode != 0 or not options <= set(re.findall(r"--[\w-]+", shown.stdout)):
+                yield f"{page}:{line}: the program has no `mandoline {found[1]}`"
