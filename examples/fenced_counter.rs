@@ -84,7 +84,8 @@ impl Counters {
             self.fenced.lock().expect("nobody panics in here").entry(key.to_owned()).or_default(),
         );
         let mut fenced = fenced.lock().await;
-        let (place, token) = (SliceKey::of(key.as_bytes()), guard.fencing_token());
+        let place = SliceKey::of(key.as_bytes());
+        let token = guard.fencing_token();
         if *fenced != token {
             self.advance(place, token).await?;
             *fenced = token;
@@ -94,7 +95,8 @@ impl Counters {
         if amount == 0 {
             return Ok(value);
         }
-        let (place, token) = (&place.0.to_be_bytes()[..], &token.to_be_bytes()[..]);
+        let place = &place.0.to_be_bytes()[..];
+        let token = &token.to_be_bytes()[..];
         // The first try may meet the advance of a neighbour.
         for _ in 0..2 {
             if self.database.execute(WRITE, &[&key, &value, &place, &token]).await? == 1 {
@@ -107,8 +109,10 @@ impl Counters {
     /// Advances the fence for one key, before the first read. With many keys, advance whole slices in `on_added`.
     async fn advance(&self, place: SliceKey, token: Generation) -> Result<(), Failure> {
         let bytes = |place: SliceKey| place.0.to_be_bytes().to_vec();
-        let (before, after) = (place.previous().map(bytes), place.next().map(bytes));
-        let (place, token) = (bytes(place), &token.to_be_bytes()[..]);
+        let before = place.previous().map(bytes);
+        let after = place.next().map(bytes);
+        let place = bytes(place);
+        let token = &token.to_be_bytes()[..];
         let advance = "SELECT fence_advance($1, $1, $2, $3, $4)";
         self.database.execute(advance, &[&place, &before, &after, &token]).await?;
         Ok(())

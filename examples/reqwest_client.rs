@@ -82,7 +82,8 @@ fn url(key: &str) -> String {
 
 /// Formats the answer, with the name of its task.
 async fn told(answer: Response) -> Result<String, reqwest::Error> {
-    let (status, task) = (answer.status(), answer.remote_addr());
+    let status = answer.status();
+    let task = answer.remote_addr();
     let task = task.map_or_else(|| "a task".to_owned(), |task| task.to_string());
     Ok(format!("{status} from {task}: {}", answer.text().await?.trim()))
 }

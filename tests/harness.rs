@@ -72,7 +72,8 @@ impl Process {
     pub(crate) fn spawn(mut command: Command) -> Self {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
-        let (out, err) = (Arc::default(), Arc::default());
+        let out = Arc::default();
+        let err = Arc::default();
         let readers = vec![
             read(child.stdout.take().expect("it is piped"), Arc::clone(&out)),
             read(child.stderr.take().expect("it is piped"), Arc::clone(&err)),
@@ -231,7 +232,9 @@ pub(crate) fn try_ask(
     );
     stream.write_all(head.as_bytes()).map_err(failed("sending the head"))?;
     stream.write_all(body.as_bytes()).map_err(failed("sending the body"))?;
-    let (mut answer, mut piece, mut read) = (vec![], [0; 16384], Ok(()));
+    let mut answer = vec![];
+    let mut piece = [0; 16384];
+    let mut read = Ok(());
     // Some servers keep the connection open, whatever the request says.
     while !is_whole(&answer) {
         match stream.read(&mut piece) {

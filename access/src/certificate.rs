@@ -88,7 +88,8 @@ pub fn parse(der: &[u8]) -> Option<Certificate> {
     fields.sequence()?; // signature algorithm
     fields.sequence()?; // issuer
     let mut validity = DerReader(fields.sequence()?);
-    let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
+    let not_before = time(validity.next()?)?;
+    let not_after = time(validity.next()?)?;
     let subject = subject(fields.sequence()?)?;
     fields.sequence()?; // public key
     fields.optional(ISSUER_ID);
@@ -168,13 +169,15 @@ fn time((tag, text): (u8, &[u8])) -> Option<i64> {
 }
 
 fn subject(rest: &[u8]) -> Option<String> {
-    let (mut text, mut sets) = (String::new(), DerReader(rest));
+    let mut text = String::new();
+    let mut sets = DerReader(rest);
     while !sets.0.is_empty() {
         let (SET, set) = sets.next()? else { return None };
         let mut set = DerReader(set);
         while !set.0.is_empty() {
             let mut pair = DerReader(set.sequence()?);
-            let ((_, id), (_, value)) = (pair.next()?, pair.next()?);
+            let (_, id) = pair.next()?;
+            let (_, value) = pair.next()?;
             let Some((_, name)) = ATTRIBUTES.iter().find(|(known, _)| *known == id) else {
                 continue;
             };
@@ -217,7 +220,8 @@ fn escape(value: &[u8]) -> String {
 }
 
 fn alternative_names(rest: &[u8]) -> Option<Vec<CertificateName>> {
-    let (mut names, mut rest) = (Vec::new(), DerReader(rest));
+    let mut names = Vec::new();
+    let mut rest = DerReader(rest);
     while !rest.0.is_empty() {
         let (tag, value) = rest.next()?;
         let text = || {
@@ -282,8 +286,10 @@ mod tests {
             [(365, 15, false), (365, 13, true), (30, 7, false), (30, 5, true), (30, -1, true)]
         {
             let day = 86_400;
-            let (not_before, not_after) = (0, life * day);
-            let (subject, names) = (String::new(), Vec::new());
+            let not_before = 0;
+            let not_after = life * day;
+            let subject = String::new();
+            let names = Vec::new();
             let certificate = Certificate { not_before, not_after, subject, names };
             let now = (life - left) * day;
             assert_eq!(certificate.days_left(now), left);

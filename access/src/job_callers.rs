@@ -102,7 +102,8 @@ mod tests {
             tokens: tokens.iter().map(|token| token.parse().unwrap()).collect(),
             may: vec![may.parse().unwrap()],
         }));
-        let (all, job) = (all.unwrap(), "carts".parse().unwrap());
+        let all = all.unwrap();
+        let job = "carts".parse().unwrap();
         // A caller of the file may have a shared token as its own.
         let shared = ["shared", "i"].map(|token| TokenDigest::of(token.as_bytes())).into();
         let message = job_callers_message(&all, shared, &job);

@@ -192,7 +192,8 @@ impl AgentContext {
 
     /// Returns a client for questions to the assigners.
     pub(crate) fn client(&self) -> AssignerClient {
-        let (addresses, connector) = (self.assigners.clone(), self.connector.clone());
+        let addresses = self.assigners.clone();
+        let connector = self.connector.clone();
         AssignerClient { addresses, connector, timeout: ASK_WITHIN }
     }
 

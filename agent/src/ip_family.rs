@@ -45,7 +45,9 @@ impl FamilyChooser {
             self.other_answers += 1;
             // One bad check must not move every task to another address.
             if !is_chosen || self.other_answers >= SWITCH_AFTER {
-                (self.is_v6, self.other_answers, own) = (!self.is_v6, 0, others);
+                self.is_v6 = !self.is_v6;
+                self.other_answers = 0;
+                own = others;
             }
         } else if !is_chosen {
             return own;
@@ -95,7 +97,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_with_an_address_of_each_family_is_one_task() {
-        let ((_v4, a), (v6, b)) = (listen("127.0.0.1:0").await, listen("[::1]:0").await);
+        let (_v4, a) = listen("127.0.0.1:0").await;
+        let (v6, b) = listen("[::1]:0").await;
         let mut choice = choice();
         assert_eq!(choice.choose(vec![a, b]).await, [a]);
         assert_eq!(choice.choose(vec![b]).await, [a], "it answers, whatever DNS leaves out");
@@ -105,7 +108,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_family_counts_by_which_servers_answer() {
-        let ((_v4, a), (_v6, b)) = (listen("127.0.0.1:0").await, listen("[::1]:0").await);
+        let (_v4, a) = listen("127.0.0.1:0").await;
+        let (_v6, b) = listen("[::1]:0").await;
         let mut first = choice();
         assert_eq!(first.choose(vec![a, b]).await, [a]);
         let (_dead, a) = refuse("127.0.0.1:0");
@@ -117,7 +121,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_of_one_family_has_its_servers_listed_before_they_answer() {
-        let ((_v4, a), (_v6, b)) = (refuse("127.0.0.1:0"), refuse("[::1]:0"));
+        let (_v4, a) = refuse("127.0.0.1:0");
+        let (_v6, b) = refuse("[::1]:0");
         for known in [vec![a], vec![b]] {
             assert_eq!(choice().choose(known.clone()).await, known);
         }

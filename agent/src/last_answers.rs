@@ -19,7 +19,8 @@ pub(crate) async fn wait_for_answers(server: &Address, within: Duration) {
 }
 
 async fn until_idle(server: &Address) -> Result<(), String> {
-    let (mut logged, mut failures) = (0, 0);
+    let mut logged = 0;
+    let mut failures = 0;
     let mut page = MetricsPage::default();
     loop {
         let load = page.read(server, None).await;

@@ -269,7 +269,8 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         Some(GateSetup { chosen, .. }) => Child::spawn_tied(&args.command, chosen.as_ref())?,
         None => Child::spawn(&args.command)?,
     };
-    let (stop, server_ended) = (setup.server_ended.child_token(), setup.server_ended.clone());
+    let stop = setup.server_ended.child_token();
+    let server_ended = setup.server_ended.clone();
     let gate = async {
         let Some(GateSetup { gate, listener, .. }) = gate else { return pending().await };
         // Each socket takes two. The server has started with the limit that it would have had.
@@ -296,8 +297,11 @@ async fn run_with_child(
     mut told: mpsc::Receiver<AgentSignal>,
     within: Duration,
 ) -> Result<ExitCode, UserError> {
-    let (mut registered, mut last_requests) = (pin!(registered), pin!(last_requests));
-    let (mut ended, mut is_asked, mut is_drained) = (None, false, false);
+    let mut registered = pin!(registered);
+    let mut last_requests = pin!(last_requests);
+    let mut ended = None;
+    let mut is_asked = false;
+    let mut is_drained = false;
     loop {
         tokio::select! {
             ran = &mut registered, if !is_drained => {

@@ -78,7 +78,8 @@ pub(crate) enum TasksAtEnd {
 
 /// Waits until the job exists, and logs the reason once. Fails if the job needs a gate.
 async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
-    let (job, client) = (&setup.job, setup.client());
+    let job = &setup.job;
+    let client = setup.client();
     let mut said = None;
     loop {
         let why = match consistency(job, &client).await {
@@ -193,7 +194,8 @@ impl ManagedServers {
     }
 
     fn start(&self, entry: ServerEntry, before: Option<JoinHandle<()>>) -> ManagedServer {
-        let (stop, failures) = (CancellationToken::new(), self.failures.clone());
+        let stop = CancellationToken::new();
+        let failures = self.failures.clone();
         let registered = keep_registered(Arc::clone(&self.setup), entry.clone(), stop.clone());
         let handle = tokio::spawn(async move {
             if let Some(before) = before {
@@ -238,7 +240,8 @@ mod tests {
             setup.serving().extend(serving);
             // Servers without a registrar.
             let servers = entries.iter().map(|entry| {
-                let (stop, handle) = (CancellationToken::new(), tokio::spawn(async {}));
+                let stop = CancellationToken::new();
+                let handle = tokio::spawn(async {});
                 (entry.name.clone(), ManagedServer { entry: entry.clone(), stop, handle })
             });
             let mut managed = ManagedServers {

@@ -97,7 +97,8 @@ impl Registrar {
     }
 
     async fn handle_check(&mut self, outcome: Result<(), String>) -> Result<(), UserError> {
-        let (task, address) = (self.entry.name.clone(), self.entry.address.clone());
+        let task = self.entry.name.clone();
+        let address = self.entry.address.clone();
         let healthy = self.health.record(outcome.is_ok());
         let problem = outcome.as_ref().err();
         if let Some(why) = problem.filter(|why| self.last_health.as_ref() != Some(*why)) {
@@ -141,7 +142,8 @@ impl Registrar {
             && !self.was_healthy
             && self.began.elapsed() >= patience
         {
-            let (task, patience) = (&self.entry.name, HumanDuration(patience));
+            let task = &self.entry.name;
+            let patience = HumanDuration(patience);
             return Err(UserError::new(format!("task {task} was not healthy within {patience}"))
                 .because(why)
                 .try_this(format!(
@@ -175,7 +177,8 @@ impl Registrar {
 
     async fn drain(&mut self, cause: DrainCause) {
         let Some(slicelet) = self.slicelet.take() else { return };
-        let (setup, task) = (&self.setup, &self.entry.name);
+        let setup = &self.setup;
+        let task = &self.entry.name;
         setup.serving().remove(task);
         info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
         if cause == DrainCause::Unhealthy {

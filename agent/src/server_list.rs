@@ -118,7 +118,8 @@ fn take_names(taken: &mut BTreeMap<String, String>, entry: &ServerEntry) -> Resu
 
 /// Reads a file with one task per line, each followed by its labels. Skips blank lines and comments after `#`.
 fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
-    let (mut entries, mut taken) = (Vec::new(), BTreeMap::new());
+    let mut entries = Vec::new();
+    let mut taken = BTreeMap::new();
     for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
         let line = line.split_once('#').map_or(line, |(before, _)| before).trim();
         if line.is_empty() {

@@ -199,13 +199,15 @@ mod tests {
     use super::*;
 
     fn finding(kind: AlarmKind, detail: &str) -> Finding {
-        let (what, advice) = (format!("{detail} is wrong"), "mend it".to_owned());
+        let what = format!("{detail} is wrong");
+        let advice = "mend it".to_owned();
         Finding { kind, about: AlarmSubject::Cluster, detail: detail.to_owned(), what, advice }
     }
 
     #[test]
     fn a_condition_becomes_an_alarm_when_it_has_lasted() {
-        let (mut watch, start) = (AlarmWatch::default(), Instant::now());
+        let mut watch = AlarmWatch::default();
+        let start = Instant::now();
         let mut at = |seconds: u64, details: &[&str]| {
             let findings = details.iter().map(|it| finding(AlarmKind::CallersLag, it)).collect();
             let alarms = watch.update(start + Duration::from_secs(seconds), findings);

@@ -133,19 +133,24 @@ impl Assigner {
                 "The operators' token is the cluster's token, too, so every task can do what operators can: give --operator-token-file a token of its own"
             );
         }
-        let (client, peer) = (listeners.client.local_addr()?, listeners.peer.local_addr()?);
+        let client = listeners.client.local_addr()?;
+        let peer = listeners.peer.local_addr()?;
         let seat = config.advertise.clone().unwrap_or_else(|| node_address(client, peer));
         let names = [seat.client.as_str(), seat.peer.as_str()];
         let mut entrance = PortSecurity::new(&config.access, &names)?;
         if let Some(token) = &config.operator_token {
             entrance.protect_changes(token.clone(), is_change);
         }
-        let (hub, changes) = (Hub::new(), UnseenChanges::default());
+        let hub = Hub::new();
+        let changes = UnseenChanges::default();
         let consensus = start_consensus(&config, &seat, hub.clone(), changes.clone()).await?;
 
-        let (access, operators) = (config.access, config.operator_token);
-        let (closing, streams) = (CancellationToken::new(), TaskTracker::new());
-        let (sessions, metrics) = (Sessions::default(), AssignerMetrics::default());
+        let access = config.access;
+        let operators = config.operator_token;
+        let closing = CancellationToken::new();
+        let streams = TaskTracker::new();
+        let sessions = Sessions::default();
+        let metrics = AssignerMetrics::default();
         let (node, leader) = LeaderHandle::new(consensus.clone(), sessions.clone(), changes);
         let tasks = TaskService::new(
             consensus.clone(),
@@ -181,8 +186,15 @@ impl Assigner {
         let relaying = relay.clone().run(hub.clone(), vec![seat.client], connector.clone());
         streams.spawn(closing.clone().run_until_cancelled_owned(relaying));
         let counted = metrics.clone();
-        let watched = (alarms.clone(), heat, entrance.guard().counts());
-        let admin = AdminService::new(consensus.clone(), node.clone(), connector, counted, watched);
+        let admin = AdminService::new(
+            consensus.clone(),
+            node.clone(),
+            connector,
+            counted,
+            alarms.clone(),
+            heat,
+            entrance.guard().counts(),
+        );
         let watch = WatchService::new(hub.clone(), closing.clone());
         let flags = FlagsService::new(hub.clone(), closing.clone());
         let documents = DocumentsService::new(hub.clone(), closing.clone());
@@ -428,7 +440,8 @@ impl StatusPages for NodePages {
     }
 
     fn metrics(&self) -> String {
-        let (status, state) = (self.consensus.status(), self.consensus.state());
+        let status = self.consensus.status();
+        let state = self.consensus.state();
         let node = NodeReading {
             leading: matches!(status.role, RaftRole::Leader { .. }),
             leaderless_for: self.hub.leader_contact().lost_for(),
@@ -447,7 +460,8 @@ impl StatusPages for NodePages {
             refused_calls: self.guard.counts().refused(),
             certificate_days: self.tls.as_ref().map(|tls| tls.days_left().unwrap_or_default()),
         };
-        let (mut callers, brakes) = (self.node.caller_totals(), self.node.brakes());
+        let mut callers = self.node.caller_totals();
+        let brakes = self.node.brakes();
         let rounds = self.node.rounds();
         let jobs = state.jobs.iter().map(|(name, job)| JobReading {
             job,

@@ -28,7 +28,8 @@ pub struct HeatRecorder(Arc<Mutex<HeatMaps>>);
 impl HeatRecorder {
     /// Records until the end of the node.
     pub async fn run(self, consensus: Consensus, leader: LeaderHandle) {
-        let (mut tick, mut last) = (interval(LOOK_EVERY), 0);
+        let mut tick = interval(LOOK_EVERY);
+        let mut last = 0;
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
@@ -67,11 +68,15 @@ impl HeatRecorder {
 
 /// Returns the load of the busiest task over the mean, both relative to capacity. Too few requests give none.
 pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
-    let (mut load, mut capacity, mut most) = (0.0, 0.0, 0.0_f64);
+    let mut load = 0.0;
+    let mut capacity = 0.0;
+    let mut most = 0.0_f64;
     for (session, task) in &job.assignment.tasks {
         let own = measured.get(session).map_or(0.0, |it| it.load.units());
         let size = f64::from(task.info.capacity.thousandths());
-        (load, capacity, most) = (load + own, capacity + size, most.max(own / size));
+        load += own;
+        capacity += size;
+        most = most.max(own / size);
     }
     let is_telling = load > 0.0 && measured.values().any(|task| !task.too_few_requests);
     is_telling.then(|| Ratio::from_millionths((most * capacity / load * 1e6) as u32))

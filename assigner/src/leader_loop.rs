@@ -110,8 +110,8 @@ impl LeaderLoop {
         };
         let sockets = leader.sockets(self.clock.now(), job);
         let measure = |session| {
-            let (load, connected) =
-                (leader.load_of(job, session), leader.is_connected(job, session));
+            let load = leader.load_of(job, session);
+            let connected = leader.is_connected(job, session);
             let offered = leader.caller_totals(job);
             let suspect = offered.is_some_and(|all| all.suspects.contains(&session));
             let avoided_by =

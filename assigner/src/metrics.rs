@@ -111,7 +111,9 @@ impl AssignerMetrics {
     ) -> String {
         let page = self.events.fork();
         record(&page, &NODE, &[(LabelSet::default(), node)]);
-        let (mut all, mut brakes, mut callers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut brakes = Vec::new();
+        let mut callers = Vec::new();
         let mut rounds = Vec::new();
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
@@ -388,7 +390,8 @@ mod tests {
         };
         let job = job();
         let mut round = RoundStats::default();
-        (round.took, round.largest_report_slices) = (Duration::from_millis(250), 32);
+        round.took = Duration::from_millis(250);
+        round.largest_report_slices = 32;
         let reading = JobReading {
             job: &job,
             round,

@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_second_connection_replaces_the_first() {
-        let (sessions, job) = (Sessions::default(), "kv".parse().unwrap());
+        let sessions = Sessions::default();
+        let job = "kv".parse().unwrap();
         let first = sessions.attach(&job, SessionId(1), None);
         let second = sessions.attach(&job, SessionId(1), None);
         assert!(first.signals.replaced.is_cancelled() && !second.signals.replaced.is_cancelled());

@@ -317,7 +317,8 @@ const fn is_drained(task: &pb::TaskStatus) -> bool {
 /// Asks the restart gate.
 async fn may_restart(which: &TaskSelector, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
-    let (job, task) = (which.job(&client).await?, which.name.to_string());
+    let job = which.job(&client).await?;
+    let task = which.name.to_string();
     let request = pb::MayRestartRequest { job: job.clone(), task: task.clone() };
     let pb::MayRestartReply { yes, reason } = client.ask(request, AdminStub::may_restart).await?;
     let shown = (!yes).then_some(&reason);
@@ -374,7 +375,8 @@ async fn set_phase(
     which: &TaskSelector,
     undrain: bool,
 ) -> Result<String, UserError> {
-    let (name, job) = (which.name.as_str(), which.job(client).await?);
+    let name = which.name.as_str();
+    let job = which.job(client).await?;
     let request = pb::DrainTaskRequest { job: job.clone(), task: name.to_owned(), undrain };
     let look = format!("mandoline task list {job}");
     client.change(request, &look, AdminStub::drain_task).await?;

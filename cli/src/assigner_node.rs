@@ -232,7 +232,8 @@ mod tests {
     #[test]
     fn a_new_cluster_beside_other_data_is_doubtful() {
         let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let old = dir.path().join("old");
+        let new = dir.path().join("new");
         std::fs::create_dir_all(&old).unwrap();
         assert_eq!(doubtful_place(&new), None);
         std::fs::write(old.join("notes.txt"), "").unwrap();

@@ -420,7 +420,8 @@ SLICE                               TASKS  LOAD  SINCE    PINNED
         assigned.replicas = Replicas::Owner(assigned.replicas.of(SessionId(1)));
         let began = Generation { incarnation: 1, number: 8 };
         let id = HandOffId { began, first: slice.first() };
-        let (from, to) = (Some(SessionId(1)), SessionId(2));
+        let from = Some(SessionId(1));
+        let to = SessionId(2);
         assigned.transit = Some(Arc::new(Transit { id, from, to, step: HandOffPhase::Releasing }));
         page.assignment.slices.set(slice, assigned);
         let crash = pb::Crash { session: 7, task: "b".to_owned(), before_ms: 1_500, held_ms: 200 };
@@ -429,7 +430,8 @@ SLICE                               TASKS  LOAD  SINCE    PINNED
             task: "a".to_owned(),
             crashes: vec![crash],
         }];
-        let (table, json) = (page.table(), page.json());
+        let table = page.table();
+        let json = page.json();
         assert!(table.contains("  a -> b (releasing)  "), "{table}");
         let confined = "quarantined on a: 0000000000000000..00000000000000ff, crashed tasks: b (s7) 1.5s before the quarantine, after 0.2s with the keys\n";
         assert!(table.contains(confined), "{table}");

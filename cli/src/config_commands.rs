@@ -213,7 +213,8 @@ fn table(entries: &[pb::DocumentSummary]) -> TextTable {
     let mut table = TextTable::new(&["DOCUMENT", "VERSION", "BYTES", "SET AT", "WHY"]);
     for entry in entries {
         let bytes = entry.bytes.map_or_else(|| "deleted".to_owned(), |bytes| bytes.to_string());
-        let (version, set_at) = (entry.version.to_string(), time(entry.set_at_ms));
+        let version = entry.version.to_string();
+        let set_at = time(entry.set_at_ms);
         let set_at = set_at.unwrap_or_default();
         table.row([entry.name.clone(), version, bytes, set_at, entry.why.clone()]);
     }

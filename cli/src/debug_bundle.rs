@@ -88,7 +88,8 @@ pub(crate) async fn run(command: DebugCommand) -> Result<ExitCode, UserError> {
     let archive = bundle.pack().map_err(failed)?;
     let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
     new.and_then(|mut new| new.write_all(&archive)).map_err(failed)?;
-    let (file, size) = (file.display(), archive.len() >> 10);
+    let file = file.display();
+    let size = archive.len() >> 10;
     println!("{file}: {count} files, {size} KiB. Read them before you send them");
     for missing in missing {
         eprintln!("missing: {missing}");

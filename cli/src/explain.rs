@@ -45,7 +45,8 @@ pub(crate) struct ExplainArgs {
 /// Runs `explain`.
 pub(crate) async fn run(args: ExplainArgs) -> Result<ExitCode, UserError> {
     let ExplainArgs { job, key, key_option, slice_key, ask } = args;
-    let (job, key) = (job.name(), key.or(key_option));
+    let job = job.name();
+    let key = key.or(key_option);
     let request = pb::ExplainKeyRequest {
         job: job.to_string(),
         key: key.clone().unwrap_or_default().into_bytes().into(),

@@ -115,7 +115,8 @@ enum CliCommand {
 fn long_version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let commit = option_env!("MANDOLINE_COMMIT").map(|commit| format!("{commit}, "));
-        let (version, commit) = (env!("CARGO_PKG_VERSION"), commit.unwrap_or_default());
+        let version = env!("CARGO_PKG_VERSION");
+        let commit = commit.unwrap_or_default();
         format!("{version} ({commit}{ARCH} {OS})")
     });
     &VERSION

@@ -192,8 +192,8 @@ fn as_text(job: &JobName, plan: &pb::PlanChangeReply, changes: &[String]) -> Str
     if plan.moves_total > 0 {
         let tasks = plan.tasks.iter().map(task_json).collect();
         let moves = plan.moves.iter().take(MOVES_SHOWN).map(move_json).collect();
-        let (tasks, moves) =
-            (TextTable::of(&tasks, &TASK_COLUMNS), TextTable::of(&moves, &MOVE_COLUMNS));
+        let tasks = TextTable::of(&tasks, &TASK_COLUMNS);
+        let moves = TextTable::of(&moves, &MOVE_COLUMNS);
         page.push_str(&format!("\n{tasks}\n{moves}"));
         let more = plan.moves_total.saturating_sub(MOVES_SHOWN as u64);
         if more > 0 {

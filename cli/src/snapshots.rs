@@ -155,7 +155,8 @@ fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
             _ => failed.at(data_dir.display()),
         }
     })?;
-    let (dir, saved_at) = (data_dir.display(), time(backup.saved_at.as_millis()));
+    let dir = data_dir.display();
+    let saved_at = time(backup.saved_at.as_millis());
     println!(
         "{dir} is ready: its node founds a cluster with {} as of {}\nnext: mandoline assigner --init --data-dir {dir}",
         count(backup.state.jobs.len(), "job"),

@@ -149,7 +149,8 @@ impl TopPage {
                 "#".repeat((row.load as u128 * bar_width as u128 / u128::from(most)) as usize);
             let load = units(row.load);
             let name = cut(&row.name, name_width);
-            let (slices, state) = (row.slices, &row.state);
+            let slices = row.slices;
+            let state = &row.state;
             let line =
                 format!("{name:<name_width$} {load:>9.1} {slices:>7}  {bar:<bar_width$} {state}");
             lines.push(cut(line.trim_end(), width));

@@ -186,7 +186,8 @@ fn leader(c: &mut Criterion) {
     let mut round = || {
         reports.iter().chain(&reports).for_each(|report| handle(&mut leader, report.clone()));
         leader.balance_now(Time::ZERO, &kv());
-        let (mut out, mut planned) = (Vec::new(), None);
+        let mut out = Vec::new();
+        let mut planned = None;
         let forecast_time = cpu_time_of(|| leader.tick(Time::ZERO, &state, &mut out));
         let round = out.iter().find_map(|action| match action {
             LeaderAction::Plan(round) => Some(round),

@@ -232,7 +232,8 @@ impl Assignment {
 
     /// Returns the share of all keys that each task serves, in the order of `tasks`. Each replica counts in full.
     pub fn key_shares(&self) -> Vec<f64> {
-        let (position, mut shares) = (self.task_positions(), vec![0.0; self.tasks.len()]);
+        let position = self.task_positions();
+        let mut shares = vec![0.0; self.tasks.len()];
         for (slice, assigned) in self.slices.iter() {
             for task in assigned.replicas.as_slice().iter().filter_map(|it| position(it.session)) {
                 shares[task as usize] += slice.width() as f64 / Slice::FULL.width() as f64;
@@ -344,7 +345,8 @@ mod tests {
     #[test]
     fn a_hand_off_that_does_not_fit_its_slice_is_found() {
         let id = |first| HandOffId { began: SINCE, first: SliceKey(first) };
-        let (preparing, releasing) = (HandOffPhase::Preparing, HandOffPhase::Releasing);
+        let preparing = HandOffPhase::Preparing;
+        let releasing = HandOffPhase::Releasing;
         for (exclusive, transit, fits) in [
             (true, Transit { id: id(0), from: Some(A), to: B, step: preparing }, true),
             (true, Transit { id: id(0), from: Some(A), to: B, step: releasing }, true),
@@ -362,7 +364,8 @@ mod tests {
                 false => Assignment::new("kv".parse().unwrap(), SINCE),
             };
             for session in [A, B] {
-                let (name, address) = (format!("t{}", session.0), format!("h:{}", session.0));
+                let name = format!("t{}", session.0);
+                let address = format!("h:{}", session.0);
                 let info = TaskInfo::new(name.parse().unwrap(), 1, address.parse().unwrap());
                 assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
             }

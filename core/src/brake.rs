@@ -165,7 +165,8 @@ impl Brake {
     }
 
     fn too_many(&self, away: usize, tasks: usize) -> bool {
-        let (away, all) = ((away + self.lost.len()) as u128, (tasks + self.lost.len()) as u128);
+        let away = (away + self.lost.len()) as u128;
+        let all = (tasks + self.lost.len()) as u128;
         away * 1_000_000 > all * u128::from(self.limits.share.millionths())
     }
 }
@@ -216,7 +217,8 @@ mod tests {
         /// Returns the lost sessions, and removes them from the job.
         fn judge(&mut self, second: u64, missing: &[u64]) -> BTreeSet<SessionId> {
             let missing = set(missing);
-            let (quiet, tasks) = (missing.len(), self.tasks);
+            let quiet = missing.len();
+            let tasks = self.tasks;
             let believed = &self.believed;
             let lost = self.brake.judge(
                 at(second),
@@ -267,7 +269,8 @@ mod tests {
     #[test]
     fn those_about_to_go_missing_count() {
         let mut scene = Scene::new(5);
-        let (missing, believed) = (set(&[1]), set(&[]));
+        let missing = set(&[1]);
+        let believed = set(&[]);
         let count = HeadCount { missing: &missing, quiet: 3, tasks: 5, declared_lost: &believed };
         assert_eq!(scene.brake.judge(at(0), count), set(&[]));
     }

@@ -297,13 +297,16 @@ impl CallerReports {
         let mut second = LoadCorrections::default();
         if !offers.is_empty() {
             let sums = OfferedSums::of(assignment, offers.iter());
-            (totals.load, totals.failed) = (sums.load, sums.failed);
+            totals.load = sums.load;
+            totals.failed = sums.failed;
             let tasks = sums.compare(assignment, table);
             let offered = || sums.known(assignment);
             match tasks.count_alike() {
                 Some(true) => {
-                    (second.offered, second.hot) = (offered().collect(), total_hot(offers.iter()));
-                    (second.suspects, second.silent) = (tasks.suspects(), tasks.silent());
+                    second.offered = offered().collect();
+                    second.hot = total_hot(offers.iter());
+                    second.suspects = tasks.suspects();
+                    second.silent = tasks.silent();
                 }
                 Some(false) => {}
                 // Tasks that count may have another unit, so they are taken at their word.

@@ -108,7 +108,8 @@ impl Delta {
                 TaskChange::Gone(session) => tasks.remove(session),
             };
         }
-        let (job, slices) = (old.job.clone(), old.slices.patched(&self.slices));
+        let job = old.job.clone();
+        let slices = old.slices.patched(&self.slices);
         let new = Assignment { job, generation: self.to, tasks, slices, spill: self.spill };
         // Any slice may name a task that is gone. Other faults show in a changed slice, or in the one after it.
         let is_one_gone = self.tasks.iter().any(|change| matches!(change, TaskChange::Gone(_)));
@@ -150,7 +151,8 @@ mod tests {
         tasks: Vec<TaskChange>,
         slices: Vec<(Slice, SliceAssignment)>,
     ) -> Delta {
-        let (from, to) = (number(from), number(to));
+        let from = number(from);
+        let to = number(to);
         Delta { job: "kv".parse().unwrap(), from, to, tasks, slices, spill: None }
     }
 
@@ -223,7 +225,8 @@ mod tests {
     fn a_delta_that_breaks_a_slice_without_naming_it_is_refused() {
         let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
         let id = HandOffId { began: number(1), first: SliceKey(100) };
-        let (from, to) = (Some(SessionId(1)), SessionId(2));
+        let from = Some(SessionId(1));
+        let to = SessionId(2);
         let transit = Transit { id, from, to, step: HandOffPhase::Preparing };
         let moving = SliceAssignment { transit: Some(Arc::new(transit)), ..served_by(1) };
         let tasks = vec![TaskChange::Set(task(1)), TaskChange::Set(task(2))];

@@ -110,7 +110,9 @@ impl Forecast {
             Estimate::new(assigned.load, assigned.load.max(once), 1)
         });
         let measured = any(&estimate);
-        let (hot, error, surprises) = (Vec::new(), Ratio::from_millionths(0), VecDeque::new());
+        let hot = Vec::new();
+        let error = Ratio::from_millionths(0);
+        let surprises = VecDeque::new();
         let tasks = assignment.per_task();
         let telling_load = Load::ZERO;
         Self { estimate, tasks, smoothing, hot, seen: 0, error, telling_load, surprises, measured }
@@ -121,14 +123,16 @@ impl Forecast {
         if let Cow::Owned(estimate) = self.estimate_of(assignment) {
             self.estimate = estimate;
         }
-        let (smoothing, window) = (self.smoothing, table.window());
+        let smoothing = self.smoothing;
+        let window = table.window();
         let news = smoothing.news_above(assignment.slices.count());
         let mut tasks = assignment.per_task::<Option<TaskLoads>>();
         let mut measurements = table.measurements(assignment).into_iter();
         for ((_, assigned), estimate) in assignment.slices.iter().zip(self.estimate.values_mut()) {
             let replicas = assigned.replicas.as_slice();
             let expected = estimate.load().each_of(replicas.len());
-            let (mut sum, mut longest) = (Load::ZERO, Duration::ZERO);
+            let mut sum = Load::ZERO;
+            let mut longest = Duration::ZERO;
             for (replica, measured) in replicas.iter().zip(&mut measurements) {
                 let (window, measured) = measured.unwrap_or((Duration::ZERO, expected));
                 if let Some(task) = tasks.get_mut(replica.session) {
@@ -189,7 +193,8 @@ impl Forecast {
 
     /// Returns how many measurements the estimates are worth on average. Each counts by its load.
     fn measurements_behind(&self) -> f64 {
-        let (mut once, mut averaged) = (0.0, 0.0);
+        let mut once = 0.0;
+        let mut averaged = 0.0;
         for estimate in self.estimate.values() {
             once += estimate.micro as f64;
             averaged += estimate.micro as f64 / self.smoothing.measurements(estimate.age);
@@ -378,7 +383,8 @@ impl Smoothing {
 
     /// Moves the long-run load towards a measurement.
     fn drift(self, usual: Load, new: Load) -> Load {
-        let (usual, new) = (usual.milli(), new.milli());
+        let usual = usual.milli();
+        let new = new.milli();
         let rounds = |rounds: u32| u64::from(rounds.max(1));
         Load::from_milli(if new > usual {
             usual + (new - usual) / rounds(self.rise)
@@ -463,7 +469,8 @@ mod tests {
         let whole = served_by_one(10_000);
         let mut forecast = Forecast::new(&whole);
         forecast.update(&whole, &measured(1_000));
-        let (now, usual) = (forecast.loads(&whole)[0], forecast.loads_now_and_usual(&whole).1[0]);
+        let now = forecast.loads(&whole)[0];
+        let usual = forecast.loads_now_and_usual(&whole).1[0];
         assert!(usual.milli() > 2 * now.milli(), "{usual:?} {now:?}");
         let mut halves = whole;
         halves.slices.split(crate::key_hash::SliceKey(1 << 63));

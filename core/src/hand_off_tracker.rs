@@ -160,7 +160,8 @@ impl HandOffTracker {
             Some((*id, if is_away(seen.transit.to) { HandOffStep::Abort } else { act }))
         });
         self.proposed = due.take(STEPS_MAX).collect();
-        let (job, steps) = (job.clone(), self.proposed.clone());
+        let job = job.clone();
+        let steps = self.proposed.clone();
         (!steps.is_empty()).then_some(Command::HandOff { job, steps })
     }
 

@@ -114,8 +114,8 @@ pub fn by_range(slices: &[(Slice, Load)], ranges: usize) -> Vec<Load> {
     let shift = 64 - ranges.trailing_zeros();
     let mut loads = vec![Load::ZERO; ranges];
     for (slice, load) in slices {
-        let (first, last) =
-            ((slice.first().0 >> shift) as usize, (slice.last().0 >> shift) as usize);
+        let first = (slice.first().0 >> shift) as usize;
+        let last = (slice.last().0 >> shift) as usize;
         for (range, sum) in loads.iter_mut().enumerate().take(last + 1).skip(first) {
             let start = (range as u128) << shift;
             let end = start + (1_u128 << shift);
@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn a_map_forgets_what_is_old_and_shows_what_is_missing() {
-        let (mut maps, job) = (HeatMaps::default(), "kv".parse().unwrap());
+        let mut maps = HeatMaps::default();
+        let job = "kv".parse().unwrap();
         let all = [(slice(0, u64::MAX), units(256))];
         for minute in [1_000, 1_000, 1_001, 1_005] {
             maps.record(&job, minute, &all, None);

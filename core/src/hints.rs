@@ -121,7 +121,8 @@ fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
         .filter(|(task, keys)| *keys < UNDERUSED_BELOW * mean_keys * size(task))
         .filter(|(task, _)| task.phase == TaskPhase::Serving && !is_keeper(task) && !is_busy(task))
         .min_by(|(_, one), (_, other)| one.total_cmp(other))?;
-    let (name, due) = (&task.info.name, mean_keys * size(task));
+    let name = &task.info.name;
+    let due = mean_keys * size(task);
     Some(Hint {
         kind: HintKind::TaskUnderused,
         what: format!(

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn the_hottest_comes_first_with_its_text_and_its_task() {
-        let (mut hottest, assignment) = (HotKeys::default(), served_by_one());
+        let mut hottest = HotKeys::default();
+        let assignment = served_by_one();
         let nobody = BTreeSet::new();
         let texts = vec![(SliceKey(2), KeyText::new(b"user-2")), (SliceKey(9), KeyText::new(b"-"))];
         hottest.note(&Report { texts, ..report(&[hot(1, 300), hot(2, 900)]) });
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn tasks_that_are_gone_say_nothing() {
-        let (mut hottest, assignment) = (HotKeys::default(), served_by_one());
+        let mut hottest = HotKeys::default();
+        let assignment = served_by_one();
         hottest.note(&report(&[hot(1, 300)]));
         // No task is there, although the slice names one.
         hottest.sync(&assignment);

@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn a_group_lies_together() {
-        let (a, b) = (SliceKey::grouped(b"tenant", b"1"), SliceKey::grouped(b"tenant", b"2"));
+        let a = SliceKey::grouped(b"tenant", b"1");
+        let b = SliceKey::grouped(b"tenant", b"2");
         assert_eq!(a.0 >> 32, b.0 >> 32);
         assert_ne!(a, b);
     }

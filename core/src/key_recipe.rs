@@ -398,7 +398,8 @@ fn append_part(joined: &mut Vec<u8>, part: &[u8]) -> Result<(), KeyError> {
 fn base64(text: &[u8]) -> Result<Vec<u8>, KeyError> {
     let end = text.iter().rposition(|b| *b != b'=').map_or(0, |last| last + 1);
     let mut plain = Vec::with_capacity(end * 3 / 4);
-    let (mut bits, mut held) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut held = 0;
     for byte in &text[..end] {
         let value = match byte {
             b'A'..=b'Z' => byte - b'A',

@@ -188,11 +188,12 @@ impl Leader {
         now: Time,
         state: &ClusterState,
         job: &JobName,
-        (info, stopped): (&TaskInfo, Option<SessionId>),
+        info: &TaskInfo,
+        stopped: Option<SessionId>,
         out: &mut Vec<LeaderAction>,
     ) -> Option<SessionId> {
         match self.sync_job(now, state, job) {
-            Some((lead, job)) => lead.replaced_session(now, job, (info, stopped), out),
+            Some((lead, job)) => lead.replaced_session(now, job, info, stopped, out),
             None => stopped,
         }
     }

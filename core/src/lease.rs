@@ -308,7 +308,8 @@ impl LeaseHolder {
     fn attached(&mut self, session: SessionId, lease: Option<Duration>, out: &mut Actions) {
         if self.session != Some(session) {
             self.end(out);
-            (self.session, self.lease) = (Some(session), lease);
+            self.session = Some(session);
+            self.lease = lease;
         }
         self.repeat(out);
     }
@@ -356,7 +357,8 @@ impl LeaseHolder {
         if self.known.as_ref().is_some_and(|known| assignment.generation <= known.generation) {
             return;
         }
-        let (mut releases, mut comings) = (BTreeMap::new(), BTreeMap::new());
+        let mut releases = BTreeMap::new();
+        let mut comings = BTreeMap::new();
         for (slice, assigned) in assignment.slices.iter() {
             let Some(transit) = assigned.transit.as_deref() else { continue };
             if is_release(transit, session) {
@@ -367,7 +369,8 @@ impl LeaseHolder {
                 let known = self.releases.get(&transit.id).copied();
                 releases.insert(transit.id, known.unwrap_or(first));
                 if known.is_none() {
-                    let (id, to) = (transit.id, transit.to);
+                    let id = transit.id;
+                    let to = transit.to;
                     let until = first.until.unwrap_or(Time::ZERO);
                     out.push(LeaseAction::Release(DepartingSlice { id, slice, to, until }));
                 }
@@ -400,7 +403,8 @@ impl LeaseHolder {
             }
         }
         self.ready.retain(|id| comings.contains_key(id));
-        (self.releases, self.incoming) = (releases, comings);
+        self.releases = releases;
+        self.incoming = comings;
         let newest = assignment.generation;
         self.known = Some(assignment);
         let all = std::mem::take(&mut self.pending);

@@ -61,7 +61,9 @@ enum ConnectionState {
 impl SessionHealth {
     /// Counts the session as just heard from.
     const fn restart(&mut self, now: Time, connection: ConnectionState) {
-        (self.last_heard, self.last_alive, self.connection) = (now, now, connection);
+        self.last_heard = now;
+        self.last_alive = now;
+        self.connection = connection;
         self.has_lost_relay = false;
     }
 }
@@ -121,7 +123,8 @@ impl Liveness {
         if let Some(life) = self.sessions.get_mut(&session)
             && !matches!(life.connection, ConnectionState::Lost | ConnectionState::Missing)
         {
-            (life.last_alive, life.connection) = (now, ConnectionState::Broken(now));
+            life.last_alive = now;
+            life.connection = ConnectionState::Broken(now);
         }
     }
 

@@ -50,7 +50,8 @@ impl Load {
     pub fn share(self, numerator: u128, denominator: u128) -> Self {
         debug_assert!(denominator > 0, "a share needs a whole");
         // Widths go up to 2^64, so the product could overflow. Halve both until it fits.
-        let (mut n, mut d) = (numerator, denominator);
+        let mut n = numerator;
+        let mut d = denominator;
         while n > u128::from(u64::MAX) {
             n >>= 1;
             d >>= 1;

@@ -209,7 +209,8 @@ impl LoadTable {
 
 /// Returns the mean load of a slice in the reports that began at `since` or later.
 fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Option<Measurement> {
-    let (mut span, mut area) = (0, 0);
+    let mut span = 0;
+    let mut area = 0;
     for report in reports.iter().filter(|report| report.generation >= since) {
         if let Some(load) = report.load_of(slice) {
             let millis = report.window.as_millis();
@@ -230,7 +231,8 @@ impl OfferedLoad {
     fn is_beyond(&self, served: Load, window: Duration) -> bool {
         let window = self.window.min(window).as_millis();
         let count = |load: Load| u128::from(load.milli()) * window / 1_000_000;
-        let (offered, served) = (count(self.per_replica), count(served));
+        let offered = count(self.per_replica);
+        let served = count(served);
         let more = offered.saturating_sub(served);
         // The variance of a difference of counts is their sum.
         more * more > BEYOND_SIGMAS * BEYOND_SIGMAS * (offered + served).max(1)

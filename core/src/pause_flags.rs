@@ -378,7 +378,8 @@ mod tests {
     }
 
     fn order(scope: PauseScope) -> PauseOrder {
-        let (lasts, release_over) = (Duration::from_secs(30), Duration::ZERO);
+        let lasts = Duration::from_secs(30);
+        let release_over = Duration::ZERO;
         PauseOrder { scope, why: "schema change".into(), lasts, at_end: AtEnd::GoOn, release_over }
     }
 
@@ -471,7 +472,8 @@ mod tests {
     fn all_pauses_that_cover_a_request_are_found_the_oldest_first() {
         let mut flags = Flags::default();
         for (id, text) in [(9, "path=/"), (3, "methods=PUT"), (4, "job=kv"), (5, "methods=GET")] {
-            let (id, phase) = (PauseId(id), PausePhase::Holding);
+            let id = PauseId(id);
+            let phase = PausePhase::Holding;
             flags.pauses.insert(id, Pause { id, order: order(scope(text)), phase });
         }
         let kv: JobName = "kv".parse().unwrap();

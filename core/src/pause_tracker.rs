@@ -87,7 +87,8 @@ impl PauseProgress {
 impl PauseTracker {
     /// Starts to lead: each pause counts from now.
     pub fn new(now: Time, flags: &Flags) -> Self {
-        let (known, proxies) = (BTreeMap::new(), BTreeMap::new());
+        let known = BTreeMap::new();
+        let proxies = BTreeMap::new();
         let mut pauses = Self { began: now, known, proxies };
         pauses.sync(now, flags);
         pauses
@@ -105,7 +106,8 @@ impl PauseTracker {
                 PausePhase::Holding => (pause.order.lasts, Duration::ZERO),
                 PausePhase::Releasing { over } => (over, CLEAR_AFTER),
             };
-            let (until, due) = (now + lasts, now + lasts + clears_after);
+            let until = now + lasts;
+            let due = now + lasts + clears_after;
             let version = before.map_or(flags.version, |before| before.version);
             self.known.insert(pause.id, TrackedPause { phase: pause.phase, version, until, due });
         }
@@ -206,7 +208,8 @@ mod tests {
     /// Flags with one pause of 30 s and a release over 5 s.
     fn flags(at_end: AtEnd, phase: PausePhase, number: u64) -> Flags {
         let scope = PauseScope { path: Some("/".into()), ..PauseScope::default() };
-        let (lasts, release_over) = (SECOND * 30, SECOND * 5);
+        let lasts = SECOND * 30;
+        let release_over = SECOND * 5;
         let order = PauseOrder { scope, why: "".into(), lasts, at_end, release_over };
         let id = PauseId(7);
         let pauses = [(id, Pause { id, order, phase })].into();
@@ -224,7 +227,8 @@ mod tests {
         let mut pauses = PauseTracker::new(at(100), &holding);
         assert_eq!(pauses.deadline(), Some(at(130)));
         assert_eq!(pauses.due_commands(at(129), &holding), []);
-        let (id, over) = (PauseId(7), SECOND * 5);
+        let id = PauseId(7);
+        let over = SECOND * 5;
         let end = Command::EndPause { id, over };
         let end = [end];
         assert_eq!(pauses.due_commands(at(130), &holding), end);

@@ -136,7 +136,8 @@ pub fn apply(
     now: Generation,
     hands_over: BeginsHandOff<'_>,
 ) -> Result<(SliceMap<SliceAssignment>, Vec<Slice>), EditError> {
-    let (mut slices, mut touched) = (slices.clone(), Vec::with_capacity(edits.len()));
+    let mut slices = slices.clone();
+    let mut touched = Vec::with_capacity(edits.len());
     for group in edits.chunk_by(go_together) {
         apply_group(group, &mut slices, now, hands_over, &mut touched)?;
     }
@@ -199,7 +200,8 @@ fn check_not_moving(slice: Slice, assigned: &SliceAssignment) -> Result<(), Edit
 fn merged(slices: &SliceMap<SliceAssignment>, whole: Slice) -> Result<SliceAssignment, EditError> {
     let mut parts = slices.touching(whole);
     let (first, merged) = parts.next().expect("a slice touches at least one");
-    let (mut last, mut merged) = (first, merged.clone());
+    let mut last = first;
+    let mut merged = merged.clone();
     check_not_moving(first, &merged)?;
     for (part, assigned) in parts {
         check_not_moving(part, assigned)?;
@@ -301,7 +303,8 @@ mod tests {
     }
 
     fn step(slice: Slice, from: Option<u64>, to: Option<u64>) -> Edit {
-        let (from, to) = (from.map(SessionId), to.map(SessionId));
+        let from = from.map(SessionId);
+        let to = to.map(SessionId);
         let none = Load::ZERO;
         Edit::Move(Move {
             slice,

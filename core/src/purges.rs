@@ -193,7 +193,8 @@ impl PurgeLog {
     /// Returns the purges since the version that a proxy `knows`. `newest` is the version of the document. Returns
     /// `None` if some are missing.
     pub fn since(&self, knows: u64, newest: u64) -> Option<Vec<Purge>> {
-        let (first, last) = (self.0.first()?.0, self.0.last()?.0);
+        let first = self.0.first()?.0;
+        let last = self.0.last()?.0;
         // A document that somebody has changed by hand ends with another version.
         (first <= knows + 1 && knows <= newest && last == newest).then(|| {
             let new = self.0.iter().filter(|(version, _)| *version > knows);
@@ -217,7 +218,9 @@ impl FromStr for PurgeLog {
             let mut parts = line.splitn(4, ' ');
             let mut next = || parts.next().ok_or_else(invalid);
             let version = next()?.parse().map_err(|_| invalid())?;
-            let (host, kind, text) = (next()?, next()?, next()?.into());
+            let host = next()?;
+            let kind = next()?;
+            let text = next()?.into();
             let what = match kind {
                 "group" => PurgedResponses::Group(text),
                 "path" => PurgedResponses::Path(text),

@@ -119,7 +119,8 @@ struct CrashRecord {
 impl CrashHistory {
     /// Creates a history without crashes.
     pub fn new(now: Time, assignment: &Assignment) -> Self {
-        let (generations, joined) = (BTreeMap::new(), BTreeMap::new());
+        let generations = BTreeMap::new();
+        let joined = BTreeMap::new();
         let mut record = Self { began: now, generations, joined, crashes: VecDeque::new() };
         record.sync(now, assignment);
         record.generations.clear();
@@ -266,7 +267,8 @@ impl CrashHistory {
     fn is_beyond_chance(&self, now: Time, crashes: &[(usize, Duration)], slices: &[Slice]) -> bool {
         debug_assert!(crashes.len() > 1, "one crash is no pattern");
         let noted = |(place, _): &(usize, Duration)| &self.crashes[*place];
-        let (first, last) = (noted(&crashes[0]), noted(&crashes[crashes.len() - 1]));
+        let first = noted(&crashes[0]);
+        let last = noted(&crashes[crashes.len() - 1]);
         let names: BTreeSet<&TaskName> = crashes.iter().map(|crash| &noted(crash).task).collect();
         let had: u128 = last.held.iter().map(|(slice, _)| slice.width()).sum();
         if names.len() < 2 || slices.len() > QUARANTINES_MAX || width(slices) * 2 > had {
@@ -359,7 +361,8 @@ mod tests {
         fn join(&mut self, name: u64) {
             self.last += 1;
             let session = SessionId(self.last);
-            let (name, address) = (format!("t{name}"), format!("h:{}", name + 1));
+            let address = format!("h:{}", name + 1);
+            let name = format!("t{name}");
             let info = TaskInfo::new(name.parse().unwrap(), self.last, address.parse().unwrap());
             let task = Task::new(session, info);
             self.assignment.tasks.insert(session, Arc::new(task));
@@ -439,7 +442,8 @@ mod tests {
     ) -> u32 {
         let mut blamed = 0;
         for seed in 0..30 {
-            let (mut prng, mut fleet) = (SplitMix64::seed_from_u64(seed), Fleet::new(tasks));
+            let mut prng = SplitMix64::seed_from_u64(seed);
+            let mut fleet = Fleet::new(tasks);
             fleet.now += age;
             let mut found = false;
             for _ in 0..crashes {
@@ -475,7 +479,8 @@ mod tests {
             prng.random_range(0..fleet.assignment.tasks.len() as u64) as usize
         };
         for seconds in [2, 10] {
-            let (age, every) = (Duration::from_secs(30), Duration::from_secs(seconds));
+            let age = Duration::from_secs(30);
+            let every = Duration::from_secs(seconds);
             let blamed = blamed(20, 8, age, every, any);
             assert!(blamed < 15, "a crash every {seconds} s: {blamed} of 30");
         }

@@ -112,7 +112,8 @@ mod tests {
     /// time at which each request leaves, in order.
     fn run(mut ramp: Ramp, mut waiting: usize, arrivals: &[Time]) -> Vec<Time> {
         let mut arrivals = arrivals.iter().copied().peekable();
-        let (mut now, mut gone) = (Time::ZERO, Vec::new());
+        let mut now = Time::ZERO;
+        let mut gone = Vec::new();
         while waiting > 0 {
             while arrivals.next_if(|at| *at <= now).is_some() {
                 waiting += 1;

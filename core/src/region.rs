@@ -343,7 +343,8 @@ mod tests {
             found.map(|gateway| gateway.address.to_string())
         };
         let gateway = |text: &str| text.parse::<Gateway>().unwrap();
-        let (at, second) = (Duration::ZERO, RETRY_AFTER);
+        let at = Duration::ZERO;
+        let second = RETRY_AFTER;
         let keys: Vec<_> = (0..100).filter_map(|key| next(&mut links, key, &[], at)).collect();
         let of_a = keys.iter().filter(|address| *address == "a:80").count();
         assert!((30..=70).contains(&of_a), "the keys spread: {of_a} of 100");

@@ -84,7 +84,8 @@ impl Locality {
     /// Returns how near a task is. Zones of different regions may share a name.
     pub fn nearness(&self, task: &Task) -> Nearness {
         let label = |name| task.info.labels.get(name);
-        let (zone, region) = (label(ZONE), label(REGION));
+        let zone = label(ZONE);
+        let region = label(REGION);
         let is_known = self.region.is_some() && region.is_some();
         let is_region = is_known && self.region.as_ref() == region;
         if self.zone.is_some() && self.zone.as_ref() == zone && (is_region || !is_known) {
@@ -132,12 +133,14 @@ pub fn choose_replica(count: usize, of: impl Fn(usize) -> Candidate, draws: [u32
         };
         let those = (0..count).filter(may);
         let (first, second) = draw_two(those.clone().count(), draws)?;
-        let (first, second) = (those.clone().nth(first)?, those.clone().nth(second)?);
+        let first = those.clone().nth(first)?;
+        let second = those.clone().nth(second)?;
         Some(if of(second).load() < of(first).load() { second } else { first })
     };
     let tiers = [Nearness::Zone, Nearness::Region, Nearness::Far].into_iter().filter_map(at);
     let nearer = |near: usize, far: usize| {
-        let (here, there) = (of(near).load(), of(far).load());
+        let here = of(near).load();
+        let there = of(far).load();
         let is_overloaded =
             here > there.saturating_mul(OVERLOADED_TIMES) && here > there + OVERLOADED_MORE;
         if is_overloaded { far } else { near }
@@ -345,7 +348,8 @@ mod tests {
 
     /// Returns how often each candidate is chosen, out of a thousand times.
     fn chosen(candidates: &[Candidate]) -> Vec<u32> {
-        let (mut prng, mut times) = (SplitMix64::seed_from_u64(5), vec![0; candidates.len()]);
+        let mut prng = SplitMix64::seed_from_u64(5);
+        let mut times = vec![0; candidates.len()];
         for _ in 0..1_000 {
             times[choose_replica(candidates.len(), |n| candidates[n], draws(&mut prng))] += 1;
         }
@@ -408,7 +412,9 @@ mod tests {
 
     /// Returns the highest load of one of a hundred replicas over a long time, with a thousand requests in flight.
     fn highest(mut choose: impl FnMut(&[u32], &mut SplitMix64) -> usize) -> u32 {
-        let (mut prng, mut load, mut highest) = (SplitMix64::seed_from_u64(1), vec![0_u32; 100], 0);
+        let mut prng = SplitMix64::seed_from_u64(1);
+        let mut load = vec![0_u32; 100];
+        let mut highest = 0;
         let mut under_way = Vec::new();
         for _ in 0..20_000 {
             let chosen = choose(&load, &mut prng);
@@ -518,7 +524,8 @@ mod tests {
 
     #[test]
     fn what_others_have_under_way_shows_by_what_the_task_has_served() {
-        let (mut others, took) = (OthersInFlight::default(), Duration::from_millis(10));
+        let mut others = OthersInFlight::default();
+        let took = Duration::from_millis(10);
         assert_eq!(others.update(at(1), 500, 50, took), None);
         assert_eq!(others.update(at(1) + OTHERS_EVERY / 2, 900, 50, took), None, "too soon");
         // 1,000 requests a second from others, 10 ms each, are 10 in flight. The first estimate counts half of that.

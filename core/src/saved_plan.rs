@@ -99,7 +99,8 @@ impl SavedPlan {
         if !changes.is_empty() {
             return Err(outdated(changes.join(", ")));
         }
-        let (base, version) = (job.assignment.generation, job.version);
+        let base = job.assignment.generation;
+        let version = job.version;
         let mut next = state.clone();
         for command in &self.change {
             next.apply(command.clone())?;
@@ -140,7 +141,8 @@ impl Basis {
         let names = |basis: &Self| -> BTreeSet<TaskName> {
             basis.tasks.values().map(|(name, _)| name.clone()).collect()
         };
-        let (before, after) = (names(self), names(now));
+        let before = names(self);
+        let after = names(now);
         changes.extend(after.difference(&before).map(|name| format!("task {name} has joined")));
         changes.extend(before.difference(&after).map(|name| format!("task {name} has left")));
         for (session, (name, phase)) in &now.tasks {
@@ -189,7 +191,8 @@ impl RebasedPlan {
         let now = base.next();
         let split = plan::apply(&edits, &job.assignment.slices, now, &plan::never_hands_over);
         let (mut slices, _) = split.expect("these slices can be split");
-        let (mut made, mut left_out) = (Vec::new(), Vec::new());
+        let mut made = Vec::new();
+        let mut left_out = Vec::new();
         for step in plan.moves() {
             let parts = slices.touching(step.slice);
             let parts: Vec<(_, bool)> =

@@ -17,7 +17,8 @@ impl SessionIndex {
     /// Makes the index of a sorted list.
     pub(crate) fn new(sessions: Vec<SessionId>) -> Self {
         debug_assert!(sessions.is_sorted(), "the sessions are in order");
-        let (first, last) = (sessions.first(), sessions.last());
+        let first = sessions.first();
+        let last = sessions.last();
         let span = last.zip(first).map_or(0, |(last, first)| (last.0 - first.0).saturating_add(1));
         if span > 64 * sessions.len() as u64 + 1_024 {
             return Self::Sorted(sessions);

@@ -112,7 +112,8 @@ impl Sizes {
     fn newest(&self, slice: Slice, assigned: &SliceAssignment, table: &LoadTable) -> SliceSize {
         let replicas = assigned.replicas.as_slice();
         let said = replicas.iter().filter_map(|replica| table.sizes_of(replica.session, slice));
-        let (mut speaking, mut newest) = (0, SliceSize::default());
+        let mut speaking = 0;
+        let mut newest = SliceSize::default();
         for size in said {
             speaking += 1;
             for (sum, load) in newest.metrics.iter_mut().zip(&size.metrics) {
@@ -179,7 +180,8 @@ mod tests {
         for (session, slice, metrics, move_cost) in said {
             let slice = slice.parse().unwrap();
             let metrics = metrics.iter().map(|milli| Load::from_milli(*milli)).collect();
-            let (generation, window) = (Generation::ZERO, Duration::from_secs(5));
+            let generation = Generation::ZERO;
+            let window = Duration::from_secs(5);
             let slices = vec![(slice, Load::ZERO)];
             let mut report = Report::new(SessionId(*session), generation, window, slices);
             report.sizes = vec![Size { slice, metrics, move_cost: *move_cost }];
@@ -200,7 +202,8 @@ mod tests {
 
     #[test]
     fn who_says_nothing_asks_nothing() {
-        let (mut sizes, halves) = (Sizes::default(), assignment(&[(LOW, &[1]), (HIGH, &[2])]));
+        let mut sizes = Sizes::default();
+        let halves = assignment(&[(LOW, &[1]), (HIGH, &[2])]);
         sizes.update(&halves, &LoadTable::default());
         assert_eq!(loads(&sizes, &halves, 2), Vec::<Vec<u64>>::new());
         assert_eq!(sizes.costs(&halves), Vec::<u64>::new());
@@ -208,7 +211,8 @@ mod tests {
 
     #[test]
     fn what_was_said_is_kept_until_something_else_is() {
-        let (mut sizes, halves) = (Sizes::default(), assignment(&[(LOW, &[1]), (HIGH, &[2])]));
+        let mut sizes = Sizes::default();
+        let halves = assignment(&[(LOW, &[1]), (HIGH, &[2])]);
         sizes.update(&halves, &table(&[(1, LOW, &[600, 0], None), (2, HIGH, &[200], None)]));
         // The second metric has no values, so it is left out.
         assert_eq!(loads(&sizes, &halves, 2), [[600, 200]]);
@@ -220,7 +224,8 @@ mod tests {
 
     #[test]
     fn splits_share_and_merges_add_up() {
-        let (mut sizes, whole) = (Sizes::default(), assignment(&[(WHOLE, &[1])]));
+        let mut sizes = Sizes::default();
+        let whole = assignment(&[(WHOLE, &[1])]);
         let halves = assignment(&[(LOW, &[1]), (HIGH, &[1])]);
         sizes.update(&whole, &table(&[(1, WHOLE, &[1_000], Some(500))]));
         // A plan may come before the next round. It uses the known values for the current slices.
@@ -233,7 +238,8 @@ mod tests {
 
     #[test]
     fn replicas_that_say_nothing_are_like_those_that_do() {
-        let (mut sizes, both) = (Sizes::default(), assignment(&[(WHOLE, &[1, 2])]));
+        let mut sizes = Sizes::default();
+        let both = assignment(&[(WHOLE, &[1, 2])]);
         sizes.update(&both, &table(&[(1, WHOLE, &[400], Some(9))]));
         assert_eq!((loads(&sizes, &both, 1), sizes.costs(&both)), (vec![vec![800]], vec![9]));
         let said = table(&[(1, WHOLE, &[400], Some(9)), (2, WHOLE, &[500], Some(7))]);
@@ -243,7 +249,8 @@ mod tests {
 
     #[test]
     fn a_slice_without_a_cost_has_that_of_its_key_space() {
-        let (mut sizes, halves) = (Sizes::default(), assignment(&[(LOW, &[1]), (HIGH, &[2])]));
+        let mut sizes = Sizes::default();
+        let halves = assignment(&[(LOW, &[1]), (HIGH, &[2])]);
         sizes.update(&halves, &table(&[(1, LOW, &[], Some(40))]));
         assert_eq!(sizes.costs(&halves), [40, 40]);
         sizes.update(&halves, &table(&[(1, LOW, &[], Some(u64::MAX)), (2, HIGH, &[], Some(0))]));

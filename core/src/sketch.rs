@@ -74,7 +74,8 @@ impl Sketch {
             place = self.place_of(key);
         }
         debug_assert!(self.taken < self.capacity * 2, "a purge makes room");
-        let (count, error) = (self.floor.saturating_add(weight), self.floor);
+        let count = self.floor.saturating_add(weight);
+        let error = self.floor;
         self.places[place] = HeavyKey { key, count, error };
         self.taken += 1;
     }
@@ -115,7 +116,9 @@ impl Sketch {
     /// Removes all counts.
     pub fn clear(&mut self) {
         self.places.fill(FREE);
-        (self.taken, self.floor, self.total) = (0, 0, 0);
+        self.taken = 0;
+        self.floor = 0;
+        self.total = 0;
     }
 
     fn kept(&self) -> impl Iterator<Item = &HeavyKey> {
@@ -160,7 +163,8 @@ impl Sketch {
 }
 
 fn plus(heavy: HeavyKey, (count, error): (u64, u64)) -> HeavyKey {
-    let (count, error) = (heavy.count.saturating_add(count), heavy.error.saturating_add(error));
+    let count = heavy.count.saturating_add(count);
+    let error = heavy.error.saturating_add(error);
     HeavyKey { count, error, ..heavy }
 }
 
@@ -237,8 +241,10 @@ mod tests {
     fn what_carries_more_than_its_part_is_found() {
         for (seed, alpha) in [(1, 0.0), (2, 0.5), (3, 0.99), (4, 1.2)] {
             for capacity in [1, 7, 100, 512] {
-                let (zipf, mut prng) = (Zipf::new(5_000, alpha), SplitMix64::seed_from_u64(seed));
-                let (mut sketch, mut exact) = (Sketch::new(capacity), Exact::new());
+                let zipf = Zipf::new(5_000, alpha);
+                let mut prng = SplitMix64::seed_from_u64(seed);
+                let mut sketch = Sketch::new(capacity);
+                let mut exact = Exact::new();
                 for _ in 0..20_000 {
                     let weight = 1 + prng.random_range(0..9) * prng.random_range(0..2) * 100;
                     count(&mut sketch, &mut exact, zipf.draw(&mut prng), weight);
@@ -250,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_stream_without_heavy_keys_keeps_the_bound() {
-        let (mut sketch, mut exact) = (Sketch::new(100), Exact::new());
+        let mut sketch = Sketch::new(100);
+        let mut exact = Exact::new();
         for n in 0..10_000_u64 {
             count(&mut sketch, &mut exact, SliceKey(n << 32), 1);
         }
@@ -259,7 +266,8 @@ mod tests {
 
     #[test]
     fn merged_sketches_keep_the_bound_of_the_sum() {
-        let (zipf, mut prng) = (Zipf::new(5_000, 0.99), SplitMix64::seed_from_u64(5));
+        let zipf = Zipf::new(5_000, 0.99);
+        let mut prng = SplitMix64::seed_from_u64(5);
         let mut exact = Exact::new();
         let mut lanes: Vec<Sketch> = (0..6).map(|lane| Sketch::new(50 + lane * 20)).collect();
         for n in 0..30_000_u64 {
@@ -291,7 +299,8 @@ mod tests {
     #[test]
     fn the_same_stream_makes_the_same_sketch() {
         let make = || {
-            let (mut prng, mut sketch) = (SplitMix64::seed_from_u64(9), Sketch::new(10));
+            let mut prng = SplitMix64::seed_from_u64(9);
+            let mut sketch = Sketch::new(10);
             (0..5_000).for_each(|_| {
                 sketch.add(SliceKey(prng.random_range(0..400)), prng.random_range(0..50));
             });

@@ -110,7 +110,8 @@ mod tests {
 
     /// Sessions 1 and 11 have the same address.
     fn task(session: u64) -> Task {
-        let (name, address) = (format!("t{session}"), format!("h:{}", session % 10));
+        let name = format!("t{session}");
+        let address = format!("h:{}", session % 10);
         let info = TaskInfo::new(name.parse().unwrap(), session, address.parse().unwrap());
         Task::new(SessionId(session), info)
     }

@@ -252,7 +252,8 @@ impl SpillRouter {
     /// Returns true if a task has far more requests under way than the others of its region, relative to its capacity.
     fn is_backed_up(&self, seat: u32) -> bool {
         let gauge = &self.gauges[seat as usize];
-        let (own, region) = (f64::from(gauge.in_flight), self.regions[gauge.region]);
+        let own = f64::from(gauge.in_flight);
+        let region = self.regions[gauge.region];
         // The task itself is left out of the mean, or its own queue would raise its limit.
         let others = region.capacity - gauge.seat.capacity;
         if own <= IN_FLIGHT_DEVIATIONS || others <= 0.0 {
@@ -265,7 +266,8 @@ impl SpillRouter {
     /// Returns true if a request would put the task above a line, or this caller above its own share of it.
     fn is_above(&self, seat: u32, SpillRequest { line, cost, draw }: SpillRequest) -> bool {
         let gauge = &self.gauges[seat as usize];
-        let (window, capacity) = (&self.window, gauge.seat.capacity);
+        let window = &self.window;
+        let capacity = gauge.seat.capacity;
         let bound =
             line.cap() * window.mean * capacity + window.noise * line.noise(1.0) * capacity.sqrt();
         if (gauge.load() + cost) as f64 > bound || self.is_backed_up(seat) {
@@ -286,7 +288,8 @@ impl SpillRouter {
 
     /// Returns true if a task may serve keys of another.
     fn may_take(&self, seat: u32, holder: u32) -> bool {
-        let (seat, holder) = (self.gauges[seat as usize].seat, self.gauges[holder as usize].seat);
+        let seat = self.gauges[seat as usize].seat;
+        let holder = self.gauges[holder as usize].seat;
         seat.is_open && seat.region == holder.region
     }
 

@@ -127,7 +127,8 @@ impl ClusterState {
     pub fn apply(&mut self, entry: impl Into<LogEntry>) -> Result<ApplyResult, CommandError> {
         let LogEntry { command, origin } = entry.into();
         let change = origin.as_ref().and_then(|origin| {
-            let (at, by) = (origin.at, origin.by.clone()?);
+            let at = origin.at;
+            let by = origin.by.clone()?;
             Some(OperatorChange { at, by, what: self.describe(&command).into() })
         });
         let result = self.apply_command(command, origin)?;
@@ -335,7 +336,8 @@ impl ClusterState {
         if let Some(expected) = if_version.filter(|expected| *expected != version) {
             return Err(CommandError::Version { job: spec.name, version, expected });
         }
-        let (kind, asked) = (known.map(|job| job.spec.consistency), spec.consistency);
+        let kind = known.map(|job| job.spec.consistency);
+        let asked = spec.consistency;
         if let Some(kind) = kind.filter(|kind| *kind != asked) {
             return Err(CommandError::Consistency { job: spec.name, kind, asked });
         }
@@ -372,7 +374,8 @@ impl ClusterState {
             next.apply_command(command, origin.cloned())?;
         }
         let job = next.job(name)?;
-        let (after, version) = (Arc::clone(&job.assignment), job.version);
+        let after = Arc::clone(&job.assignment);
+        let version = job.version;
         debug_assert!(after.generation >= before.generation, "generations grow");
         let delta =
             (before.generation != after.generation).then(|| Delta::between(&before, &after));
@@ -434,11 +437,13 @@ impl ClusterState {
         let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_say));
         let in_the_way = |task: &&Task| Some(task.session) != stopped;
         if let Some(other) = job.find(|task| task.info.name == info.name).filter(in_the_way) {
-            let (session, address) = (other.session, other.info.address.clone());
+            let session = other.session;
+            let address = other.info.address.clone();
             return Err(CommandError::NameTaken { name: info.name, session, address });
         }
         if let Some(other) = job.find(|task| task.info.address == info.address).filter(in_the_way) {
-            let (session, name) = (other.session, other.info.name.clone());
+            let session = other.session;
+            let name = other.info.name.clone();
             return Err(CommandError::AddressTaken { address: info.address, session, name });
         }
         if job.assignment.tasks.len() >= TASKS_MAX {

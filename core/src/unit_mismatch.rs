@@ -31,7 +31,8 @@ pub fn find_unit_mismatches<'a>(
     let all: u128 = reports.iter().map(|(_, total)| total).sum();
     let slices: usize = reports.iter().map(|(report, _)| report.slices.len()).sum();
     let scale = |(report, total): &(&Report, u128)| {
-        let (others, count) = (all - total, slices - report.slices.len());
+        let others = all - total;
+        let count = slices - report.slices.len();
         let mean = u64::try_from(others / count.max(1) as u128).unwrap_or(u64::MAX);
         let is_few = report.slices.len() < SLICES_MIN;
         if is_few || mean == 0 || *total < others || !is_telling(others, report.window) {

@@ -329,7 +329,8 @@ impl Watcher {
     }
 
     fn seen(&mut self, now: Time, generation: Generation) {
-        let (known, sources) = (self.copy.generation(), self.sources.count);
+        let known = self.copy.generation();
+        let sources = self.sources.count;
         // If there is no other source, another stream would not help.
         if sources > 1 && self.lag.note_seen(generation, known, sources) {
             self.limit_lag(now);

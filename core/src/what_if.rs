@@ -232,7 +232,8 @@ mod tests {
     #[test]
     fn a_plan_is_applied_exactly_or_refused() {
         let mut prng = SplitMix64::seed_from_u64(1);
-        let (mut applied, mut refused) = (0, 0);
+        let mut applied = 0;
+        let mut refused = 0;
         for consistency in [Consistency::Affinity, Consistency::Exclusive] {
             let spec = JobSpec { consistency, ..JobSpec::new(kv()) };
             let mut scene = Scene::new(spec, 6);

@@ -50,8 +50,14 @@ type TlsSource = Arc<dyn Fn() -> ClientTlsConfig + Send + Sync>;
 
 impl Default for Connector {
     fn default() -> Self {
-        let (shared, refusals) = Default::default();
-        Self { tls: None, token: None, node: None, keepalive: KEEPALIVE, shared, refusals }
+        Self {
+            tls: None,
+            token: None,
+            node: None,
+            keepalive: KEEPALIVE,
+            shared: Default::default(),
+            refusals: Default::default(),
+        }
     }
 }
 
@@ -304,7 +310,8 @@ pub type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (tls, token) = (self.tls.is_some(), self.token.is_some());
+        let tls = self.tls.is_some();
+        let token = self.token.is_some();
         f.debug_struct("Connector").field("tls", &tls).field("token", &token).finish()
     }
 }

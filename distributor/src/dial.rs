@@ -19,7 +19,8 @@ where
     F: Future<Output = Result<C, E>>,
 {
     let attempts = assigners.iter().zip(0..).map(|(address, place)| {
-        let (address, connecting) = (address.clone(), connect(address.clone()));
+        let connecting = connect(address.clone());
+        let address = address.clone();
         Box::pin(async move {
             if place > 0 {
                 sleep(HEAD_START * place).await;

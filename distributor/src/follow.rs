@@ -85,7 +85,8 @@ impl AssignmentFollower {
         seen: watch::Receiver<Option<Generation>>,
         clock: TokioClock,
     ) -> Result<Self, NobodyToAsk> {
-        let (sources, peers) = (upstream.sources.len(), upstream.peers.len());
+        let sources = upstream.sources.len();
+        let peers = upstream.peers.len();
         if sources + peers == 0 {
             return Err(NobodyToAsk);
         }
@@ -289,7 +290,8 @@ mod tests {
             known: Option<Arc<Assignment>>,
         ) -> Self {
             let addresses = |nodes: &[&TestNode]| nodes.iter().map(|n| n.address.clone()).collect();
-            let (sources, peers) = (addresses(sources), addresses(peers));
+            let sources = addresses(sources);
+            let peers = addresses(peers);
             Self::follow(WatchUpstreams { sources, peers, ..WatchUpstreams::default() }, known)
         }
 
@@ -421,7 +423,8 @@ mod tests {
     #[tokio::test]
     async fn with_every_source_gone_a_peer_tells_and_without_peers_what_is_known_stays() {
         let upstream = hub_at(1);
-        let (source, peer) = (TestNode::serve(&upstream), TestNode::serve(&upstream));
+        let source = TestNode::serve(&upstream);
+        let peer = TestNode::serve(&upstream);
         let mut following = Following::start(&[&source], &[&peer], None);
         following.reaches(generation(1)).await;
         drop(source);
@@ -442,7 +445,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_is_behind_is_not_followed_back() {
-        let (old, new) = (hub_at(1), hub_at(9));
+        let old = hub_at(1);
+        let new = hub_at(9);
         let behind = TestNode::scripted(
             encode_full(&old.get(&"kv".parse().unwrap()).unwrap())
                 .iter()
@@ -459,7 +463,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_lags_behind_what_was_seen_is_left_for_another() {
-        let (lagging, ahead) = (hub_at(5), hub_at(7));
+        let lagging = hub_at(5);
+        let ahead = hub_at(7);
         let nodes = [TestNode::serve(&lagging), TestNode::serve(&ahead)];
         let mut following = Following::start(&[&nodes[0]], &[&nodes[1]], None);
         following.becomes("a live state", is_live).await;
@@ -540,7 +545,8 @@ mod tests {
             ("a delta between parts", vec![grpc(&torn[0]), grpc(&encode_delta(&next))]),
         ];
         for (what, frames) in cases {
-            let (liar, honest) = (TestNode::scripted(frames), TestNode::serve(&good));
+            let liar = TestNode::scripted(frames);
+            let honest = TestNode::serve(&good);
             // The liar is asked first, because the other one is a peer.
             let following = Following::start(&[&liar], &[&honest], None);
             let known = soon(what, following.reaches(generation(9))).await;

@@ -107,10 +107,12 @@ mod tests {
 
     #[tokio::test]
     async fn documents_pass_through_a_tier_and_survive_a_source() {
-        let (hub, between) = (Hub::new(), Hub::new());
+        let hub = Hub::new();
+        let between = Hub::new();
         let first = documents(1, &[("a", 1)]);
         hub.publish_documents(Arc::clone(&first));
-        let (node, tier) = (TestNode::serve(&hub), TestNode::serve(&between));
+        let node = TestNode::serve(&hub);
+        let tier = TestNode::serve(&between);
         let none = Arc::new(Documents::default());
         let mut passing = follow(&[&node], &none, &between);
         let mut last = follow(&[&tier, &node], &none, &Hub::new());
@@ -127,7 +129,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_with_older_documents_is_left() {
-        let (ahead, behind) = (Hub::new(), Hub::new());
+        let ahead = Hub::new();
+        let behind = Hub::new();
         let newest = documents(3, &[("a", 3)]);
         behind.publish_documents(documents(2, &[("a", 1), ("b", 2)]));
         ahead.publish_documents(Arc::clone(&newest));

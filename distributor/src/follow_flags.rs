@@ -71,7 +71,8 @@ mod tests {
             release_over: Duration::ZERO,
         };
         let pause = |id: &u64| {
-            let (id, order) = (PauseId(*id), order.clone());
+            let id = PauseId(*id);
+            let order = order.clone();
             (id, Pause { id, order, phase: PausePhase::Holding })
         };
         let pauses = ids.iter().map(pause).collect();
@@ -154,10 +155,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_dies_or_is_behind_brings_no_ended_pause_back() {
-        let (ahead, behind) = (Hub::new(), Hub::new());
+        let ahead = Hub::new();
+        let behind = Hub::new();
         ahead.publish_flags(flags(2, &[]));
         behind.publish_flags(flags(1, &[7]));
-        let (first, second) = (TestNode::serve(&ahead), TestNode::serve(&behind));
+        let first = TestNode::serve(&ahead);
+        let second = TestNode::serve(&behind);
         // The version never goes back, whichever source comes first.
         let mut following = Following::start(&[&first], Some(flags(1, &[7])));
         following.reaches(&flags(2, &[])).await;
@@ -170,7 +173,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_lags_behind_the_leader_is_left() {
-        let (lagging, current) = (Hub::new(), Hub::new());
+        let lagging = Hub::new();
+        let current = Hub::new();
         lagging.publish_flags(flags(1, &[]));
         let first = TestNode::serve(&lagging);
         let mut following = Following::start(&[&first], None);

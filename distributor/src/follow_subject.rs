@@ -141,7 +141,8 @@ impl<S: Subject> SubjectFollower<S> {
             if let Err(error) = self.subject.take(message) {
                 return format!("it sent an invalid message: {error}");
             }
-            (first, *heard) = (false, true);
+            first = false;
+            *heard = true;
         }
     }
 }

@@ -162,9 +162,12 @@ impl Hub {
 
     /// Creates a hub without jobs, with room for `watchers_max` watchers.
     pub fn with_watchers_max(watchers_max: usize) -> Self {
-        let (topics, watchers) = (Mutex::default(), AtomicUsize::new(0));
-        let ((flags, _), (documents, _)) = (watch::channel(None), watch::channel(None));
-        let (contact, watchers_opened) = (LeaderContact::default(), AtomicU64::new(0));
+        let topics = Mutex::default();
+        let watchers = AtomicUsize::new(0);
+        let (flags, _) = watch::channel(None);
+        let (documents, _) = watch::channel(None);
+        let contact = LeaderContact::default();
+        let watchers_opened = AtomicU64::new(0);
         let inner =
             HubInner { topics, flags, documents, contact, watchers, watchers_opened, watchers_max };
         Self { inner: Arc::new(inner) }
@@ -306,7 +309,8 @@ impl Hub {
         let topic = topic(&mut topics, job);
         let changed = topic.current.subscribe();
         drop(topics);
-        let (hub, number) = (self.clone(), topic.watchers.add(name, known));
+        let hub = self.clone();
+        let number = topic.watchers.add(name, known);
         Ok(Subscription {
             hub,
             topic,
@@ -370,7 +374,8 @@ fn remove_if_idle(topics: &mut Topics, job: &JobName) {
 impl Topic {
     fn new(job: &JobName) -> Arc<Self> {
         let (current, _) = watch::channel(None);
-        let (log, watchers) = (Mutex::default(), WatcherList::default());
+        let log = Mutex::default();
+        let watchers = WatcherList::default();
         Arc::new(Self { job: job.clone(), log, current, watchers })
     }
 }

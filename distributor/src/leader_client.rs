@@ -87,8 +87,8 @@ impl LeaderClient {
                 self.next_attempt(route.as_ref())?;
             let deadline = Instant::now() + REPORT_TIMEOUT;
             let Some(assigner) = self.connect(&assigners, deadline).await else { continue };
-            let (address, request) =
-                (assigner.address.clone(), leader_request(message.clone(), unreached_leader));
+            let address = assigner.address.clone();
+            let request = leader_request(message.clone(), unreached_leader);
             let answer = timeout_at(deadline, ask(assigner.channel.clone(), request)).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
             match answer.inspect_err(|status| assigner.note_failure(status)) {

@@ -104,7 +104,8 @@ grpc_service! {
 impl WatchService {
     async fn answer(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
         let pb::WatchRequest { job, known, watcher } = read(body, REQUEST_MAX_BYTES).await?;
-        let (job, known) = (job_name(&job)?, known.map(Generation::from));
+        let job = job_name(&job)?;
+        let known = known.map(Generation::from);
         caller.require(Need::Call(job.as_str()))?;
         debug!(%job, ?known, watcher, "Watch began");
         let subscription = self.hub.subscribe_as(&watcher, &job, known)?;

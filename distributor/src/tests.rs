@@ -183,7 +183,8 @@ impl SilencingRelay {
     pub(crate) async fn to(node: &TestNode) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let (silent, target) = (CancellationToken::new(), node.address.clone());
+        let silent = CancellationToken::new();
+        let target = node.address.clone();
         let silenced = silent.clone();
         let task = tokio::spawn(async move {
             let mut held = Vec::new();

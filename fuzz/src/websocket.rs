@@ -18,7 +18,9 @@ pub(crate) fn check(input: &[u8]) -> bool {
 
 /// Returns the end of each complete frame.
 fn borders<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u64> {
-    let (mut cursor, mut position, mut borders) = (FrameCursor::default(), 0, Vec::new());
+    let mut cursor = FrameCursor::default();
+    let mut position = 0;
+    let mut borders = Vec::new();
     for mut piece in pieces {
         while !piece.is_empty() {
             let passed = cursor.pass_frame(piece);
@@ -33,7 +35,8 @@ fn borders<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u64> {
 
 /// Returns the same, and false if the library refuses a header.
 fn borders_by_library(input: &[u8]) -> (Vec<u64>, bool) {
-    let (mut cursor, mut borders) = (Cursor::new(input), Vec::new());
+    let mut cursor = Cursor::new(input);
+    let mut borders = Vec::new();
     loop {
         let end = match FrameHeader::parse(&mut cursor) {
             Ok(Some((_, length))) => cursor.position().saturating_add(length),

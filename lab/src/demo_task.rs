@@ -141,7 +141,8 @@ impl TransferAccess {
             _ => None,
         };
         let client_authority = own.and_then(client_authority);
-        let (tls, own) = (own.map(server_tls), own.cloned());
+        let tls = own.map(server_tls);
+        let own = own.cloned();
         Self { tls, client_authority, own, insecure: access.insecure, missing }
     }
 
@@ -367,7 +368,8 @@ async fn run_task(mut args: TaskArgs) -> Result<ExitCode, UserError> {
         connector: connector(&access),
         peering,
     };
-    let (name, job) = (setup.name.clone(), setup.job.clone());
+    let name = setup.name.clone();
+    let job = setup.job.clone();
     let task = DemoTask::start(setup)?;
     eprintln!("task {name} of job {job} listens at {}", task.address());
     tokio::select! {

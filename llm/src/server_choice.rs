@@ -154,7 +154,8 @@ impl LlmRouter {
         let state = self.servers.entry(server).or_default();
         state.begin(queued_tokens, new_tokens);
         if prompt.affinity != Affinity::None {
-            let (owner, tokens) = (owner(assignment, prompt.key), prompt.tokens);
+            let owner = owner(assignment, prompt.key);
+            let tokens = prompt.tokens;
             let placement = Placement { server, owner, tokens, filled: state.filled };
             self.placements.note(prompt.key, placement);
         }

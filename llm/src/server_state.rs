@@ -60,7 +60,9 @@ impl ServerState {
     }
 
     pub(crate) const fn succeed(&mut self) {
-        (self.rejections, self.failures, self.failing_until) = (0, 0, Time::ZERO);
+        self.rejections = 0;
+        self.failures = 0;
+        self.failing_until = Time::ZERO;
     }
 
     pub(crate) fn refuse(&mut self, now: Time) {

@@ -131,7 +131,8 @@ impl Endpoints {
 
 /// Warns once of each task that has a host name, for as long as the clerk runs.
 pub(crate) async fn warn_of_host_names(clerk: Clerk) {
-    let (mut changes, mut warned) = (clerk.changes(), BTreeSet::new());
+    let mut changes = clerk.changes();
+    let mut warned = BTreeSet::new();
     loop {
         let assignment = changes.borrow_and_update().clone();
         let tasks = assignment.iter().flat_map(|known| known.tasks.values());

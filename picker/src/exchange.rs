@@ -204,7 +204,8 @@ mod tests {
     /// Plays a transcript. Each row has a message, and its answers in short.
     #[track_caller]
     fn check(rows: Vec<(Request, &str)>) {
-        let (mut exchange, rules) = (Exchange::default(), rules());
+        let mut exchange = Exchange::default();
+        let rules = rules();
         for (request, wanted) in rows {
             let message = ProcessingRequest { request: Some(request), ..Default::default() };
             let answers = match exchange.handle(message, &rules) {

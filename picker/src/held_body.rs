@@ -46,7 +46,8 @@ impl HeldBody {
     }
 
     pub(crate) fn push(&mut self, piece: &[u8]) -> Result<(), Refusal> {
-        let (budget, more) = (&self.budget, piece.len() as u64);
+        let budget = &self.budget;
+        let more = piece.len() as u64;
         if self.counted_bytes + more > budget.one.0 {
             return Err(Refusal::BodyTooLarge(budget.one));
         }

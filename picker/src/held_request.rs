@@ -172,7 +172,8 @@ mod tests {
     /// Sends requests as `(session, parent, root)`. Each must get the key of its root.
     #[track_caller]
     fn check(parents: Option<Parents>, requests: &[(&str, &str, &str)]) {
-        let (key, budget) = ("llm-session".parse(), BodyBudget::new(ByteSize(1), ByteSize(1)));
+        let key = "llm-session".parse();
+        let budget = BodyBudget::new(ByteSize(1), ByteSize(1));
         let rules = RequestRules { key: key.unwrap(), budget, model_rewrite: false, parents };
         let key_of = |session: &str, parent: &str| {
             let head = http::Request::get("/").header("x-session-id", session);

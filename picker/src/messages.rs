@@ -107,7 +107,8 @@ pub(crate) const fn answer(response: Response) -> ProcessingResponse {
 
 /// Sets a header, in place of any that has its name.
 pub(crate) fn set_header(name: &str, value: impl Into<Bytes>) -> HeaderValueOption {
-    let (key, raw_value) = (name.to_owned(), value.into());
+    let key = name.to_owned();
+    let raw_value = value.into();
     HeaderValueOption {
         header: Some(pb::HeaderValue { key, value: String::new(), raw_value }),
         append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),

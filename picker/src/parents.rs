@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn sessions_that_name_each_other_as_parents_have_a_root() {
-        let (parents, [one, other]) = (Parents::new(), [1, 2].map(SliceKey));
+        let parents = Parents::new();
+        let [one, other] = [1, 2].map(SliceKey);
         parents.note(one, other);
         parents.note(other, one);
         assert!([one, other].contains(&parents.root(one)));

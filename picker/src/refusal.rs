@@ -56,7 +56,8 @@ impl Refusal {
             Self::QueueFull => (429, Code::ResourceExhausted, "rate_limit_error"),
             _ => (503, Code::Unavailable, "api_error"),
         };
-        let (message, code) = (self.to_string(), self.code());
+        let message = self.to_string();
+        let code = self.code();
         let body = match head.uri.path().contains("/v1/messages") {
             true => json!({"type": "error", "error": {"type": kind, "message": message}}),
             false => json!({"error": {"type": kind, "code": code, "message": message}}),

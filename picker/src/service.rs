@@ -43,7 +43,8 @@ impl ExternalProcessor for PickerService {
     ) -> Result<Response<Self::ProcessStream>, Status> {
         let job = self.0.endpoints.clerk.job();
         Caller::of(request.extensions()).require(Need::Call(job.as_str()))?;
-        let (picker, _open) = (Arc::clone(&self.0), self.0.streams.token());
+        let picker = Arc::clone(&self.0);
+        let _open = self.0.streams.token();
         let mut stream =
             GatewayStream { picker, exchange: Exchange::default(), routed: None, _open };
         let answers = request.into_inner().flat_map(move |message| {

@@ -145,7 +145,8 @@ mod tests {
         let names: Vec<String> = (0..40).map(|n| format!("d{n:02}")).collect();
         let texts: Vec<(&str, usize)> =
             names.iter().map(|name| (&**name, DOCUMENT_MAX_BYTES)).collect();
-        let (before, after) = (documents(1, &[("gone", 1)]), documents(2, &texts));
+        let before = documents(1, &[("gone", 1)]);
+        let after = documents(2, &texts);
         let changes = after.changes_since(&before.revisions());
         let parts = change_messages(&changes);
         assert!(parts.len() >= 20, "{}", parts.len());

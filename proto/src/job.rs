@@ -59,7 +59,8 @@ impl Field<pb::JobSpec> for JobSpec {
     }
 
     fn from_wire(spec: pb::JobSpec) -> Result<Self, WireError> {
-        let (ratio, span) = (Ratio::from_millionths, Duration::from_millis);
+        let ratio = Ratio::from_millionths;
+        let span = Duration::from_millis;
         let spec = Self {
             name: read(spec.name, "name")?,
             band: band(ratio(spec.band), spec.band_of)?,

@@ -58,7 +58,8 @@ fn move_history(
 
 impl From<(&TaskName, &ReservedSlices)> for pb::Kept {
     fn from((task, kept): (&TaskName, &ReservedSlices)) -> Self {
-        let (session, slices) = (kept.session.to_wire(), kept.slices.to_wire());
+        let session = kept.session.to_wire();
+        let slices = kept.slices.to_wire();
         Self { task: task.to_string(), session, slices }
     }
 }

@@ -90,7 +90,8 @@ mod tests {
         let expected = SecretDigest(0xba78_16bf_8f01_cfea_4141_40de_5dae_2223);
         assert_eq!(shown_digest(b"abc"), Some(expected));
         assert_eq!(shown_digest(b""), None);
-        let (one, other) = (TaskSecret::random(), TaskSecret::random());
+        let one = TaskSecret::random();
+        let other = TaskSecret::random();
         assert_eq!(shown_digest(one.expose()), Some(one.digest()));
         assert_ne!(one.digest(), other.digest());
         assert_eq!(format!("{one:?}"), "TaskSecret(..)");

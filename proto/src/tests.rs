@@ -113,7 +113,8 @@ fn delta() -> Delta {
 }
 
 fn step() -> Move {
-    let (from, to) = (Some(SessionId(1)), None);
+    let from = Some(SessionId(1));
+    let to = None;
     let [load, before, after] = [5, 9, 4].map(Load::from_milli);
     Move { slice: slice(1, 2), from, to, reason: Reason::Dereplicate, load, before, after }
 }
@@ -257,8 +258,8 @@ fn order() -> PauseOrder {
 
 fn flags() -> Flags {
     let over = Duration::ZERO;
-    let (go_on, scope) =
-        (AtEnd::GoOn, PauseScope { job: order().scope.job, ..PauseScope::default() });
+    let go_on = AtEnd::GoOn;
+    let scope = PauseScope { job: order().scope.job, ..PauseScope::default() };
     let pauses = [
         (PauseId(3), order(), PausePhase::Releasing { over }),
         (PauseId(9), PauseOrder { scope, at_end: go_on, ..order() }, PausePhase::Holding),
@@ -319,7 +320,8 @@ fn flags_that_make_no_sense_are_refused_by_name() {
             |m| {
                 let order = m.pauses[0].order.as_mut().unwrap();
                 let slice = order.scope.as_mut().unwrap().slice.as_mut().unwrap();
-                (slice.first, slice.last) = (9, 5);
+                slice.first = 9;
+                slice.last = 5;
             },
             "pauses[0].order.scope.",
         ),
@@ -349,13 +351,15 @@ fn what_proxies_say_comes_back() {
 #[test]
 fn a_disk_without_flags_opens_with_none_of_this_incarnation() {
     let mut message = pb::State::from(&state());
-    (message.flags, message.last_pause) = (None, 0);
+    message.flags = None;
+    message.last_pause = 0;
     let state = ClusterState::try_from(message).unwrap();
     assert_eq!((state.flags.version.to_string(), state.flags.pauses.len()), ("2.0".into(), 0));
 }
 
 fn crash() -> Crash {
-    let (before, held) = (Duration::from_millis(1_500), Duration::from_secs(3));
+    let before = Duration::from_millis(1_500);
+    let held = Duration::from_secs(3);
     Crash { session: SessionId(3), task: "t1".parse().unwrap(), before, held }
 }
 
@@ -374,7 +378,8 @@ fn change() -> OperatorChange {
 fn history() -> MoveHistory {
     let old = PastMove { generation: NOW, step: step(), origin: None, from: None, to: None };
     let name = |name: &str| Some(name.parse().unwrap());
-    let (from, to) = (name("t1"), name("t2"));
+    let from = name("t1");
+    let to = name("t2");
     let new = PastMove { generation: NOW, step: step(), origin: Some(origin()), from, to };
     let mut last = SliceMap::uniform(None);
     last.set(step().slice, Some(Arc::new(new.clone())));
@@ -530,7 +535,8 @@ fn reports_come_back() {
     ];
     let report = Report::new(SessionId(4), NOW, window, slices);
     let texts = vec![(SliceKey(9), KeyText::new(b"user-9"))];
-    let (sockets, misrouting) = (vec![socket_count()], vec![[10, 0, 0, 7].into()]);
+    let sockets = vec![socket_count()];
+    let misrouting = vec![[10, 0, 0, 7].into()];
     let report = Report { hot: hot.to_vec(), texts, sizes, sockets, misrouting, ..report };
     let message = pb::Report::from(&report);
     let checked = CheckedReport::try_from(report).unwrap();

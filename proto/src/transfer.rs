@@ -358,8 +358,12 @@ mod tests {
 
     fn pull(wanted: PassRequest) -> PullStart {
         let job = "kv".parse().unwrap();
-        let (puller, server) = (party(2), party(1));
-        let (hand_off, attempt, offset, signature) = (id(), 3, 1 << 40, None);
+        let puller = party(2);
+        let server = party(1);
+        let hand_off = id();
+        let attempt = 3;
+        let offset = 1 << 40;
+        let signature = None;
         PullStart { job, hand_off, puller, server, wanted, attempt, offset, signature }
     }
 

@@ -233,29 +233,30 @@ pub(crate) async fn run(
     let connections = TaskTracker::new();
     loop {
         tokio::select! {
-            () = stopped.cancelled() => break,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, client)) => {
-                    // All connections are busy: this client sees its connection close, and tries again.
-                    let Ok(slot) = places.acquire(client.ip()) else { continue };
-                    // A client that does not read its answer must not keep its place.
-                    #[cfg(target_os = "linux")]
-                    drop(SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX)));
-                    let (admin, stopped) = (Arc::clone(&admin), stopped.clone());
-                    connections.spawn(async move {
-                        tokio::select! {
-                            () = connection(&admin, stream, &slot) => {}
-                            () = slot.displaced() => {}
-                            () = stopped.cancelled() => {}
+                    () = stopped.cancelled() => break,
+                    accepted = listener.accept() => match accepted {
+                        Ok((stream, client)) => {
+                            // All connections are busy: this client sees its connection close, and tries again.
+                            let Ok(slot) = places.acquire(client.ip()) else { continue };
+                            // A client that does not read its answer must not keep its place.
+                            #[cfg(target_os = "linux")]
+                            drop(SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX)));
+                            let admin = Arc::clone(&admin);
+        let stopped = stopped.clone();
+                            connections.spawn(async move {
+                                tokio::select! {
+                                    () = connection(&admin, stream, &slot) => {}
+                                    () = slot.displaced() => {}
+                                    () = stopped.cancelled() => {}
+                                }
+                            });
                         }
-                    });
+                        Err(error) => {
+                            warn!(%error, "Cannot accept admin connections");
+                            sleep(ACCEPT_PAUSE).await;
+                        }
+                    },
                 }
-                Err(error) => {
-                    warn!(%error, "Cannot accept admin connections");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            },
-        }
     }
     connections.close();
     connections.wait().await;

@@ -69,8 +69,12 @@ impl Reloader {
     ) -> (Self, Vec<mpsc::UnboundedReceiver<WorkerMessage>>) {
         let (workers, changes) = (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
         let in_force = Mutex::new(config);
-        let (reloads, reader) = Default::default();
-        let inner = ReloaderState { in_force, workers, reloads, reader };
+        let inner = ReloaderState {
+            in_force,
+            workers,
+            reloads: Default::default(),
+            reader: Default::default(),
+        };
         (Self(Arc::new(inner)), changes)
     }
 

@@ -40,11 +40,12 @@ mod tests {
     #[test]
     fn a_file_that_is_replaced_looks_different_whatever_it_keeps() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, beside) = (folder.path().join("a"), folder.path().join("b"));
+        let path = folder.path().join("a");
+        let beside = folder.path().join("b");
         assert_eq!(FileStamp::at(&path), None);
         write(&path, "one").unwrap();
-        let (before, written) =
-            (FileStamp::at(&path), path.metadata().unwrap().modified().unwrap());
+        let before = FileStamp::at(&path);
+        let written = path.metadata().unwrap().modified().unwrap();
         assert!(before.is_some());
         assert_eq!(FileStamp::at(&path), before);
         // The new file has the same length and time of last write.

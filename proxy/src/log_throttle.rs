@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn a_line_is_due_at_once_and_then_once_in_a_while() {
-        let (seldom, start) = (LogThrottle::default(), Instant::now());
+        let seldom = LogThrottle::default();
+        let start = Instant::now();
         let due = |after: Duration| seldom.is_due(start + after);
         assert!(due(Duration::ZERO));
         assert!(!due(Duration::ZERO));

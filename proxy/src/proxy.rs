@@ -88,7 +88,8 @@ impl Proxy {
         config: ActiveConfig,
         stop: &CancellationToken,
     ) -> Result<Self, ProxyStartError> {
-        let (workers, config) = (config.workers.get(), Arc::new(config));
+        let workers = config.workers.get();
+        let config = Arc::new(config);
         let addresses = sockets.addresses(&config);
         let entrances = entrances(&config)?;
         let (sockets, admin_socket) =
@@ -140,8 +141,10 @@ impl Proxy {
 
     /// Starts the thread of the admin address.
     fn start_admin(&self, socket: Socket) -> io::Result<WorkerThread> {
-        let (tally, reloader) = (self.tally.clone(), self.reloader.clone());
-        let (stop, stopped) = (self.stop.clone(), self.stopped.clone());
+        let tally = self.tally.clone();
+        let reloader = self.reloader.clone();
+        let stop = self.stop.clone();
+        let stopped = self.stopped.clone();
         spawn("mandoline-proxy-admin".to_owned(), move || {
             socket.set_nonblocking(true)?;
             let listener = TcpListener::from_std(socket.into())?;
@@ -311,7 +314,8 @@ fn config_stats(
     pauses: &Arc<PauseRegistry>,
     entrances: &[Arc<Entrance>],
 ) -> impl Fn() -> ProxyStats + Send + Sync + 'static {
-    let (in_force, pauses) = (reloader.clone(), Arc::clone(pauses));
+    let in_force = reloader.clone();
+    let pauses = Arc::clone(pauses);
     let entrances = entrances.to_vec();
     move || ProxyStats {
         tls: terminators(&entrances).map(Terminator::stats).collect(),

@@ -18,7 +18,9 @@ pub(crate) fn parse_template<V, E>(
     value: impl Fn(&str) -> Result<V, E>,
     unmatched: impl Fn() -> E,
 ) -> Result<Vec<TemplatePart<V>>, E> {
-    let (mut parts, mut plain, mut rest) = (Vec::new(), String::new(), text);
+    let mut parts = Vec::new();
+    let mut plain = String::new();
+    let mut rest = text;
     while let Some(at) = rest.find(['{', '}']) {
         plain.push_str(&rest[..at]);
         let (brace, after) = rest[at..].split_at(1);

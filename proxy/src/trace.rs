@@ -67,7 +67,8 @@ impl TraceContext {
         let is_whole =
             if version == 0 { more.is_empty() } else { more.is_empty() || more[0] == b'-' };
         let dashes = [known[2], known[35], known[52]].iter().all(|b| *b == b'-');
-        let (trace, span) = (hex(&known[3..35])?, hex(&known[36..52])? as u64);
+        let trace = hex(&known[3..35])?;
+        let span = hex(&known[36..52])? as u64;
         let flags = hex(&known[53..])? as u8 & (SAMPLED | RANDOM);
         let good = version != 0xff && is_whole && dashes && trace != 0 && span != 0;
         good.then_some(Self { trace, span, flags })

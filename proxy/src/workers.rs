@@ -349,7 +349,8 @@ impl Worker {
         self.pool.set(config.timeouts, config.limits);
         self.queues.registry.set_limits(config.limits);
         self.pauses.follow(config.services.flags.clone());
-        let (was, is) = (before.config.limits, config.limits);
+        let was = before.config.limits;
+        let is = config.limits;
         self.replay_budget.resize(was.replay_bytes, is.replay_bytes);
         self.key_body_budget.resize(was.key_bytes, is.key_bytes);
         let setup = Rc::new(WorkerSetup::new(config, Some(&before), &self.queues));
@@ -361,7 +362,8 @@ impl Worker {
     /// Starts the background task of each new job. It runs while any request uses the job, even after another reload.
     fn start_jobs(&self, setup: &WorkerSetup, before: Option<&WorkerSetup>) {
         for job in setup.jobs_not_in(before) {
-            let (queue, cuts) = (Rc::clone(&job.owner_queue), self.pool.cuts());
+            let queue = Rc::clone(&job.owner_queue);
+            let cuts = self.pool.cuts();
             self.pool.spawn(async move { queue.run(cuts).await });
         }
     }

@@ -14,7 +14,8 @@ use mandoline_core::task::TaskInfo;
 
 /// Returns a task that owns every second of this many slices.
 fn owner(slices: u64) -> Slicelet {
-    let (mine, other) = (SessionId(1), SessionId(2));
+    let mine = SessionId(1);
+    let other = SessionId(2);
     let generation = Generation { incarnation: 1, number: 7 };
     let job: JobName = "kv".parse().expect("a name");
     let mut made = Assignment::exclusive(job, generation);

@@ -37,7 +37,8 @@ const SLICES: usize = 1_000;
 const DRAWN: usize = 1 << 16;
 
 fn slicelet() -> Slicelet {
-    let (generation, session) = (Generation { incarnation: 1, number: 1 }, SessionId(1));
+    let generation = Generation { incarnation: 1, number: 1 };
+    let session = SessionId(1);
     let address: Address = "10.0.0.1:80".parse().expect("an address");
     let info = TaskInfo::new("t1".parse().expect("a name"), 1, address);
     let mut made = Assignment::new("bench".parse().expect("a name"), generation);
@@ -136,7 +137,8 @@ fn threads(
 fn quiet(times: u64, keys: &[SliceKey]) -> Duration {
     const WINDOW: usize = 2_000;
     let hot = hot::HotKeyFinder::new();
-    let (mut spent, mut left) = (Duration::ZERO, times as usize);
+    let mut spent = Duration::ZERO;
+    let mut left = times as usize;
     while left > 0 {
         let now = left.min(WINDOW);
         let began = cpu_time();
@@ -156,8 +158,9 @@ fn count(c: &mut Criterion<CpuTime>) {
             at = (at + 1) % DRAWN;
             keys[at]
         };
-        let (tally, hot, slicelet) =
-            (counters::SliceCounters::new(SLICES), hot::HotKeyFinder::new(), slicelet());
+        let tally = counters::SliceCounters::new(SLICES);
+        let hot = hot::HotKeyFinder::new();
+        let slicelet = slicelet();
         let index = |key: SliceKey| ((u128::from(key.0) * SLICES as u128) >> 64) as usize;
         group.bench_function(format!("tally alone/{name}"), |b| {
             b.iter(|| tally.add(black_box(index(next())), 1_000));

@@ -45,7 +45,8 @@ fn by_two(times: u64, gates: [&Gate; 2]) -> Duration {
 
 fn gates(c: &mut Criterion) {
     let mut group = c.benchmark_group("gate");
-    let (one, other) = (Arc::new(Gate::open()), Arc::new(Gate::open()));
+    let one = Arc::new(Gate::open());
+    let other = Arc::new(Gate::open());
     group.bench_function("in and out", |b| b.iter(|| visit(black_box(&one))));
     group.bench_function("in and out, two threads at one gate", |b| {
         b.iter_custom(|times| by_two(times, [&one, &one]));

@@ -48,7 +48,8 @@ impl State for Bytes {
 /// Serves exports on its own thread until the process ends.
 fn serve(state: Arc<dyn State>, outgoing: watch::Receiver<PendingExports>) -> (Address, Exports) {
     let exports = Exports::new("bench".parse().expect("a name"), Some(state), outgoing);
-    let (service, clearing) = (exports.service(), exports.clone());
+    let service = exports.service();
+    let clearing = exports.clone();
     let (told, address) = mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -71,7 +72,8 @@ struct Times(Vec<(Duration, Duration)>);
 
 impl Times {
     async fn time<T>(&mut self, what: impl Future<Output = T>) -> T {
-        let (wall, spent) = (Instant::now(), processor());
+        let wall = Instant::now();
+        let spent = processor();
         let done = what.await;
         self.0.push((wall.elapsed(), processor() - spent));
         done
@@ -80,7 +82,8 @@ impl Times {
     fn print(mut self, what: &str) {
         self.0.sort_unstable();
         let wall = |share: usize| self.0[self.0.len() * share / 100].0;
-        let (p50, p99) = (wall(50), wall(99));
+        let p50 = wall(50);
+        let p99 = wall(99);
         let spent = self.0.iter().map(|(_, spent)| *spent).sum::<Duration>() / self.0.len() as u32;
         println!("{what:<32} p50 {p50:>10.1?}  p99 {p99:>10.1?}  processor {spent:>10.1?}");
     }
@@ -97,8 +100,10 @@ async fn rounds(bulk: usize, last: usize, rounds: u64) {
         watch::channel(PendingExports { me: Some(OLD), ..PendingExports::default() });
     let (address, exports) = serve(Arc::clone(&state), outgoing);
     let puller = Puller::new("bench".parse().expect("a name"), state, Connector::default());
-    let (mut bulks, mut lasts) = (Times::default(), Times::default());
-    let (slice, to) = (Slice::FULL, NEW);
+    let mut bulks = Times::default();
+    let mut lasts = Times::default();
+    let slice = Slice::FULL;
+    let to = NEW;
     for number in 1..=rounds {
         let id = HandOffId { began: Generation { incarnation: 1, number }, first: SliceKey::MIN };
         let due = |due| {

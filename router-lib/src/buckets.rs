@@ -48,7 +48,8 @@ impl Buckets {
 
     /// Iterates over the buckets. Each item has the bucket's first slice and the bucket's last key.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (usize, u64)> {
-        let (starts, shift) = (&self.starts[..self.starts.len() - 1], self.shift);
+        let starts = &self.starts[..self.starts.len() - 1];
+        let shift = self.shift;
         let last = move |bucket: usize| (bucket as u64) << shift | ((1 << shift) - 1);
         starts.iter().enumerate().map(move |(bucket, start)| (*start as usize, last(bucket)))
     }
@@ -57,7 +58,8 @@ impl Buckets {
     #[inline]
     pub(crate) fn find<S>(&self, key: SliceKey, slices: &[S], first: impl Fn(&S) -> u64) -> usize {
         let bucket = self.of(key);
-        let (low, high) = (self.starts[bucket] as usize, self.starts[bucket + 1] as usize);
+        let low = self.starts[bucket] as usize;
+        let high = self.starts[bucket + 1] as usize;
         if high - low > SCAN_MAX {
             return low + slices[low..=high].partition_point(|slice| first(slice) <= key.0) - 1;
         }

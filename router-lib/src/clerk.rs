@@ -186,7 +186,8 @@ impl Clerk {
             return Ok(());
         }
         let generation = self.inner.snapshot.load().assignment().generation;
-        let (lasting, state) = (now.since(Time::ZERO), self.state());
+        let lasting = now.since(Time::ZERO);
+        let state = self.state();
         Err(StaleAssignment { most, heard, lasting, generation, state })
     }
 

@@ -237,7 +237,8 @@ mod tests {
 
         let mut prng = SplitMix64::seed_from_u64(3);
         for _ in 0..100 {
-            let (mut before, mut after) = (SliceMap::uniform(()), SliceMap::uniform(()));
+            let mut before = SliceMap::uniform(());
+            let mut after = SliceMap::uniform(());
             for _ in 0..10 {
                 before.split(SliceKey(prng.next_u64()));
                 after.split(SliceKey(prng.next_u64()));

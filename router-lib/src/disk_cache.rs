@@ -119,7 +119,9 @@ pub(crate) fn load_at_start<T: CacheContent>(
     match load(path) {
         Ok(known) => known.map(Arc::new),
         Err(error) => {
-            let (what, file, why) = (T::NAME, path.display(), chain(&error));
+            let what = T::NAME;
+            let file = path.display();
+            let why = chain(&error);
             warn_or_print(&format_args!("the cached {what} in {file} is not used: {why}"));
             if !error.may_replace() {
                 *cache = None;
@@ -158,7 +160,9 @@ pub(crate) async fn save_newest<T: CacheContent>(
             let result = tokio::task::spawn_blocking(move || save(&to, &*newest)).await;
             let result = result.unwrap_or_else(|panic| Err(io::Error::other(panic)));
             if let (Err(error), false) = (&result, failing) {
-                let (what, file, without) = (T::NAME, path.display(), T::WITHOUT);
+                let what = T::NAME;
+                let file = path.display();
+                let without = T::WITHOUT;
                 warn_or_print(&format_args!(
                     "the {what} cannot be cached in {file}, so a start without assigners {without}: {error}"
                 ));

@@ -240,8 +240,10 @@ mod tests {
             let mut fence = Fence::new();
             let mut each = [Token::ZERO; KEYS as usize];
             for step in 0..100 {
-                let (one, other) = (prng.random_range(0..KEYS), prng.random_range(0..KEYS));
-                let (first, last) = (one.min(other), one.max(other));
+                let one = prng.random_range(0..KEYS);
+                let other = prng.random_range(0..KEYS);
+                let first = one.min(other);
+                let last = one.max(other);
                 let token = token(prng.random_range(0..step / 4 + 2));
                 let part = &mut each[first as usize..=last as usize];
                 let newer = part.iter().any(|known| *known > token);

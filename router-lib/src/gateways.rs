@@ -57,7 +57,8 @@ impl Gateways {
         gateways: impl IntoIterator<Item = Gateway>,
     ) -> Result<Self, RegionsError> {
         let regions = Regions::new(home, gateways)?;
-        let (links, lost) = (Mutex::new(GatewayPicker::new(&regions)), AtomicU64::new(0));
+        let links = Mutex::new(GatewayPicker::new(&regions));
+        let lost = AtomicU64::new(0);
         Ok(Self(Arc::new(GatewaysInner { regions, clock: TokioClock::start(), links, lost })))
     }
 

@@ -143,7 +143,9 @@ impl Guard {
             return Err(owned_elsewhere(view, key));
         };
         view.count(view.index_of(key), key, thousandths);
-        let (session, since, token) = (own.session, own.since, assigned.token);
+        let session = own.session;
+        let since = own.since;
+        let token = assigned.token;
         let hold = Mutex::new(GuardHold::Checked(view.assignment().generation));
         Ok(Self { owned: Arc::clone(owned), hold, key, session, since, token })
     }

@@ -236,7 +236,8 @@ impl SampleCountdown {
         // Each thread has its own random sequence, with an arbitrary seed.
         let mut chance =
             self.chance.take().unwrap_or_else(|| SplitMix64::seed_from_u64(lane() as u64));
-        let (unit, pass) = (1.0 - chance.random::<f64>(), 1.0 - 1.0 / f64::from(every));
+        let unit = 1.0 - chance.random::<f64>();
+        let pass = 1.0 - 1.0 / f64::from(every);
         self.left.set((unit.ln() / pass.ln()) as u32);
         self.chance.set(Some(chance));
     }
@@ -266,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_key_of_one_percent_is_found_without_bias() {
-        let (hot, mut prng) = (HotKeyFinder::with_lanes(2), SplitMix64::seed_from_u64(1));
+        let hot = HotKeyFinder::with_lanes(2);
+        let mut prng = SplitMix64::seed_from_u64(1);
         let rounds = 40;
         let found: Vec<u64> = (0..rounds).map(|_| window(&hot, 20_000, &mut prng)).collect();
         let mean = found.iter().sum::<u64>() / rounds / ONE_UNIT;
@@ -291,7 +293,8 @@ mod tests {
     #[test]
     fn patterns_and_costs_make_no_bias() {
         // Every eighth request costs as much as the seven others together, and 64 keys take turns.
-        let (hot, requests) = (HotKeyFinder::with_lanes(2), 2_000_000_u64);
+        let hot = HotKeyFinder::with_lanes(2);
+        let requests = 2_000_000_u64;
         for n in 0..requests {
             hot.note(SliceKey(n % 64), if n % 8 == 0 { 7_000 } else { 1_000 });
         }
@@ -310,7 +313,8 @@ mod tests {
 
     #[test]
     fn what_may_be_chance_is_not_told() {
-        let (hot, mut prng) = (HotKeyFinder::with_lanes(2), SplitMix64::seed_from_u64(3));
+        let hot = HotKeyFinder::with_lanes(2);
+        let mut prng = SplitMix64::seed_from_u64(3);
         for _ in 0..100 {
             hot.note(SliceKey(prng.next_u64()), ONE_UNIT);
         }
@@ -321,7 +325,8 @@ mod tests {
 
     #[test]
     fn a_group_of_many_light_members_is_found_and_a_lone_hot_key_is_no_group() {
-        let (hot, mut prng) = (HotKeyFinder::with_lanes(2), SplitMix64::seed_from_u64(2));
+        let hot = HotKeyFinder::with_lanes(2);
+        let mut prng = SplitMix64::seed_from_u64(2);
         let lone = SliceKey::of(b"lone");
         for member in 0..1_000_u64 {
             hot.note(SliceKey::grouped(b"tenant", &member.to_le_bytes()), ONE_UNIT);

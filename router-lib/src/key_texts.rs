@@ -52,7 +52,8 @@ impl KeyTexts {
         let place = &mut places[key.0 as usize % PLACES];
         if place.key != key || place.length == 0 {
             let length = text.len().min(TEXT_MAX);
-            (place.key, place.length) = (key, length);
+            place.key = key;
+            place.length = length;
             place.text[..length].copy_from_slice(&text[..length]);
         }
     }

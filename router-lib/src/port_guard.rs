@@ -52,7 +52,8 @@ impl PortGuard {
     /// Admits callers with this task's token until `stop`.
     pub(crate) fn new(token: TokenVerifier, stop: CancellationToken) -> Self {
         let told = ToldCallers { callers: None, replaced: stop.child_token() };
-        let (told, counts) = (Arc::new(ArcSwap::from_pointee(told)), Arc::default());
+        let told = Arc::new(ArcSwap::from_pointee(told));
+        let counts = Arc::default();
         Self { token, told, counts, stop, check: None }
     }
 

@@ -84,7 +84,8 @@ const MIN_JUDGE_INTERVAL_NANOS: u64 = 50_000_000;
 
 impl TaskHealthTable {
     pub(crate) fn new(place: Locality) -> Arc<Self> {
-        let (known, judge_at) = (Mutex::default(), AtomicU64::new(0));
+        let known = Mutex::default();
+        let judge_at = AtomicU64::new(0);
         Arc::new(Self { place, clock: TokioClock::start(), known, judge_at })
     }
 

@@ -91,7 +91,8 @@ impl<'a> Attempts<'a> {
     /// Starts the attempts of a request, with the caller's timeout.
     pub fn new(clerk: &'a Clerk, key: SliceKey, patience: Duration) -> Self {
         let began = Instant::now();
-        let (deadline, asked_by) = (began + patience, Generation::ZERO);
+        let deadline = began + patience;
+        let asked_by = Generation::ZERO;
         Self { clerk, key, began, deadline, asked_by, refusal: None, backoff: BACKOFF }
     }
 
@@ -101,7 +102,8 @@ impl<'a> Attempts<'a> {
         if let Some(refusal) = self.refusal.take()
             && !self.wait(refusal).await?
         {
-            let (key, waited) = (self.key, self.began.elapsed());
+            let key = self.key;
+            let waited = self.began.elapsed();
             return Err(AttemptsError::TimedOut { key, waited, last: refusal });
         }
         let target = self.clerk.route_at(self.key)?;
@@ -210,7 +212,8 @@ mod tests {
     /// Publishes an assignment of this generation: task `owner` serves everything.
     fn give(hub: &Hub, number: u64, owner: u64) {
         let mut made = Assignment::new("kv".parse().unwrap(), generation(number));
-        let (session, since) = (SessionId(owner), made.generation);
+        let session = SessionId(owner);
+        let since = made.generation;
         let address = format!("127.0.0.1:{owner}").parse().unwrap();
         let info = TaskInfo::new(format!("t{owner}").parse().unwrap(), owner, address);
         made.tasks.insert(session, Arc::new(Task::new(session, info)));

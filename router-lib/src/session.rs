@@ -217,7 +217,8 @@ impl Session {
             Some(Reply::Grant(grant)) => {
                 self.heartbeats.granted(grant.request, Instant::now());
                 if let (Some(session), Some(generation)) = (own, grant.generation) {
-                    let (request, generation) = (grant.request, generation.into());
+                    let request = grant.request;
+                    let generation = generation.into();
                     self.handle(LeaseEvent::Granted { session, request, generation });
                 }
             }

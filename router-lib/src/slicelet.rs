@@ -297,7 +297,8 @@ impl Slicelet {
 
     /// Returns another owner of a key, for the answer to a misrouted request.
     pub fn owner_of(&self, key: &[u8]) -> Owner {
-        let (view, place) = (self.owned.view(), SliceKey::of(key));
+        let view = self.owned.view();
+        let place = SliceKey::of(key);
         Owner { address: view.other_owner(place), generation: view.refusing_generation(place) }
     }
 

@@ -82,7 +82,8 @@ impl Snapshot {
         let tasks: Box<[Arc<Task>]> = assignment.tasks.values().map(Arc::clone).collect();
         let position = assignment.task_positions();
         let place = |session| position(session).expect("replicas name tasks of the assignment");
-        let (mut many, mut is_any_releasing) = (Vec::new(), false);
+        let mut many = Vec::new();
+        let mut is_any_releasing = false;
         let mut entry = |(slice, assigned): (Slice, &SliceAssignment)| {
             is_any_releasing |= assigned.is_releasing();
             let replicas = assigned.replicas.as_slice();
@@ -252,7 +253,8 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
     /// Returns the receipt of the request, for jobs with spill. Pass it to [`crate::Clerk::record_utilisation`] with
     /// the load in the answer.
     pub fn sent(&self) -> Option<SendReceipt> {
-        let (session, lane) = (self.session(), self.lane);
+        let session = self.session();
+        let lane = self.lane;
         self.ticket.map(|ticket| SendReceipt { session, ticket, lane })
     }
 
@@ -326,7 +328,9 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
 
 impl<H: Deref<Target = Snapshot>> std::fmt::Debug for Target<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (name, address, slice) = (self.name(), self.address(), self.slice());
+        let name = self.name();
+        let address = self.address();
+        let slice = self.slice();
         write!(f, "{name} at {address} for {slice} as of {}", self.generation())
     }
 }

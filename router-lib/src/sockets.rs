@@ -150,7 +150,8 @@ impl SocketTable {
 
     /// Returns the load of each key since the last call, in thousandths.
     pub(crate) fn take_loads(&self) -> BTreeMap<SliceKey, u64> {
-        let (now, mut loads) = (Instant::now(), BTreeMap::<SliceKey, u64>::new());
+        let now = Instant::now();
+        let mut loads = BTreeMap::<SliceKey, u64>::new();
         for entry in lock(&self.0).open.values_mut() {
             *loads.entry(entry.state.key).or_default() += entry.take_load(now);
         }

@@ -42,7 +42,8 @@ pub struct Utilisation {
 
 impl fmt::Display for Utilisation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, rest) = (self.thousandths / ONE_UNIT, self.thousandths % ONE_UNIT);
+        let whole = self.thousandths / ONE_UNIT;
+        let rest = self.thousandths % ONE_UNIT;
         write!(f, "requests={}, units={whole}.{rest:03}", self.requests)
     }
 }
@@ -57,7 +58,8 @@ impl FromStr for Utilisation {
 
     fn from_str(text: &str) -> Result<Self, UtilisationError> {
         let parse = || {
-            let (mut requests, mut thousandths) = (None, None);
+            let mut requests = None;
+            let mut thousandths = None;
             for field in text.split(',') {
                 match field.trim().split_once('=')? {
                     ("requests", number) => requests = Some(parse_digits(number)?),
@@ -189,7 +191,8 @@ impl CallerSpill {
         if self.requests >= REQUESTS_PER_COST_UPDATE {
             self.overflow.set_request_cost(self.thousandths / self.requests);
             // Halve the sums, so that new requests count for half.
-            (self.requests, self.thousandths) = (self.requests / 2, self.thousandths / 2);
+            self.requests /= 2;
+            self.thousandths /= 2;
         }
     }
 
@@ -319,7 +322,8 @@ mod tests {
     fn a_clerk_and_a_router_spill_what_one_task_cannot_carry() {
         let clerk = Clerk::frozen(assignment(CAP));
         let mut router = clerk.router();
-        let (mut by_clerk, mut by_router) = ([0; 3], [0; 3]);
+        let mut by_clerk = [0; 3];
+        let mut by_router = [0; 3];
         for n in 0..3_000_u64 {
             let key = n.to_be_bytes();
             let target = clerk.route(&key).unwrap();
@@ -343,7 +347,8 @@ mod tests {
         let mut mine = [0; 3];
         for n in 0..4_000_u64 {
             let target = router.route(&n.to_be_bytes()).unwrap();
-            let (sent, task) = (target.sent().unwrap(), target.session().0 as usize - 1);
+            let sent = target.sent().unwrap();
+            let task = target.session().0 as usize - 1;
             served[task] += 1;
             mine[task] += 1;
             // Others load the second task, and each request costs three units.

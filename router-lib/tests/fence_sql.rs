@@ -138,7 +138,8 @@ fn token(number: u64) -> Token {
 fn owners() -> (tempfile::TempDir, Owner, Owner) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("storage.db");
-    let (old, new) = (Owner::connect(&path), Owner::connect(&path));
+    let old = Owner::connect(&path);
+    let new = Owner::connect(&path);
     old.0.execute_batch("CREATE TABLE item (key BLOB PRIMARY KEY, value INTEGER)").unwrap();
     old.0.execute_batch(&recipe("sqlite: schema").join(";")).unwrap();
     (folder, old, new)
@@ -254,8 +255,8 @@ fn the_table_and_the_fence_in_memory_agree() {
         // The places include both ends of the key space.
         let place = |n| if n < KEYS / 2 { n } else { u64::MAX - (KEYS - 1 - n) };
         for step in 0..60 {
-            let (one, other) =
-                (place(prng.random_range(0..KEYS)), place(prng.random_range(0..KEYS)));
+            let one = place(prng.random_range(0..KEYS));
+            let other = place(prng.random_range(0..KEYS));
             let range = slice(one.min(other), one.max(other));
             let token = token(prng.random_range(0..step / 4 + 2));
             let expected = fence.advance(range, token).map_err(|_| Stale);

@@ -38,7 +38,8 @@ struct Slice {
 
 impl Slice {
     fn new() -> Arc<Self> {
-        let (gate, state) = (Gate::open(), UnsafeCell::new(0));
+        let gate = Gate::open();
+        let state = UnsafeCell::new(0);
         Arc::new(Self { gate, state, told: AtomicU64::new(0) })
     }
 
@@ -273,10 +274,13 @@ fn the_release_of_a_part_waits_for_guards_of_the_whole() {
         let state = Arc::new(UnsafeCell::new(0));
         state.with(|_| ());
         let told = Arc::new(AtomicU64::new(0));
-        let (low, high) = (Gates::replacing([&*whole]), Gates::replacing([&*whole]));
+        let low = Gates::replacing([&*whole]);
+        let high = Gates::replacing([&*whole]);
         whole.supersede();
         let guard = {
-            let (whole, state, told) = (Arc::clone(&whole), Arc::clone(&state), Arc::clone(&told));
+            let whole = Arc::clone(&whole);
+            let state = Arc::clone(&state);
+            let told = Arc::clone(&told);
             thread::spawn(move || {
                 state.with(|_| ());
                 if whole.own().leave() {
@@ -298,7 +302,8 @@ fn the_release_of_a_part_waits_for_guards_of_the_whole() {
 #[test]
 fn gates_are_kept_only_while_someone_is_inside() {
     loom::model(|| {
-        let (one, other) = (Gates::open(), Gates::open());
+        let one = Gates::open();
+        let other = Gates::open();
         assert_eq!((one.own().enter(), other.own().enter()), (Ok(()), Ok(())));
         let both = Gates::replacing([&one, &other]);
         one.supersede();

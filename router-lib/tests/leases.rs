@@ -20,7 +20,8 @@ async fn keys_of_a_crashed_owner_are_nobodys_for_the_longest_lease_and_its_token
     let builder = TestService::builder("kv").exclusive().spec(spec).tasks(2);
     let service = builder.start().await.unwrap();
     service.set_and_freeze([(Slice::FULL, "kv-0")]).await.unwrap();
-    let (old, new) = (service.slicelet("kv-0").unwrap(), service.slicelet("kv-1").unwrap());
+    let old = service.slicelet("kv-0").unwrap();
+    let new = service.slicelet("kv-1").unwrap();
     let token = old.acquire_at(SliceKey(7), 1.0).unwrap().fencing_token();
     service.kill("kv-0").await.unwrap();
     service.advance(LEASE_MAX - 5 * SECOND).await;

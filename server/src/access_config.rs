@@ -188,7 +188,8 @@ pub fn client_check(
     tls: &ClusterTls,
 ) -> Option<impl Fn(&[CertificateDer<'_>]) -> Result<(), &'static str> + Send + Sync + use<>> {
     let clients = Mutex::new(ClientCertificates::new(&tls.authority, &tls.revoked).ok()?);
-    let (authority, files) = (tls.authority.clone(), tls.files.clone().unwrap_or_default());
+    let authority = tls.authority.clone();
+    let files = tls.files.clone().unwrap_or_default();
     Some(move |chain: &[CertificateDer<'_>]| {
         let mut clients = clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(lists) = read_revocation_lists(&files.revoked)

@@ -232,7 +232,8 @@ impl http_body::Body for TrackedBody {
         if let Some(access) = &mut self.access
             && let Poll::Ready(status) = access.poll_lost(context)
         {
-            (self.access, self.body) = (None, Body::empty());
+            self.access = None;
+            self.body = Body::empty();
             let mut trailers = HeaderMap::new();
             return Poll::Ready(match status.add_header(&mut trailers) {
                 Ok(()) => Some(Ok(Frame::trailers(trailers))),

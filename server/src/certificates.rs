@@ -87,8 +87,10 @@ impl ServerTls {
             clients: asks_clients.then(|| [tls.authority.clone(), tls.revoked.clone()]),
         };
         let shown = ArcSwap::from_pointee(ActiveCertificate::new(&pem)?);
-        let (last_read, warned_at) = (Mutex::new(pem), AtomicI64::new(i64::MIN));
-        let (tls, revocation_problem) = (tls.clone(), Mutex::default());
+        let last_read = Mutex::new(pem);
+        let warned_at = AtomicI64::new(i64::MIN);
+        let tls = tls.clone();
+        let revocation_problem = Mutex::default();
         Ok(Arc::new(Self { tls, active: shown, last_read, warned_at, revocation_problem }))
     }
 
@@ -210,7 +212,8 @@ impl ServerTls {
         let warned_at = self.warned_at.load(Ordering::Relaxed);
         if certificate.is_running_out(now) && now.saturating_sub(warned_at) >= WARN_EVERY_SECONDS {
             self.warned_at.store(now, Ordering::Relaxed);
-            let (subject, days_left) = (&certificate.subject, certificate.days_left(now));
+            let subject = &certificate.subject;
+            let days_left = certificate.days_left(now);
             if now < certificate.not_after {
                 warn!(%subject, days_left, "The certificate (--tls-cert) expires soon: renew it");
             } else {
@@ -251,7 +254,8 @@ impl ActiveCertificate {
             advice(&error.to_string()).map_or_else(|| error.into(), CertificateError::Unsupported)
         })?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let (config, replaced) = (Arc::new(config), CancellationToken::new());
+        let config = Arc::new(config);
+        let replaced = CancellationToken::new();
         Ok(Self { config, certificate: known, clients, replaced })
     }
 }
@@ -273,7 +277,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let write = |certificate: &[u8]| std::fs::write(path("cert"), certificate).unwrap();
-        let (certificate, key) = (sample("node.pem"), sample("node.key"));
+        let certificate = sample("node.pem");
+        let key = sample("node.key");
         write(&certificate);
         std::fs::write(path("key"), &key).unwrap();
         let files = ClusterTlsFiles {
@@ -313,8 +318,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let write = |name: &str, content: &[u8]| std::fs::write(path(name), content).unwrap();
-        let (certificate, key) = (sample("node.pem"), sample("node.key"));
-        let (authority, list) = (sample("callers.pem"), sample("callers.crl"));
+        let certificate = sample("node.pem");
+        let key = sample("node.key");
+        let authority = sample("callers.pem");
+        let list = sample("callers.crl");
         write("cert", &certificate);
         write("key", &key);
         write("crl", &list);

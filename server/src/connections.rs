@@ -315,7 +315,8 @@ impl ClientConnection {
         let displaced = Box::pin(slot.0.gone.clone().cancelled_owned());
         let patience = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
         let first_request_timeout = patience;
-        let (certificate_ends, received_bytes) = (None, 0);
+        let certificate_ends = None;
+        let received_bytes = 0;
         Self { stream, slot, displaced, certificate_ends, first_request_timeout, received_bytes }
     }
 }

@@ -72,7 +72,8 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
     let seconds = fields.remove("seconds").as_ref().and_then(Value::as_f64);
     let seconds = seconds.filter(|seconds| (0.01..=3_600.0).contains(seconds));
     let seconds = seconds.ok_or("seconds: give the time that the report covers, 0.01 to 3600")?;
-    let (keys, slice_keys) = (table(&mut fields, "keys")?, table(&mut fields, "slice_keys")?);
+    let keys = table(&mut fields, "keys")?;
+    let slice_keys = table(&mut fields, "slice_keys")?;
     if let Some(unknown) = fields.keys().next() {
         let known = "caller, seconds, keys and slice_keys";
         return Err(format!("unknown field \"{}\": there are {known}", short(unknown)));

@@ -75,7 +75,8 @@ impl LoadRelay {
 
     /// Turns the counted requests into reports, window by window.
     async fn close_windows(&self, hub: &Hub) {
-        let (caller, mut began) = (CallerId(random_seed()), Instant::now());
+        let caller = CallerId(random_seed());
+        let mut began = Instant::now();
         loop {
             sleep(WINDOW).await;
             let window = std::mem::replace(&mut began, Instant::now()).elapsed();
@@ -122,7 +123,8 @@ mod tests {
     fn a_caller_has_one_place_in_the_queue_and_the_queue_has_a_limit() {
         let relay = LoadRelay::default();
         let submit = |caller: usize, seconds| {
-            let (caller, window) = (CallerId(caller as u64), Duration::from_secs(seconds));
+            let caller = CallerId(caller as u64);
+            let window = Duration::from_secs(seconds);
             let report = CallerReport {
                 texts: vec![],
                 caller,

@@ -22,7 +22,8 @@ use crate::load_relay::LoadRelay;
 
 /// Returns the routes of the call. Envoy sends its client's method, and appends its client's path and query.
 pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {
-    let (key, count) = (Argument::named("key"), Argument::named("count"));
+    let key = Argument::named("key");
+    let count = Argument::named("count");
     let service = OwnerService { jobs, relay, key, count, turn: AtomicUsize::new(0) };
     Router::new()
         .route("/api/v1/jobs/{job}/owner", any(owner))
@@ -93,7 +94,8 @@ fn no_key(error: KeyError) -> JobRequestError {
 }
 
 fn response(assignment: &Assignment, key: SliceKey, task: &TaskInfo) -> Response {
-    let (name, address) = (task.name.as_str(), task.address.as_str());
+    let name = task.name.as_str();
+    let address = task.address.as_str();
     let generation = assignment.generation.to_string();
     // No name or address has a character that JSON escapes.
     let body = format!(

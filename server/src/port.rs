@@ -230,7 +230,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_page_is_served_by_http_1_over_tls() {
-        let (certificate, key) = (pem("node.pem"), pem("node.key"));
+        let certificate = pem("node.pem");
+        let key = pem("node.key");
         let tls = ClusterTls { certificate, key, ..ClusterTls::default() };
         let (address, _stop) = start(AccessConfig { tls: Some(tls), ..AccessConfig::default() });
         let mut roots = RootCertStore::empty();

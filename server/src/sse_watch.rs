@@ -211,7 +211,8 @@ impl AssignmentPieces {
 
     fn head(&self) -> String {
         let Assignment { job, generation, spill, .. } = &*self.assignment;
-        let (job, spill) = (json!(job.as_str()), json!(spill.map(|cap| cap.to_string())));
+        let job = json!(job.as_str());
+        let spill = json!(spill.map(|cap| cap.to_string()));
         let exclusive = self.assignment.is_exclusive();
         format!(
             "event: full\nid: {generation}\ndata: {{\"job\":{job},\"generation\":\"{generation}\",\
@@ -247,7 +248,8 @@ fn piece(from: usize, items: impl Iterator<Item = Value>) -> String {
 }
 
 fn delta_json(delta: &Delta) -> Value {
-    let (mut set, mut gone) = (vec![], vec![]);
+    let mut set = vec![];
+    let mut gone = vec![];
     for change in &delta.tasks {
         match change {
             TaskChange::Set(task) => set.push(task_json(task)),
@@ -324,7 +326,8 @@ mod tests {
     fn assignment(tasks: u64, slices: u64) -> Arc<Assignment> {
         let mut assignment = Assignment::new(kv(), number(1));
         for id in 1..=tasks {
-            let (name, address) = (format!("t{id}"), format!("h:{id}"));
+            let name = format!("t{id}");
+            let address = format!("h:{id}");
             let info = TaskInfo::new(name.parse().unwrap(), id, address.parse().unwrap());
             assignment.tasks.insert(SessionId(id), Arc::new(Task::new(SessionId(id), info)));
         }
@@ -353,7 +356,9 @@ mod tests {
 
     /// Returns the data of the next event, and the size of its largest piece.
     fn event(feed: SseStream) -> (String, Value, usize, SseStream) {
-        let (mut text, mut largest, mut feed) = (String::new(), 0, feed);
+        let mut text = String::new();
+        let mut largest = 0;
+        let mut feed = feed;
         while !text.ends_with("\n\n") {
             let (piece, rest) = feed.next().now_or_never().expect("there is more").unwrap();
             largest = largest.max(piece.len());

@@ -139,7 +139,8 @@ impl Advice {
     }
 
     fn warn(&self, survey: &LoadSurvey, requests: f64) -> Vec<String> {
-        let (keys, tasks) = (survey.keys(), self.tasks);
+        let keys = survey.keys();
+        let tasks = self.tasks;
         let mut warnings = Vec::new();
         if keys == 1 {
             warnings.push(

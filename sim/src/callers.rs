@@ -102,7 +102,9 @@ impl Callers {
         let mut prng = SplitMix64::seed_from_u64(seed);
         let caller = |_| SpillRouter::new(cap, network.round, prng.next_u64());
         let callers = (0..network.callers.max(1)).map(caller).collect();
-        let (members, lives, answers) = (Vec::new(), Vec::new(), VecDeque::new());
+        let members = Vec::new();
+        let lives = Vec::new();
+        let answers = VecDeque::new();
         Self { network, callers, members, lives, answers, prng }
     }
 
@@ -143,8 +145,10 @@ impl Callers {
         let id = self.members[choice.seat as usize].id;
         let (life, served) = &mut self.lives[id as usize];
         *served += cost;
-        let (session, served) = (session(id, *life), *served);
-        let (due, ticket) = (now + self.network.delay, choice.sent_mark);
+        let session = session(id, *life);
+        let served = *served;
+        let due = now + self.network.delay;
+        let ticket = choice.sent_mark;
         self.answers.push_back(PendingAnswer { due, caller, id, session, ticket, served });
         choice.seat
     }
@@ -223,7 +227,8 @@ mod tests {
         fabric.seat(&members(tasks));
         let mut prng = SplitMix64::seed_from_u64(5);
         let total = u64::from(tasks) * rate;
-        let (step, end) = (4_370_000_000_u64, 4_370_000_000 + seconds * 1_000_000_000);
+        let step = 4_370_000_000_u64;
+        let end = 4_370_000_000 + seconds * 1_000_000_000;
         let gap = 1_000_000_000 / total;
         let mut imbalances = Vec::new();
         let mut counts = vec![0_u64; tasks as usize];

@@ -106,7 +106,8 @@ impl Contest<'_> {
             |make: &PolicyFactory<'_>| PolicyRun { seed, policy: make(seed), points: Vec::new() };
         let mut runs: Vec<PolicyRun> = self.policies.iter().map(make).collect();
         let mut intervals = self.scenario.intervals(seed);
-        let (mut seen, mut next) = (None, intervals.next());
+        let mut seen = None;
+        let mut next = intervals.next();
         let mut interval = 0;
         while let Some(now) = next {
             let members = &fleet.members(interval)[..];
@@ -260,7 +261,8 @@ mod tests {
         let progress = || {
             told.fetch_add(1, Ordering::Relaxed);
         };
-        let (clock, progress) = (&clock as CpuClock<'_>, &progress);
+        let clock = &clock as CpuClock<'_>;
+        let progress = &progress;
         let outcomes = Contest { scenario, policies, seeds, threads, clock, progress }.run();
         assert_eq!(told.into_inner(), 2 * seeds.len() * scenario.count());
         outcomes

@@ -138,7 +138,8 @@ impl Fleet {
     /// left, or the share of the new ones if that is more.
     pub fn forced(&self, interval: usize) -> f64 {
         let Some(before) = interval.checked_sub(1) else { return 0.0 };
-        let (before, now) = (self.members(before), self.members(interval));
+        let before = self.members(before);
+        let now = self.members(interval);
         moved_out(&before, &now).max(moved_out(&now, &before))
     }
 

@@ -188,7 +188,8 @@ impl InputLines {
             }
             None => opened(source),
         })?;
-        let (path, ahead) = (path.to_owned(), VecDeque::new());
+        let path = path.to_owned();
+        let ahead = VecDeque::new();
         Ok(Self { path, text, compression, number: 0, line_max_bytes: LINE_MAX_BYTES, ahead })
     }
 
@@ -207,7 +208,8 @@ impl InputLines {
         &mut self,
         mut find: impl FnMut(&InputLine) -> Option<T>,
     ) -> Result<(Option<T>, u64), InputError> {
-        let (mut seen, mut found) = (Vec::new(), None);
+        let mut seen = Vec::new();
+        let mut found = None;
         while found.is_none() && seen.len() < DETECT_LINES {
             let mut line = InputLine::default();
             if !self.next_into(&mut line)? {

@@ -230,7 +230,8 @@ mod tests {
         let events =
             vec![event(0.0, "a", 1), event(9.9, "a", 2), event(10.0, "b", 3), event(31.0, "a", 4)];
         let intervals = fold(events).unwrap();
-        let (a, b) = (SliceKey::of(b"a"), SliceKey::of(b"b"));
+        let a = SliceKey::of(b"a");
+        let b = SliceKey::of(b"b");
         let loads: Vec<_> = intervals.iter().map(|interval| interval.loads().to_vec()).collect();
         assert_eq!(loads, [vec![(a, 3)], vec![(b, 3)], vec![], vec![(a, 4)]]);
     }

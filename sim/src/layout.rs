@@ -79,7 +79,8 @@ pub fn task_loads(
     interval: &Interval,
     members: &[FleetMember],
 ) -> (Vec<f64>, f64) {
-    let (mut loads, mut unserved) = (vec![0.0; members.len()], 0.0);
+    let mut loads = vec![0.0; members.len()];
+    let mut unserved = 0.0;
     for ((_, holders), load) in layout.iter().zip(interval.by_slice(layout)) {
         let load = load as f64;
         let living = || holders.iter().filter_map(|id| fleet::index_of(members, *id));
@@ -104,7 +105,9 @@ pub fn churn(before: &Layout, after: &Layout, interval: &Interval) -> LayoutChur
         parts.map(move |(new, holds)| (new.first().max(old.first()), (held, holds)))
     });
     let runs = SliceMap::from_runs(runs.collect()).expect("both layouts are in order");
-    let (mut load, mut keys, mut moves) = (0.0, 0.0, 0);
+    let mut load = 0.0;
+    let mut keys = 0.0;
+    let mut moves = 0;
     for ((slice, (held, holds)), asked) in runs.iter().zip(interval.by_slice(&runs)) {
         let came = holds.iter().filter(|id| held.binary_search(id).is_err()).count();
         let gone = held.len() - (holds.len() - came);

@@ -27,7 +27,8 @@ pub(crate) struct LogReader<P: LogPart> {
 
 impl<P: LogPart> LogReader<P> {
     pub(crate) fn new(lines: InputLines, parser: AccessLogParser<P>) -> Self {
-        let (line, timeline) = (InputLine::default(), Timeline::new());
+        let line = InputLine::default();
+        let timeline = Timeline::new();
         Self { lines, line, parser, read: 0, timeline, at_end: false }
     }
 
@@ -98,7 +99,8 @@ impl<P: LogPart> LogReader<P> {
     }
 
     fn too_many_malformed(&self) -> Option<InputError> {
-        let (malformed, lines) = (self.notes().skipped.malformed, self.read);
+        let malformed = self.notes().skipped.malformed;
+        let lines = self.read;
         let (first, problem) = self.notes().first_malformed.clone()?;
         let format = self.format().clone();
         let problem = InputProblem::NoLog { malformed, lines, format, first, problem };
@@ -106,7 +108,8 @@ impl<P: LogPart> LogReader<P> {
     }
 
     fn mostly_far_off(&self) -> Option<InputError> {
-        let (far_off, lines) = (self.notes().skipped.far_off, self.read);
+        let far_off = self.notes().skipped.far_off;
+        let lines = self.read;
         let first = self.notes().first_far_off.filter(|_| far_off * 2 > lines)?;
         Some(self.lines.error(None, InputProblem::FarOff { far_off, lines, first }))
     }

@@ -87,7 +87,8 @@ impl PolicyName {
         Box::new(move |seed| match self.0 {
             "mandoline" => planned(Mandoline::new(replicas_max)),
             "mandoline+spill" => {
-                let (planner, network) = (Mandoline::new(replicas_max), CallerModel::default());
+                let planner = Mandoline::new(replicas_max);
+                let network = CallerModel::default();
                 Box::new(SpillPolicy::new(planner, SPILL_CAP, network, seed))
             }
             "clairvoyant" => planned(Mandoline::clairvoyant(replicas_max)),

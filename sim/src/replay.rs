@@ -144,7 +144,9 @@ struct TraceReader {
 
 impl TraceReader {
     fn new(lines: InputLines) -> Self {
-        let (line, before, notes) = (InputLine::default(), Duration::ZERO, ReadingNotes::default());
+        let line = InputLine::default();
+        let before = Duration::ZERO;
+        let notes = ReadingNotes::default();
         Self { lines, line, before, lenient: false, notes }
     }
 
@@ -169,7 +171,8 @@ impl TraceReader {
             };
             if event.at < self.before {
                 if !self.lenient {
-                    let (at, before) = (event.at.as_secs_f64(), self.before.as_secs_f64());
+                    let at = event.at.as_secs_f64();
+                    let before = self.before.as_secs_f64();
                     return error(InputProblem::Unsorted { at, before });
                 }
                 self.notes.skipped.late += 1;

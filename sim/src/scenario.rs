@@ -185,7 +185,8 @@ impl FromStr for ScenarioSpec {
             shape.warmup = (shape.intervals / 6).min(10);
         }
         if shape.warmup >= shape.intervals {
-            let (warmup, intervals) = (shape.warmup, shape.intervals);
+            let warmup = shape.warmup;
+            let intervals = shape.intervals;
             return Err(ScenarioError::Warmup { warmup, intervals });
         }
         Ok(Self { text: text.to_owned(), shape, events })

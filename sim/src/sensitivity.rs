@@ -95,7 +95,9 @@ impl Study {
         progress: &(dyn Fn() + Sync),
     ) -> String {
         let run = |variants: Vec<Variant>| self.run(variants, threads, clock, progress);
-        let (grid, others, ours) = (run(slicer_grid()), run(slicer_others()), run(ours()));
+        let grid = run(slicer_grid());
+        let others = run(slicer_others());
+        let ours = run(ours());
         self.page(&grid, &others, &ours)
     }
 
@@ -109,7 +111,8 @@ impl Study {
         let (mut findings, policies): (Vec<VariantFigures>, Vec<PolicyFactory<'_>>) =
             variants.into_iter().unzip();
         for (_, scenario) in &self.scenarios {
-            let (policies, seeds) = (&policies[..], &self.seeds[..]);
+            let policies = &policies[..];
+            let seeds = &self.seeds[..];
             let contest = Contest { scenario, policies, seeds, threads, clock, progress };
             let outcomes = contest.run();
             findings.iter_mut().zip(outcomes).for_each(|(finding, outcome)| {
@@ -184,7 +187,8 @@ impl Study {
 impl From<&PolicyOutcome> for Figures {
     fn from(outcome: &PolicyOutcome) -> Self {
         let imbalance = outcome.imbalance.unwrap_or_default();
-        let (p50, p99) = (imbalance.p50, imbalance.p99);
+        let p50 = imbalance.p50;
+        let p99 = imbalance.p99;
         Self { p50, p99, churn: outcome.load_churn, slices: outcome.slices }
     }
 }

@@ -84,7 +84,8 @@ impl SyntheticLoad {
         shares.iter_mut().for_each(|share| *share /= sum);
         let keys = ranked.into_iter().map(|(key, _)| key).collect();
         let sampler = shape.keys.sampler();
-        let (sets, flash) = (Vec::new(), Vec::new());
+        let sets = Vec::new();
+        let flash = Vec::new();
         let mut load = Self { shape, prng, sampler, number: 0, keys, shares, places, sets, flash };
         if shape.alternating {
             load.sets = load.hot_sets();
@@ -106,17 +107,20 @@ impl SyntheticLoad {
     }
 
     fn drift(&mut self, share: f64) {
-        let (mut left, mut passed_over) = (share, 0);
+        let mut left = share;
+        let mut passed_over = 0;
         while left > 0.01 * share && passed_over < 100 {
             let drawn = self.sampler.draw(&mut self.prng) as usize - 1;
             let other = self.prng.random_range(0..self.places.len() as u64) as usize;
-            let (a, b) = (self.places[drawn] as usize, self.places[other] as usize);
+            let a = self.places[drawn] as usize;
+            let b = self.places[other] as usize;
             let moved = (self.shares[a] - self.shares[b]).abs();
             if moved == 0.0 || moved > left {
                 passed_over += 1;
                 continue;
             }
-            (left, passed_over) = (left - moved, 0);
+            left -= moved;
+            passed_over = 0;
             self.shares.swap(a, b);
             self.places.swap(drawn, other);
         }
@@ -228,8 +232,8 @@ impl Poisson {
             return spare;
         }
         loop {
-            let (x, y) =
-                (2.0 * self.prng.random::<f64>() - 1.0, 2.0 * self.prng.random::<f64>() - 1.0);
+            let x = 2.0 * self.prng.random::<f64>() - 1.0;
+            let y = 2.0 * self.prng.random::<f64>() - 1.0;
             let square = x * x + y * y;
             if square > 0.0 && square < 1.0 {
                 let factor = (-2.0 * square.ln() / square).sqrt();

@@ -59,9 +59,11 @@ mod tests {
     use super::*;
 
     fn check(times: &[f64], expected: &[f64]) {
-        let (mut spread, mut out) = (TimeSpreader::default(), Vec::new());
+        let mut spread = TimeSpreader::default();
+        let mut out = Vec::new();
         for (number, at) in times.iter().enumerate() {
-            let (at, key) = (Duration::from_secs_f64(*at), number.to_string().into());
+            let at = Duration::from_secs_f64(*at);
+            let key = number.to_string().into();
             spread.push(TimedRequest { at, key, weight: 1, bytes: None }, &mut out);
         }
         spread.finish(&mut out);
@@ -89,7 +91,8 @@ mod tests {
 
     #[test]
     fn more_of_one_time_than_can_be_held_go_out_as_they_are() {
-        let (mut spread, mut out) = (TimeSpreader::default(), Vec::new());
+        let mut spread = TimeSpreader::default();
+        let mut out = Vec::new();
         let event = TimedRequest { at: Duration::ZERO, key: "k".into(), weight: 1, bytes: None };
         (0..=HELD_MAX).for_each(|_| spread.push(event.clone(), &mut out));
         assert_eq!(out.len(), HELD_MAX);

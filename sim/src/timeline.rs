@@ -122,7 +122,8 @@ impl<T> Timeline<T> {
         if self.taken < SURE as u64 && jump.is_some_and(|jump| jump >= YEARS) {
             let odd = std::mem::take(&mut self.window);
             odd.into_keys().for_each(|(_, line)| self.leave_out(line));
-            (self.taken, self.newest) = (0, Duration::ZERO);
+            self.taken = 0;
+            self.newest = Duration::ZERO;
         }
         there.into_iter().for_each(|(at, line, request)| self.take(at, line, request));
     }
@@ -160,7 +161,8 @@ mod tests {
     /// Sorts requests with these times. Returns the times in days since `TODAY`, and the numbers of those left out and
     /// late.
     fn sorted(times: &[u64]) -> (Vec<f64>, u64, u64) {
-        let (mut timeline, mut out) = (Timeline::new(), Vec::new());
+        let mut timeline = Timeline::new();
+        let mut out = Vec::new();
         for (line, at) in (1..).zip(times) {
             timeline.push(Duration::from_secs(*at), line, *at);
             while let Some((at, _)) = timeline.pop() {
@@ -178,7 +180,8 @@ mod tests {
     #[test]
     fn lines_are_sorted_within_minutes_and_held_in_place_beyond() {
         let hour = DAY / 24;
-        let (half, last) = (TODAY + hour / 2, TODAY + hour);
+        let half = TODAY + hour / 2;
+        let last = TODAY + hour;
         let (times, far_off, late) = sorted(&[TODAY + 300, TODAY, half, last, TODAY + 600, last]);
         assert_eq!((far_off, late), (0, 1));
         assert!(times.is_sorted() && times.len() == 6, "{times:?}");

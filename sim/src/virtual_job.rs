@@ -148,7 +148,8 @@ impl VirtualJob {
         self.answer_hand_offs(&assignment);
         for session in assignment.tasks.keys().copied() {
             self.serial += 1;
-            let (job, request) = (self.name.clone(), self.serial);
+            let job = self.name.clone();
+            let request = self.serial;
             self.handle(match assignment.is_exclusive() {
                 true => LeaderEvent::RenewalRequested { job, session, request },
                 false => LeaderEvent::Heartbeat { job, session },
@@ -166,7 +167,8 @@ impl VirtualJob {
 
     fn answer_hand_offs(&mut self, assignment: &Assignment) {
         for transit in assignment.slices.values().filter_map(|slice| slice.transit.as_deref()) {
-            let (job, id) = (self.name.clone(), transit.id);
+            let job = self.name.clone();
+            let id = transit.id;
             self.handle(match transit.step {
                 HandOffPhase::Preparing => LeaderEvent::Ready { job, session: transit.to, id },
                 HandOffPhase::Releasing => {

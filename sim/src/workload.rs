@@ -80,7 +80,8 @@ impl Workload {
 
     /// Prepares to draw keys.
     pub fn sampler(self) -> Sampler {
-        let (alpha, keys) = (self.alpha, self.keys as f64);
+        let alpha = self.alpha;
+        let keys = self.keys as f64;
         let mut sampler = Sampler { alpha, keys, first: 0.0, last: 0.0, near: 0.0 };
         sampler.first = sampler.integral(1.5) - 1.0;
         sampler.last = sampler.integral(keys + 0.5);
@@ -176,7 +177,9 @@ mod tests {
         let weights: Vec<f64> =
             (1..=workload.keys).map(|rank| (rank as f64).powf(-workload.alpha)).collect();
         let total: f64 = weights.iter().sum();
-        let (mut chi, mut cells, mut pool) = (0.0, 0, (0.0, 0.0));
+        let mut chi = 0.0;
+        let mut cells = 0;
+        let mut pool = (0.0, 0.0);
         for (count, weight) in drawn.iter().zip(weights) {
             pool = (pool.0 + count, pool.1 + weight / total * f64::from(draws));
             if pool.1 >= 20.0 {
@@ -219,7 +222,8 @@ mod tests {
             "zipf:1,keys=1000000000000",
             "zipf:0,keys=1000000000000",
         ] {
-            let (workload, sampler) = (workload(text), workload(text).sampler());
+            let sampler = workload(text).sampler();
+            let workload = workload(text);
             assert!(
                 (0..10_000).all(|_| (1..=workload.keys).contains(&sampler.draw(&mut prng))),
                 "{text}"

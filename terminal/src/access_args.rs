@@ -131,9 +131,11 @@ pub fn with_certificate(
     key: &Path,
 ) -> Result<ClusterTls, UserError> {
     warn_if_world_readable(key);
-    (tls.certificate, tls.key) = (read(certificate)?, read(key)?);
+    tls.certificate = read(certificate)?;
+    tls.key = read(key)?;
     let files = tls.files.get_or_insert_default();
-    (files.certificate, files.key) = (certificate.into(), key.into());
+    files.certificate = certificate.into();
+    files.key = key.into();
     Ok(tls)
 }
 

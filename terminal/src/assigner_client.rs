@@ -363,7 +363,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_change_is_not_repeated_once_it_was_sent() {
-        let (first, second) = (half_alive().await, half_alive().await);
+        let first = half_alive().await;
+        let second = half_alive().await;
         let failure = transfer(vec![first.clone(), second.clone()], Duration::from_secs(1)).await;
         assert!(failure.contains("may have been carried out"), "{failure}");
         let both = [first, second].map(|address| failure.contains(address.as_str()));

@@ -300,7 +300,8 @@ confine_after: 0
         };
         assert_eq!(parse(yaml, "kv.yaml").unwrap(), expected);
         let owned = parse("name: kv\nconsistency: exclusive\nmax_unavailable: 7", "-").unwrap();
-        let (consistency, max_unavailable) = (Consistency::Exclusive, MaxUnavailable::Tasks(7));
+        let consistency = Consistency::Exclusive;
+        let max_unavailable = MaxUnavailable::Tasks(7);
         assert_eq!(owned, JobSpec { consistency, max_unavailable, ..kv() });
         assert_eq!(parse("name: kv\nconsistency: affinity", "-").unwrap(), kv());
         let of_mean = parse("name: kv\nband: {fixed: 10%}", "-").unwrap().band;

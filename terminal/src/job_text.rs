@@ -19,7 +19,8 @@ pub fn json(spec: Option<&pb::JobSpec>) -> Value {
 
 /// Returns the fields that differ between two specs, such as `band: 2% -> 5%`.
 pub fn changed_fields(before: &pb::JobSpec, after: &pb::JobSpec) -> Vec<String> {
-    let (old, new) = (json(Some(before)), json(Some(after)));
+    let old = json(Some(before));
+    let new = json(Some(after));
     let names = [&old, &new].into_iter().filter_map(Value::as_object).flat_map(|spec| spec.keys());
     let shown = |value: &Value| match value {
         Value::Null => "none".to_owned(),

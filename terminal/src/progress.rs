@@ -66,7 +66,8 @@ fn draw(text: &str) {
 fn text(what: &str, done: u64, total: Option<u64>) -> String {
     let Some(total) = total else { return format!("{what} {done}") };
     let filled = (done.min(total) * BAR / total.max(1)) as usize;
-    let (full, empty) = ("#".repeat(filled), "-".repeat(BAR as usize - filled));
+    let full = "#".repeat(filled);
+    let empty = "-".repeat(BAR as usize - filled);
     format!("{what} [{full}{empty}] {done}/{total}")
 }
 

@@ -9,8 +9,8 @@ pub fn on_signal() -> Result<CancellationToken, UserError> {
     let listen = |kind| {
         signal(kind).map_err(|error| UserError::new("cannot listen for signals").because(error))
     };
-    let (mut interrupt, mut terminate) =
-        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
     let token = CancellationToken::new();
     let stop = token.clone();
     drop(tokio::spawn(async move {

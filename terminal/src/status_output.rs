@@ -169,7 +169,8 @@ pub fn quarantine_json(confined: &pb::Confined) -> Value {
 /// Returns the crashes behind a quarantine, oldest first.
 fn evidence(confined: &pb::Confined) -> String {
     let crash = |crash: &pb::Crash| {
-        let (before, held) = (seconds(crash.before_ms), seconds(crash.held_ms));
+        let before = seconds(crash.before_ms);
+        let held = seconds(crash.held_ms);
         format!(
             "{} (s{}) {before} before the quarantine, after {held} with the keys",
             crash.task, crash.session
@@ -180,7 +181,8 @@ fn evidence(confined: &pb::Confined) -> String {
 
 /// Returns a quarantine with its crashes as one line.
 pub fn quarantine_line(confined: &pb::Confined) -> String {
-    let (slice, task) = (slice(confined.slice), &confined.task);
+    let slice = slice(confined.slice);
+    let task = &confined.task;
     format!("quarantined on {task}: {slice}, crashed tasks: {}\n", evidence(confined))
 }
 
@@ -212,7 +214,8 @@ pub fn alarms(jobs: &[pb::JobStatus]) -> String {
             );
         }
         for confined in &job.confined {
-            let (slice, task) = (slice(confined.slice), &confined.task);
+            let slice = slice(confined.slice);
+            let task = &confined.task;
             text += &format!(
                 "ALARM  job {name}: {slice} crashes tasks and is quarantined on {task}, which serves nothing else\n  \
                  crashed tasks: {}\n  \
@@ -588,7 +591,8 @@ mod tests {
             let task = status.jobs[0].tasks[0].task.as_mut().unwrap();
             task.lease_ms = 5_000;
             let info = task.info.as_mut().unwrap();
-            (info.prepares, info.watch) = (true, watch.to_owned());
+            info.prepares = true;
+            info.watch = watch.to_owned();
         };
         assert!(!status_table(&status).contains("WARNING"));
         owner(&mut status, "");

@@ -74,8 +74,10 @@ fn a_restart_finds_everything_again() {
         let (incarnation, number) = generation.split_once('.').expect("it has two parts");
         (incarnation.parse().unwrap(), number.parse().unwrap())
     };
-    let (before, after) = (run(), run());
-    let (old, new) = (generation(&before), generation(&after));
+    let before = run();
+    let after = run();
+    let old = generation(&before);
+    let new = generation(&after);
     assert!(new.0 == old.0 && new.1 > old.1, "nothing was founded anew: {before} {after}");
 }
 

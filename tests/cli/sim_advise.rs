@@ -17,7 +17,8 @@ fn log() -> String {
     let mut log = String::new();
     for n in 0..3_600 {
         let user = if n % 3 == 0 { 0 } else { n * 7 % 50 };
-        let (minute, second) = (n / 60, n % 60);
+        let minute = n / 60;
+        let second = n % 60;
         let _ = writeln!(
             log,
             "h - - [10/Oct/2000:13:{minute:02}:{second:02} -0700] \"GET /a?user=u{user} HTTP/1.0\" 200 1"
@@ -70,7 +71,8 @@ fn a_log_from_standard_input_gives_the_same_advice() {
     let log = log();
     let path = file(dir.path(), &log);
     let args = |path| ["sim", "advise", "--key", "query:user", "--tasks", "6", "--log", path];
-    let (read, piped) = (run(&args(&path)), run_with(&args("-"), &log));
+    let read = run(&args(&path));
+    let piped = run_with(&args("-"), &log);
     assert!(read.status.success() && !read.stdout.is_empty(), "{}", text(&read.stderr));
     // The next table contains measured times.
     let advice = |output: &[u8]| text(output).split("\n\nWith ").next().map(str::to_owned);

@@ -21,7 +21,8 @@ fn each_case_has_a_row_for_each_balancer() {
 #[test]
 fn a_trace_and_a_spec_take_effect() {
     let dir = tempfile::tempdir().unwrap();
-    let (trace, spec) = (dir.path().join("trace"), dir.path().join("job.yaml"));
+    let trace = dir.path().join("trace");
+    let spec = dir.path().join("job.yaml");
     fs::write(&trace, "0 only\n").unwrap();
     let busiest = |job: &str| {
         fs::write(&spec, job).unwrap();

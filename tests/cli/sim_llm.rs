@@ -81,7 +81,8 @@ fn sessions_behind_a_long_system_prompt_are_told_apart_by_their_ids() {
         };
         results((0..200).map(line).collect::<String>(), &["--policy", "ring"])
     };
-    let (named, unnamed) = (trace("session_id"), trace("other"));
+    let named = trace("session_id");
+    let unnamed = trace("other");
     assert_eq!((&named["sessions"], &named["warnings"]), (&json!(50), &json!([])));
     assert!(unnamed["warnings"].to_string().contains("one session has 200"), "{unnamed}");
 }

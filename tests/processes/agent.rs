@@ -36,14 +36,18 @@ pub(crate) struct Plain {
 impl Plain {
     pub(crate) async fn start(name: &'static str, address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
-        let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
         let well = Arc::new(AtomicBool::new(true));
         let fails = Arc::new(AtomicBool::new(false));
-        let (is_well, stopped, is_failing) = (Arc::clone(&well), stop.clone(), Arc::clone(&fails));
+        let is_well = Arc::clone(&well);
+        let stopped = stop.clone();
+        let is_failing = Arc::clone(&fails);
         let serve = async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (well, stopped) = (Arc::clone(&is_well), stopped.clone());
+                let well = Arc::clone(&is_well);
+                let stopped = stopped.clone();
                 let fails = Arc::clone(&is_failing);
                 let answer = service_fn(move |request: http::Request<_>| {
                     let _: &hyper::body::Incoming = request.body();
@@ -132,7 +136,8 @@ async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
 async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();
-    let (a, b) = (Plain::start("a", ANY).await, Plain::start("b", ANY).await);
+    let a = Plain::start("a", ANY).await;
+    let b = Plain::start("b", ANY).await;
     let tasks = format!("{},{}", a.listed(), b.listed());
     let _agent = agent(&cluster, &["--tasks", &tasks, "--health", "/livez"]);
     cluster.served("kv", 2, PATIENCE).await.unwrap();
@@ -157,7 +162,8 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
 async fn the_only_agent_may_hang_or_die() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();
-    let (a, b) = (Plain::start("a", ANY).await, Plain::start("b", ANY).await);
+    let a = Plain::start("a", ANY).await;
+    let b = Plain::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
     let mut running = agent(&cluster, &["--tasks", &list]);
     cluster.served("kv", 2, PATIENCE).await.unwrap();
@@ -166,7 +172,8 @@ async fn the_only_agent_may_hang_or_die() {
     let assigner = cluster.addresses()[0].to_string();
     assert!(run(&["assignment", "freeze", "kv", "--assigners", &assigner]).status.success());
     let owners = async || {
-        let (mut connection, mut tasks) = (None, Vec::new());
+        let mut connection = None;
+        let mut tasks = Vec::new();
         for key in 0..60 {
             tasks.push(ask(&mut connection, proxy.address, "GET", key).await.unwrap().task);
         }
@@ -174,7 +181,8 @@ async fn the_only_agent_may_hang_or_die() {
     };
     let is_held =
         || text(&run(&["check", "--assigners", &assigner]).stdout).contains("tasks_missing");
-    let (before, callers) = (owners().await, Callers::start(proxy.address, 60));
+    let before = owners().await;
+    let callers = Callers::start(proxy.address, 60);
     for signal in [Signal::STOP, Signal::KILL] {
         running.signal(signal);
         until("the alarm", || is_held().then_some(()));
@@ -391,7 +399,9 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
     let stop = CancellationToken::new();
     let mut calling = tokio::task::JoinSet::new();
     for part in 0..4 {
-        let (keys, stop, target) = (keys.clone(), stop.clone(), proxy.address);
+        let keys = keys.clone();
+        let stop = stop.clone();
+        let target = proxy.address;
         calling.spawn(async move {
             let mut connection = None;
             let mut tick = tokio::time::interval(Duration::from_millis(10));
@@ -527,7 +537,8 @@ async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for
     assert_eq!(watched(&slicelet), 0, "nobody is told of a place to watch");
 
     let ports = free_ports(2);
-    let (listen, admin) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let admin = local(ports[1]).to_string();
     let proxy = Process::start(&[
         "proxy",
         "--listen",

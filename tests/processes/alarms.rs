@@ -55,7 +55,9 @@ async fn a_lost_node_and_a_lost_majority_are_alarms() {
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
     let client = |index: usize| cluster.nodes[index].client.to_string();
-    let (first, lost, last) = (client(leader), (leader + 1) % 3, (leader + 2) % 3);
+    let first = client(leader);
+    let lost = (leader + 1) % 3;
+    let last = (leader + 2) % 3;
     let output = run(&["check", "--assigners", &first]);
     let said = text(&output.stdout);
     assert!(output.status.success() && said.contains("no alarms"), "{said}");
@@ -188,12 +190,16 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
 fn a_certificate_that_expires_is_an_alarm() {
     let library = needed_path("MANDOLINE_FAKETIME");
     let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
-    let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
-    let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let authority = file("authority.pem");
+    let certificate = file("node.pem");
+    let key = file("node.key");
+    let data = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
     let token = data.path().join("token").display().to_string();
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let access = ["--tls-ca", &authority, "--token-file", &token];
-    let (client, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let client = local(ports[0]).to_string();
+    let peer = local(ports[1]).to_string();
     // The certificates of `tls/make.sh` are valid for a hundred years, until 27 November 2126.
     let mut node = in_other_time(&library, "@2126-11-20 00:00:00");
     node.args(["assigner", "--init", "--listen", &client, "--peer-listen", &peer, "--data-dir"]);

@@ -31,7 +31,8 @@ pub(crate) struct Table {
 
 /// Returns the first message of a client that has a generation already, or 0.
 pub(crate) fn first_message(target: &str, has: i64) -> pb::WatchShardingAssignmentRequest {
-    let (target, client_uuid) = (target.to_owned(), "c0ffee".to_owned());
+    let target = target.to_owned();
+    let client_uuid = "c0ffee".to_owned();
     let config = pb::InitialClientConfig { target, client_uuid, latest_generation: has };
     pb::WatchShardingAssignmentRequest { initial_client_config: Some(config), assignment_ack: None }
 }
@@ -66,7 +67,8 @@ impl Client {
     }
 
     fn acknowledge(&self, generation: i64, error: &str) {
-        let (accepted, error_message) = (error.is_empty(), error.to_owned());
+        let accepted = error.is_empty();
+        let error_message = error.to_owned();
         let assignment_ack = Some(pb::AssignmentAck { generation, accepted, error_message });
         let message = pb::WatchShardingAssignmentRequest { assignment_ack, ..Default::default() };
         self.requests.send(message).unwrap();
@@ -129,7 +131,8 @@ async fn a_rejected_assignment_is_an_alarm_and_mistakes_end_the_stream() {
     nodes.make_patient_job();
     let apply = ["job", "apply", "-", "--assigners", &nodes.list];
     assert!(run_with(&apply, "name: locks\nconsistency: exclusive\n").status.success());
-    let (off, port) = (Nodes::start(1, &[]), nodes.ports[0]);
+    let off = Nodes::start(1, &[]);
+    let port = nodes.ports[0];
     for (port, target, code, says) in [
         (port, "other", Code::NotFound, "no job other"),
         (port, "projects/a/kv", Code::NotFound, "must be the name of a job"),

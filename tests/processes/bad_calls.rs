@@ -28,7 +28,8 @@ async fn a_bad_call_is_refused_by_name() {
 /// Starts a node, and connects to it.
 async fn node(data: &str) -> (Process, Admin) {
     let ports = free_ports(2);
-    let (listen, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let peer = local(ports[1]).to_string();
     let args =
         ["assigner", "--init", "--data-dir", data, "--listen", &listen, "--peer-listen", &peer];
     let node = Process::start(&args);
@@ -52,7 +53,8 @@ async fn refuses_specs(admin: &mut Admin) {
         let spec = pb::JobSpec::from(&JobSpec::new("kv".parse().unwrap()));
         pb::JobSpec { name: name.to_owned(), ..spec }
     };
-    let (long, huge) = (spec(&"x".repeat(64)), spec(&"x".repeat(5 << 20)));
+    let long = spec(&"x".repeat(64));
+    let huge = spec(&"x".repeat(5 << 20));
     let band = pb::JobSpec { band: 0, ..spec("kv") };
     for (spec, if_version, code, says) in [
         (None, None, Code::InvalidArgument, "spec: is missing"),
@@ -74,7 +76,8 @@ async fn refuses_drains(admin: &mut Admin) {
         ("kv", "", Code::InvalidArgument),
         ("", "a", Code::InvalidArgument),
     ] {
-        let (job, task) = (job.to_owned(), task.to_owned());
+        let job = job.to_owned();
+        let task = task.to_owned();
         let request = pb::DrainTaskRequest { job, task, undrain: false };
         refused(admin.drain_task(request).await, code, "");
     }
@@ -120,7 +123,8 @@ async fn refuses_members(admin: &mut Admin) {
         (7, "a", Code::InvalidArgument, "client_address: "),
         (7, "a:1", Code::FailedPrecondition, "n7 has never existed"),
     ] {
-        let (client_address, peer_address) = (client.to_owned(), "a:1".to_owned());
+        let client_address = client.to_owned();
+        let peer_address = "a:1".to_owned();
         let request = pb::AddMemberRequest { node, client_address, peer_address };
         refused(admin.add_member(request).await, code, says);
     }

@@ -167,11 +167,15 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
-    let (token, data) = (path("token"), path("data"));
+    let token = path("token");
+    let data = path("data");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let ports = free_ports(2);
-    let (assigner, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
-    let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
+    let assigner = local(ports[0]).to_string();
+    let peer = local(ports[1]).to_string();
+    let authority = file("authority.pem");
+    let certificate = file("node.pem");
+    let key = file("node.key");
     let access = ["--tls-ca", &authority, "--token-file", &token];
     let node = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
     let own = ["--data-dir", &data, "--tls-cert", &certificate, "--tls-key", &key];

@@ -69,7 +69,8 @@ fn tasks_that_reach_three_followers_of_five_nodes_keep_their_keys() {
         let log = tasks[0].stderr();
         let line = log.lines().rfind(|line| line.contains("Attached through")).unwrap();
         let is_relay = |host: &usize| line.contains(&port_of(*host, 7400).to_string());
-        let (relay, relays_before) = (cluster.node_hosts().find(is_relay).unwrap(), relays()[0]);
+        let relay = cluster.node_hosts().find(is_relay).unwrap();
+        let relays_before = relays()[0];
         cluster.nodes[relay - 1].as_ref().unwrap().signal(signal);
         served_until(&cluster, "another relay", &|| relays()[0] > relays_before);
     }

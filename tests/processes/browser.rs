@@ -104,7 +104,8 @@ impl Drop for Browser {
 }
 
 fn capabilities(kind: BrowserKind) -> Value {
-    let (mut arguments, mut cookies) = (vec!["--headless=new", "--disable-dev-shm-usage"], 1);
+    let mut arguments = vec!["--headless=new", "--disable-dev-shm-usage"];
+    let mut cookies = 1;
     // The tests may run as root, as in a container.
     arguments.push("--no-sandbox");
     match kind {

@@ -56,10 +56,12 @@ pub(crate) struct Callers {
 impl Callers {
     /// Starts callers that keep requesting all `keys` through the proxy at `target`.
     pub(crate) fn start(target: SocketAddr, keys: usize) -> Self {
-        let (outcomes, stop) = (Arc::<Mutex<Vec<Outcome>>>::default(), CancellationToken::new());
+        let outcomes = Arc::<Mutex<Vec<Outcome>>>::default();
+        let stop = CancellationToken::new();
         let mut calling = JoinSet::new();
         for caller in 0..CALLERS {
-            let (outcomes, stop) = (Arc::clone(&outcomes), stop.clone());
+            let outcomes = Arc::clone(&outcomes);
+            let stop = stop.clone();
             calling.spawn(async move {
                 let mut tick = interval(CALL_EVERY);
                 tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

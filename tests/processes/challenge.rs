@@ -34,7 +34,8 @@ pub(crate) fn serve_pages() -> SocketAddr {
 fn start(work: u32) -> (tempfile::TempDir, Process, SocketAddr) {
     let folder = tempfile::tempdir().unwrap();
     let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap().map(local);
-    let (file, server) = (folder.path().join("proxy.yaml"), serve_pages());
+    let file = folder.path().join("proxy.yaml");
+    let server = serve_pages();
     let config = format!(
         "{{listen: '{listen}', admin: '{admin}', workers: 1, pools: {{shop: {{servers: ['{server}']}}}}, routes: [{{pool: shop}}],
           shield: {{challenge: {{work: {work}}}, rules: [{{name: all, action: challenge}}]}}}}"

@@ -197,7 +197,8 @@ impl Proxy {
     /// Starts a proxy, and waits until it sends requests to a task.
     fn start(assigners: &str) -> Self {
         let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
-        let (at, admin) = (local(listen).to_string(), local(admin).to_string());
+        let at = local(listen).to_string();
+        let admin = local(admin).to_string();
         let args = ["proxy", "--listen", &at, "--admin", &admin, "--assigners", assigners];
         let process = Process::start(&args);
         until("the proxy to route", || {
@@ -228,7 +229,8 @@ fn a_token_is_asked_for_and_a_member_joins_with_it() {
     let address = |index: usize| local(ports[index]).to_string();
     let data = [path("a"), path("b")];
     let node = |index: usize, begin: &[&str]| {
-        let (listen, peer) = (address(2 * index), address(2 * index + 1));
+        let listen = address(2 * index);
+        let peer = address(2 * index + 1);
         let args =
             ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", &data[index]];
         Process::start(&[&args[..], &["--token-file", &token], begin].concat())

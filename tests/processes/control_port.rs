@@ -17,7 +17,8 @@ use crate::harness::{
 /// Returns the command that starts a node with its data in `dir`, and the node's address.
 fn node(dir: &Path) -> (Command, SocketAddr) {
     let ports = free_ports(2);
-    let (listen, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let peer = local(ports[1]).to_string();
     let data = dir.join("data");
     let args = ["assigner", "--init", "--listen", &listen, "--peer-listen", &peer, "--data-dir"];
     (mandoline(&[&args[..], &[data.to_str().unwrap()]].concat()), local(ports[0]))
@@ -131,7 +132,8 @@ fn a_nodes_data_is_for_its_own_user_and_an_empty_variable_counts_as_none() {
 fn a_proxys_admin_port_obeys_no_page_answers_probes_and_keeps_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(2);
-    let (at, file) = (local(ports[1]), dir.path().join("proxy.yaml"));
+    let at = local(ports[1]);
+    let file = dir.path().join("proxy.yaml");
     let yaml = format!(
         "listen: {}\nadmin: {at}\nassigners: ['127.0.0.1:1']\nroutes:\n\
          - {{headers: {{x-partner: s3cret}}, job: kv, key: 'path:1'}}\n- {{job: kv, key: 'path:1'}}\n",

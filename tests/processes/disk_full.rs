@@ -167,7 +167,8 @@ async fn file_may_not_grow() {
 
 /// Checks that the node's last error names the disk and the next step.
 fn assert_named(gone: &mut Process, data: &Path) {
-    let (status, log) = (gone.ended().unwrap(), gone.log_tail());
+    let status = gone.ended().unwrap();
+    let log = gone.log_tail();
     assert_eq!(status.code(), Some(2), "{log}");
     let name = data.display().to_string();
     assert!(

@@ -57,7 +57,8 @@ async fn a_leader_whose_write_never_ends_hands_over() {
 async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     let (mut cluster, delays) = start();
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
-    let (slow, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let slow = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let change = |number| pb::JobSpec { name: "kv".to_owned(), ..job(number) };
 
     std::fs::write(&delays[slow], "800").unwrap();
@@ -67,7 +68,8 @@ async fn a_node_whose_disk_was_slow_can_replace_another_one() {
         page.contains("mandoline_assigner_alarms{alarm=\"disk_slow\"} 1")
     };
     // Only writes show that a disk is slow. The leader sends many while the disk is busy with one.
-    let (mut changes, deadline) = (0, Instant::now() + PATIENCE);
+    let mut changes = 0;
+    let deadline = Instant::now() + PATIENCE;
     while !has_alarm() {
         assert!(Instant::now() < deadline, "waited for the alarm{}", cluster.logs());
         changes += 1;

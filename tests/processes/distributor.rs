@@ -50,7 +50,8 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     // A second distributor follows the first one.
     let second_cache = cluster.dir().join("second").display().to_string();
     let _second = start(&place(at_first), &place(at_second), &second_cache);
-    let (above, below) = (clerk(at_first), clerk(at_second));
+    let above = clerk(at_first);
+    let below = clerk(at_second);
     knows(&above, "a clerk of the first tier").await;
     knows(&below, "a clerk of the second tier").await;
     let generation = at_rest(&above, 2).await;
@@ -117,7 +118,8 @@ fn shows_watchers_and_events(port: u16, generation: Generation) {
 
 /// Waits until the last assignment is on disk. A clerk reads it there, since nobody serves at `port`.
 fn until_cached(cache: &str, generation: Generation, port: u16) {
-    let (written, copy) = (format!("{cache}/kv.assignment"), format!("{cache}/copy"));
+    let written = format!("{cache}/kv.assignment");
+    let copy = format!("{cache}/copy");
     until("the last assignment to be on disk", || {
         std::fs::copy(&written, &copy).ok()?;
         let builder = Clerk::builder("kv").sources([address(local(port))]);

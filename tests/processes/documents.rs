@@ -19,7 +19,8 @@ impl Scene {
     pub(super) fn start(more: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [http, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
-        let (assigner, peer) = (local(http).to_string(), local(peer).to_string());
+        let assigner = local(http).to_string();
+        let peer = local(peer).to_string();
         let data = dir.path().join("node").display().to_string();
         let place = ["--data-dir", &data, "--listen", &assigner, "--peer-listen", &peer];
         let node = Process::start(&[&["assigner", "--init"], &place[..], more].concat());
@@ -54,7 +55,8 @@ impl TestProxy {
     pub(super) fn start(folder: &Path, number: usize, source: &str) -> Self {
         let [requests, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
         let file = folder.join(format!("proxy-{number}.yaml"));
-        let (requests, admin) = (local(requests), local(admin));
+        let requests = local(requests);
+        let admin = local(admin);
         let config = format!(
             "{{listen: '{requests}', admin: '{admin}', assigners: ['{source}'], workers: 1,
               documents: {{include: ['routes/*'], cache: documents-{number}}},

@@ -144,7 +144,8 @@ async fn watch(
     let mut watching = JoinSet::new();
     for address in cluster.addresses() {
         let clerk = Clerk::builder("tasks").sources([address]).start().unwrap();
-        let (shown, stop) = (Arc::clone(shown), stop.clone());
+        let shown = Arc::clone(shown);
+        let stop = stop.clone();
         watching.spawn(async move {
             let mut changes = clerk.changes();
             loop {
@@ -165,7 +166,8 @@ async fn watch(
 async fn check(cluster: &Cluster, index: usize, notes: &Notes, shown: &Mutex<Shown>) {
     // Reads the acknowledged changes first, because more may be acknowledged before the node answers.
     let (jobs, sessions, newest) = {
-        let (notes, shown) = (notes.lock().unwrap(), shown.lock().unwrap());
+        let notes = notes.lock().unwrap();
+        let shown = shown.lock().unwrap();
         (notes.jobs.clone(), notes.sessions.clone(), shown.newest())
     };
     let status = cluster.status(index).await.unwrap();
@@ -213,7 +215,8 @@ async fn check_new_watchers(cluster: &Cluster, shown: &Mutex<Shown>) {
     for address in cluster.addresses() {
         let clerk = Clerk::builder("tasks").sources([address]).start().unwrap();
         let assignment = timeout(PATIENCE, clerk.ready()).await.expect("a node tells what it has");
-        let (newest, generation) = (shown.lock().unwrap().newest(), assignment.generation);
+        let newest = shown.lock().unwrap().newest();
+        let generation = assignment.generation;
         assert!(Some(generation) >= newest, "{generation} after {newest:?}");
         shown.lock().unwrap().note(&assignment);
     }
@@ -226,7 +229,8 @@ fn seeded() -> SplitMix64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_the_death_of_every_node() {
-    let (kills, mut prng) = (number("MANDOLINE_KILLS", 12), seeded());
+    let kills = number("MANDOLINE_KILLS", 12);
+    let mut prng = seeded();
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     // A task counts as lost only after an hour, so every acknowledged session must stay.
     let spec = JobSpec {
@@ -235,7 +239,8 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
         ..JobSpec::new("tasks".parse().unwrap())
     };
     cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
-    let (notes, shown) = (Notes::default(), Arc::<Mutex<Shown>>::default());
+    let notes = Notes::default();
+    let shown = Arc::<Mutex<Shown>>::default();
     let stop = CancellationToken::new();
     let mut watching = watch(&cluster, &shown, stop.clone()).await;
     let mut writing = write(&cluster, &notes);
@@ -270,7 +275,8 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
     }
     check_new_watchers(&cluster, &shown).await;
 
-    let (notes, shown) = (notes.lock().unwrap(), shown.lock().unwrap());
+    let notes = notes.lock().unwrap();
+    let shown = shown.lock().unwrap();
     println!(
         "{kills} kills of all three nodes in {:.0} s: {} changes and {} tasks acknowledged, {} assignments shown up to {:?}; all are there",
         took.as_secs_f64(),

@@ -50,7 +50,8 @@ pools:
     until("the proxy to be ready", || {
         ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
     });
-    let (clear, tls) = (clear.to_string(), tls.to_string());
+    let clear = clear.to_string();
+    let tls = tls.to_string();
 
     // Sends single calls. One fails, and its status is the server's.
     let applied = run_with(&["job", "apply", "-", "--assigners", &clear], "name: kv\n");

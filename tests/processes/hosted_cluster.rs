@@ -117,7 +117,8 @@ impl HostedCluster {
 
     /// Starts a task of the sample service.
     pub(crate) fn task(&self, host: usize, job: &str, port: u16) -> Process {
-        let (name, listen) = (format!("{job}-{port}"), port_of(host, port).to_string());
+        let name = format!("{job}-{port}");
+        let listen = port_of(host, port).to_string();
         let args =
             ["demo", "task", "--insecure", "--job", job, "--name", &name, "--listen", &listen];
         let mut task = self.client(host, &args);
@@ -127,7 +128,8 @@ impl HostedCluster {
 
     /// Starts a proxy for a job on the callers' host.
     pub(crate) fn proxy(&self, job: &str, port: u16) -> (Process, SocketAddr) {
-        let (listen, admin) = (local(port).to_string(), local(port + 1).to_string());
+        let listen = local(port).to_string();
+        let admin = local(port + 1).to_string();
         let proxy =
             self.client(CALLERS, &["proxy", "--job", job, "--listen", &listen, "--admin", &admin]);
         let is_ready = || ask(local(port + 1), "GET", "/readyz", "").filter(|it| it.status == 200);

@@ -29,7 +29,9 @@ impl Hosts {
         ip(&format!("netns add {switch}"));
         ip(&format!("-n {switch} link add name switch up type bridge"));
         for host in 0..count {
-            let (name, mac, address) = (hosts.name(host), mac(host), ip_of(host));
+            let name = hosts.name(host);
+            let mac = mac(host);
+            let address = ip_of(host);
             ip(&format!("netns add {name}"));
             ip(&format!("-n {name} link set lo up"));
             ip(&format!(
@@ -66,7 +68,9 @@ impl Hosts {
     fn address_packets(&self, these: &[usize], those: &[usize], mac_of: impl Fn(usize) -> String) {
         let pairs = these.iter().flat_map(|one| those.iter().map(move |other| (*one, *other)));
         for (from, to) in pairs.filter(|(a, b)| a != b).flat_map(|(a, b)| [(a, b), (b, a)]) {
-            let (name, address, mac) = (self.name(from), ip_of(to), mac_of(to));
+            let name = self.name(from);
+            let address = ip_of(to);
+            let mac = mac_of(to);
             ip(&format!("-n {name} neighbour replace {address} lladdr {mac} dev cable"));
         }
     }

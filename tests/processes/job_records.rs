@@ -81,7 +81,8 @@ fn an_operator_goes_back_to_an_earlier_spec() {
 fn a_job_that_is_made_again_goes_on_for_tasks_and_callers() {
     let scene = Scene::start();
     let ports = free_ports(2);
-    let (listen, admin) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let admin = local(ports[1]).to_string();
     let args = ["--job", "kv", "--key", "path:1", "--listen", &listen, "--admin", &admin];
     let _proxy = Process::start(&scene.to(&[&["proxy"], &args[..]].concat()));
     let answers = |status| {

@@ -120,7 +120,8 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
 fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
     // The nodes wait for each other. So they must start at the same time, and names must resolve before any node is
     // ready.
-    let (set, service) = (object("StatefulSet", "assigner"), object("Service", "assigner"));
+    let set = object("StatefulSet", "assigner");
+    let service = object("Service", "assigner");
     assert_eq!(set["spec"]["podManagementPolicy"], "Parallel");
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
 
@@ -137,8 +138,8 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
         .map(|index| {
             let mut command = mandoline(&args.iter().map(String::as_str).collect::<Vec<_>>());
             for variable in container["env"].as_array().unwrap() {
-                let (name, value) =
-                    (variable["name"].as_str().unwrap(), variable["value"].as_str());
+                let name = variable["name"].as_str().unwrap();
+                let value = variable["value"].as_str();
                 let value =
                     value.unwrap_or_default().replace("$(POD_NAME)", &format!("assigner-{index}"));
                 let value = (0..3).fold(value, |value, pod| {

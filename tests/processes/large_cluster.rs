@@ -134,8 +134,8 @@ async fn ten_thousand_tasks_are_explained_and_shown() {
     backup::place(&cluster.nodes[0].data, &content).unwrap();
     cluster.start_node(0).unwrap();
     cluster.settled(PATIENCE).await.unwrap();
-    let (node, process) =
-        (cluster.nodes[0].client, cluster.nodes[0].process.as_ref().unwrap().id());
+    let node = cluster.nodes[0].client;
+    let process = cluster.nodes[0].process.as_ref().unwrap().id();
     println!(
         "snapshot: {} KiB, memory: {} KiB",
         content.len() >> 10,

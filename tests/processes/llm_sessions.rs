@@ -67,7 +67,8 @@ async fn start_job(cluster: &Cluster, job: &str, servers: &[SocketAddr]) -> Proc
     let spill = Some(pb::Spill { cap: 1_050_000 });
     cluster.apply(&pb::JobSpec { name: job.to_owned(), spill, ..kv() }, PATIENCE).await.unwrap();
     let tasks: Vec<String> = servers.iter().map(|at| format!("s{}={at}", at.port())).collect();
-    let (tasks, assigner) = (tasks.join(","), cluster.addresses()[0].to_string());
+    let tasks = tasks.join(",");
+    let assigner = cluster.addresses()[0].to_string();
     let agent = Process::start(&[
         "agent",
         "--job",
@@ -86,7 +87,9 @@ async fn start_job(cluster: &Cluster, job: &str, servers: &[SocketAddr]) -> Proc
 /// Returns a proxy that is ready, with its address and that of its admin port.
 fn start_proxy(cluster: &Cluster, args: &[&str]) -> (Process, SocketAddr, SocketAddr) {
     let ports = free_ports(2);
-    let (listen, admin, assigner) = (local(ports[0]), local(ports[1]), &cluster.addresses()[0]);
+    let listen = local(ports[0]);
+    let admin = local(ports[1]);
+    let assigner = &cluster.addresses()[0];
     let line = format!("proxy --listen {listen} --admin {admin} --assigners {assigner}");
     let proxy = Process::start(&[&line.split(' ').collect::<Vec<_>>()[..], args].concat());
     until("the proxy to be ready", || {
@@ -138,8 +141,8 @@ async fn several_models_and_adapters_live_behind_one_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_router_that_dies_fails_no_request_of_another() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    let ((arrived, mut arrivals), permits) =
-        (mpsc::unbounded_channel(), Arc::new(Semaphore::new(0)));
+    let (arrived, mut arrivals) = mpsc::unbounded_channel();
+    let permits = Arc::new(Semaphore::new(0));
     let held = || Some((arrived.clone(), Arc::clone(&permits)));
     let servers = [named_server("a", held()).await, named_server("b", held()).await];
     let _agent = start_job(&cluster, "kv", &servers).await;
@@ -152,7 +155,8 @@ async fn a_router_that_dies_fails_no_request_of_another() {
         };
         Vec::from_iter((0..10).map(turn))
     };
-    let (_lost, mut kept) = (turns(first), turns(second));
+    let _lost = turns(first);
+    let mut kept = turns(second);
     for _ in 0..20 {
         tokio::time::timeout(PATIENCE, arrivals.recv()).await.unwrap();
     }

@@ -103,7 +103,8 @@ impl Shops {
     /// Both tasks own some shards. Returns a shop of each.
     fn each_is_served_by_the_owner_of_its_shard(&self) -> [ServedShop; 2] {
         let served = (0..SHOPS).map(|n| {
-            let (shop, shard) = (format!("shop-{n}"), format!("shard-{n}"));
+            let shop = format!("shop-{n}");
+            let shard = format!("shard-{n}");
             let answer = self.put(&shop, &shard);
             assert!(answer.status < 300, "{answer:?}");
             assert_eq!(header(&answer, "x-shard"), shard);

@@ -28,8 +28,10 @@ impl Scene {
     fn start(spec: &str) -> Self {
         let data = tempfile::tempdir().unwrap();
         let ports = free_ports(2);
-        let (http, peer) = (local(ports[0]), local(ports[1]).to_string());
-        let (assigner, kept) = (http.to_string(), data.path().to_str().unwrap());
+        let http = local(ports[0]);
+        let peer = local(ports[1]).to_string();
+        let assigner = http.to_string();
+        let kept = data.path().to_str().unwrap();
         let place = ["--data-dir", kept, "--listen", &assigner, "--peer-listen", &peer];
         let node = Process::start(&[&["assigner", "--init"], &place[..]].concat());
         until("the node to be ready", || {
@@ -154,8 +156,10 @@ struct Supervisor {
 
 impl Supervisor {
     fn start(args: Vec<String>) -> Self {
-        let (crashes, stop) = (Arc::<AtomicU32>::default(), Arc::<AtomicBool>::default());
-        let (count, stopped) = (Arc::clone(&crashes), Arc::clone(&stop));
+        let crashes = Arc::<AtomicU32>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let count = Arc::clone(&crashes);
+        let stopped = Arc::clone(&stop);
         let running = std::thread::spawn(move || {
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
             let start = || mandoline(&args).stderr(Stdio::null()).spawn().unwrap();
@@ -196,7 +200,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     let ports = free_ports(4);
     let supervisors: Vec<Supervisor> = (0..4)
         .map(|index| {
-            let (name, listen) = (format!("kv-{index}"), local(ports[index]).to_string());
+            let name = format!("kv-{index}");
+            let listen = local(ports[index]).to_string();
             let args = scene.task(&name, &listen);
             let args = [&args[..], &["--crash-on", "poison"]].concat();
             Supervisor::start(args.into_iter().map(str::to_owned).collect())
@@ -243,7 +248,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     let crashes = |tasks: &[usize]| -> Vec<u32> {
         tasks.iter().map(|index| supervisors[*index].crashes()).collect()
     };
-    let (keeper_before, others_before) = (crashes(&keepers)[0], crashes(&others));
+    let keeper_before = crashes(&keepers)[0];
+    let others_before = crashes(&others);
     until("its keeper to crash three times more", || {
         ask_all();
         (crashes(&keepers)[0] >= keeper_before + 3).then_some(())

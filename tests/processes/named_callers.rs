@@ -57,10 +57,13 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     let ports: Vec<String> =
         free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
     let node = |place: usize, start: &[&str]| {
-        let (listen, peer, data) =
-            (&ports[2 * place], &ports[2 * place + 1], dir.path(&place.to_string()));
+        let listen = &ports[2 * place];
+        let peer = &ports[2 * place + 1];
+        let data = dir.path(&place.to_string());
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
-        let (certificate, key, revoked) = ("node.pem", "node.key", flag(file("callers.crl")));
+        let certificate = "node.pem";
+        let key = "node.key";
+        let revoked = flag(file("callers.crl"));
         let own = [
             "--tls-cert",
             &flag(file(certificate)),
@@ -76,8 +79,8 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     };
     let first = node(0, &["--init"]);
     let as_caller = |name: &str, at: &str, args: &[&str]| {
-        let (certificate, key) =
-            (flag(file(&format!("caller-{name}.pem"))), flag(file("caller.key")));
+        let certificate = flag(file(&format!("caller-{name}.pem")));
+        let key = flag(file("caller.key"));
         let access = ["--tls-ca", &authorities, "--tls-cert", &certificate, "--tls-key", &key];
         run_with(&[args, &["--assigners", at], &access].concat(), "name: carts\n")
     };
@@ -260,7 +263,8 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         "Admin/EndPause" => pb::EndPauseRequest { id: pause, over_ms: None }.encode_to_vec(),
         "Admin/ListPauses" => pb::ListPausesRequest { id: 0 }.encode_to_vec(),
         "Admin/SetDocument" => {
-            let (name, text) = ("routes/sessions".into(), Some("mine".into()));
+            let name = "routes/sessions".into();
+            let text = Some("mine".into());
             pb::SetDocumentRequest { name, text, if_version: None, why: String::new() }
                 .encode_to_vec()
         }
@@ -354,8 +358,8 @@ fn teams_are_apart() {
     let folder = dir.path("access");
     let made = run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
     assert!(made.status.success(), "{}", text(&made.stderr));
-    let (access, token) =
-        (format!("{folder}/access.yaml"), |name: &str| format!("{folder}/{name}.token"));
+    let access = format!("{folder}/access.yaml");
+    let token = |name: &str| format!("{folder}/{name}.token");
     let rights = fs::read_to_string(&access).unwrap();
     let team =
         rights.replace("serve carts", "operate carts, write routes/carts*, purge carts.example");
@@ -368,8 +372,9 @@ fn teams_are_apart() {
     };
     let shared = ["--access-file", &access];
     let node = |place: usize, how: &[&str]| {
-        let (listen, peer, data) =
-            (&ports[2 * place], &ports[2 * place + 1], dir.path(&place.to_string()));
+        let listen = &ports[2 * place];
+        let peer = &ports[2 * place + 1];
+        let data = dir.path(&place.to_string());
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         start(&[&args[..], how, &shared].concat(), "nodes")
     };
@@ -529,7 +534,8 @@ impl TeamNode {
             run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
         assert!(made.status.success(), "{}", text(&made.stderr));
         let [port, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
-        let (port, peer) = (local(port).to_string(), local(peer).to_string());
+        let port = local(port).to_string();
+        let peer = local(peer).to_string();
         let place = ["--listen", &port, "--peer-listen", &peer, "--data-dir", &dir.path("data")];
         let access = ["--access-file", &dir.path("access/access.yaml")];
         let token = ["--token-file", &dir.path("access/nodes.token")];

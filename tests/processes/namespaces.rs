@@ -23,11 +23,14 @@ fn a_drain_over_a_network_loses_nothing() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let token = path("token");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
-    let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
+    let authority = file("authority.pem");
+    let certificate = file("node.pem");
+    let key = file("node.key");
     let access = ["--tls-ca", &authority, "--token-file", &token];
     let own = ["--tls-cert", &certificate, "--tls-key", &key];
     let [client, peer] = [7400, 7401].map(|port| port_of(0, port).to_string());
-    let (data, assigners) = (path("data"), ["--assigners", &client]);
+    let data = path("data");
+    let assigners = ["--assigners", &client];
     let listen = ["assigner", "--init", "--listen", &client, "--peer-listen", &peer];
     let node = [&listen[..], &["--data-dir", &data], &own, &access].concat();
     let _node = start(0, &node);
@@ -38,7 +41,8 @@ fn a_drain_over_a_network_loses_nothing() {
     until("the job to be made", || hosts.within(0, || run(&apply)).status.success().then_some(()));
     // The tasks listen at addresses that others can reach, and choose their ports for state transfer themselves.
     let task = |number: usize| {
-        let (name, side) = (format!("kv-{number}"), number % 2);
+        let name = format!("kv-{number}");
+        let side = number % 2;
         let listen = port_of(side, 9000 + number as u16).to_string();
         let args = ["demo", "task", "--name", &name, "--listen", &listen];
         let args = [&args[..], &assigners, &own, &access].concat();
@@ -51,7 +55,8 @@ fn a_drain_over_a_network_loses_nothing() {
     let _proxy = start(0, &[&proxy[..], &assigners, &access].concat());
     let proxy: SocketAddr = local(8080);
 
-    let (target, value) = (|key: usize| format!("/kv/k{key}"), |key: usize| format!("v{key}"));
+    let target = |key: usize| format!("/kv/k{key}");
+    let value = |key: usize| format!("v{key}");
     hosts.within(0, || {
         for key in 0..KEYS {
             let put = || ask(proxy, "PUT", &target(key), &value(key));

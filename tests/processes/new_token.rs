@@ -18,12 +18,16 @@ const NEW: &str = "fedcba9876543210fedcba9876543210";
 fn a_token_changes_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (token, old, new) = (path("token"), path("old"), path("new"));
+    let token = path("token");
+    let old = path("old");
+    let new = path("new");
     fs::write(&old, OLD).unwrap();
     fs::write(&new, NEW).unwrap();
     fs::write(&token, OLD).unwrap();
     let ports = free_ports(4);
-    let (client, peer, data) = (local(ports[0]), local(ports[1]).to_string(), path("data"));
+    let client = local(ports[0]);
+    let peer = local(ports[1]).to_string();
+    let data = path("data");
     let assigner = client.to_string();
     let node = || {
         let args = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
@@ -42,7 +46,8 @@ fn a_token_changes_without_a_restart() {
     assert!(!is_accepted(&new));
     let apply = ["job", "apply", "-", "--assigners", &assigner, "--token-file", &old];
     assert!(run_with(&apply, "name: kv\n").status.success());
-    let (proxy, admin) = (local(ports[2]), local(ports[3]).to_string());
+    let proxy = local(ports[2]);
+    let admin = local(ports[3]).to_string();
     let args = ["proxy", "--job", "kv", "--key", "path:1", "--assigners", &assigner];
     let more = ["--listen", &proxy.to_string(), "--admin", &admin, "--token-file", &token];
     let _proxy = Process::start(&[&args[..], &more].concat());
@@ -99,14 +104,16 @@ async fn forge_forwarded_change(node: &str) {
 fn only_nodes_with_the_operators_token_join() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (token, operators) = (path("token"), path("operators"));
+    let token = path("token");
+    let operators = path("operators");
     fs::write(&token, OLD).unwrap();
     fs::write(&operators, NEW).unwrap();
     let ports: Vec<String> =
         free_ports(8).into_iter().map(|port| local(port).to_string()).collect();
     let node = |place: usize, more: &[&str]| {
         let data = path(&format!("n{place}"));
-        let (client, peer) = (&ports[2 * place], &ports[2 * place + 1]);
+        let client = &ports[2 * place];
+        let peer = &ports[2 * place + 1];
         let args = ["assigner", "--listen", client, "--peer-listen", peer, "--data-dir", &data];
         Process::start(&[&args[..], &["--token-file", &token], more].concat())
     };

@@ -10,7 +10,8 @@ use crate::nodes::Nodes;
 
 fn proxy(nodes: &Nodes, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
     let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
-    let (at, admin_at) = (local(listen).to_string(), local(admin).to_string());
+    let at = local(listen).to_string();
+    let admin_at = local(admin).to_string();
     let args = ["proxy", "--listen", &at, "--admin", &admin_at, "--assigners", &nodes.list];
     let proxy = Process::start(&[&args[..], more].concat());
     until("the proxy to route", || {

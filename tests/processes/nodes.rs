@@ -21,7 +21,8 @@ impl Nodes {
         let seat = |(client, peer)| format!("127.0.0.1:{client}/{peer}");
         let seats: Vec<String> = ports.iter().zip(peers).map(seat).collect();
         let node = |index: usize| {
-            let (listen, peer) = (local(ports[index]).to_string(), local(peers[index]).to_string());
+            let listen = local(ports[index]).to_string();
+            let peer = local(peers[index]).to_string();
             let dir = data.path().join(index.to_string());
             let own = ["assigner", "--listen", &listen, "--peer-listen", &peer];
             let both = ["--peers", &seats.join(","), "--data-dir", dir.to_str().unwrap()];

@@ -58,7 +58,8 @@ fn a_restored_cluster_beside_nodes_of_the_old_one_goes_on_and_raises_an_alarm() 
     let data = tempfile::tempdir().unwrap();
     let seats = [(); 3].map(|()| Seat::new());
     let _others = lose_founder(&seats, data.path());
-    let (file, dir) = (data.path().join("backup"), data.path().join("restored"));
+    let file = data.path().join("backup");
+    let dir = data.path().join("restored");
     let file = file.to_str().unwrap();
     until("a snapshot", || {
         run(&["snapshot", "save", file, "--assigners", &seats[1].client])
@@ -76,7 +77,8 @@ fn a_restored_cluster_beside_nodes_of_the_old_one_goes_on_and_raises_an_alarm() 
 #[test]
 fn a_member_that_founds_a_cluster_on_an_empty_disk_stops_for_good() {
     let data = tempfile::tempdir().unwrap();
-    let (seats, dir) = ([(); 3].map(|()| Seat::new()), |name: &str| data.path().join(name));
+    let seats = [(); 3].map(|()| Seat::new());
+    let dir = |name: &str| data.path().join(name);
     let _others = lose_founder(&seats, data.path());
     for _ in 0..2 {
         let mut again = seats[0].start(&dir("empty"), &["--init"]);

@@ -52,7 +52,8 @@ fn the_busiest_tasks_are_shown_in_a_narrow_terminal_too() {
     let terminal = File::options().read(true).write(true).open(terminal).unwrap();
     let mut command = mandoline(&scene.to(&["top", "kv"]));
     let mut top = command.stdout(Stdio::from(terminal)).spawn().unwrap();
-    let (mut screen, mut shown) = (File::from(screen), Vec::new());
+    let mut screen = File::from(screen);
+    let mut shown = Vec::new();
     until("the tasks", || {
         let mut piece = [0; 4096];
         let length = screen.read(&mut piece).unwrap();

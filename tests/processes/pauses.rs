@@ -26,7 +26,8 @@ impl Scene {
     fn start() -> Self {
         let data = tempfile::tempdir().unwrap();
         let ports = free_ports(2);
-        let (http, peer) = (local(ports[0]), local(ports[1]).to_string());
+        let http = local(ports[0]);
+        let peer = local(ports[1]).to_string();
         let mut scene = Self { assigner: http.to_string(), http, peer, node: None, data };
         scene.come(&["--init"]);
         let output = run_with(&scene.to(&["job", "apply", "-"]), "name: kv\n");
@@ -238,7 +239,8 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
         .map(|node| {
             let kept = data.path().join(node.to_string());
             let kept = kept.to_str().unwrap();
-            let (listen, peer) = (client(node), peer(node));
+            let listen = client(node);
+            let peer = peer(node);
             Some(Process::start(&[
                 "assigner",
                 "--peers",
@@ -274,7 +276,8 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
     // The next leader has the pause, measures its time from the start again, and ends it on command.
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let ended = until("another leader", || {
-        let (first, second) = (client(others[0]), client(others[1]));
+        let first = client(others[0]);
+        let second = client(others[1]);
         let args = ["pause", "end", "p1", "--over", "0s", "--assigners"];
         let output = run(&[&args[..], &[&format!("{first},{second}")]].concat());
         output.status.success().then(|| text(&output.stdout))
@@ -301,8 +304,9 @@ fn a_distributor_passes_pauses_on() {
 fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assigner_dead() {
     let mut scene = Scene::start();
     let ports = free_ports(3);
-    let (task, listen, admin) =
-        (local(ports[0]).to_string(), local(ports[1]).to_string(), local(ports[2]).to_string());
+    let task = local(ports[0]).to_string();
+    let listen = local(ports[1]).to_string();
+    let admin = local(ports[2]).to_string();
     let _task = Process::start(&scene.to(&["demo", "task", "--name", "kv-0", "--listen", &task]));
     let proxy = ["proxy", "--job", "kv", "--listen", &listen, "--admin", &admin];
     let _proxy = Process::start(&scene.to(&proxy));

@@ -35,7 +35,9 @@ impl Scene {
 
     /// Starts a pause of some requests, and waits until the proxy applies it. The proxy has one worker.
     async fn pause(&self, scope: PauseScope, lasts: Duration) -> u64 {
-        let (why, at_end, release_over) = ("a test".into(), AtEnd::GoOn, Duration::ZERO);
+        let why = "a test".into();
+        let at_end = AtEnd::GoOn;
+        let release_over = Duration::ZERO;
         let order = PauseOrder { scope, why, lasts, at_end, release_over };
         let request = pb::AddPauseRequest { order: Some((&order).into()) };
         let id = self.cluster.admin(0).add_pause(request).await.unwrap().into_inner().id;
@@ -139,7 +141,8 @@ async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_or
         scene.until("pause_left_total", id, n).await;
     }
     scene.restart_task().await;
-    let (over, began) = (Duration::from_secs(2), Instant::now());
+    let over = Duration::from_secs(2);
+    let began = Instant::now();
     scene.end(id, over).await;
     let mut answers: Vec<(String, Instant, usize)> = all.join_all().await;
     answers.sort_by_key(|(_, at, _)| *at);

@@ -51,7 +51,8 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
         (serving.count() == 4).then_some(())
     });
     let ports = free_ports(2);
-    let (listen, admin) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let admin = local(ports[1]).to_string();
     let args = ["proxy", "--job", "kv", "--key", "path:1", "--listen", &listen, "--admin", &admin];
     let mut proxy = Process::start(&scene.to(&args));
     proxy.line("proxy: requests for ");
@@ -59,7 +60,9 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
     let load = make_load(ports[0], Arc::clone(&done));
 
     let mut prng = SplitMix64::seed_from_u64(1);
-    let (mut applied, mut refused, mut moved) = (0, 0, 0);
+    let mut applied = 0;
+    let mut refused = 0;
+    let mut moved = 0;
     for round in 0..100 {
         let task = format!("kv-{}", prng.random_range(0..4_u64));
         let drain = ["what-if", "--job", "kv", "--drain", &task];

@@ -57,7 +57,8 @@ impl Server {
             let mut connections = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (tls, state) = (tls.clone(), Arc::clone(&own));
+                let tls = tls.clone();
+                let state = Arc::clone(&own);
                 connections.spawn(async move {
                     match tls {
                         None => serve(stream, name, state).await,
@@ -120,11 +121,13 @@ impl Front {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("proxy.yaml");
         let ports = free_ports(3);
-        let (listen, admin) = (local(ports[0]), local(ports[1]));
+        let listen = local(ports[0]);
+        let admin = local(ports[1]);
         std::fs::write(&file, yaml(listen)).unwrap();
         // This address has no assigner, and pools do not need one.
         let assigners = local(ports[2]).to_string();
-        let (path, at) = (file.display().to_string(), admin.to_string());
+        let path = file.display().to_string();
+        let at = admin.to_string();
         let flags = ["proxy", "--config", &path, "--admin", &at, "--assigners", &assigners];
         let process = Process::start(&flags);
         let front = Self { listen, admin, file, _process: process, _folder: folder };
@@ -161,7 +164,8 @@ impl Front {
             let request = request.body(Empty::new()).unwrap();
             client.ready().await.unwrap();
             let answer = client.send_request(request).await.unwrap();
-            let (status, text) = (answer.status(), answer.collect().await.unwrap().to_bytes());
+            let status = answer.status();
+            let text = answer.collect().await.unwrap().to_bytes();
             assert_eq!(status, 200, "{text:?}");
             names.push(String::from_utf8(text.to_vec()).unwrap());
         }
@@ -210,9 +214,13 @@ fn acceptor() -> TlsAcceptor {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_and_health_checks() {
     let [a, b, c] = ["a", "b", "c"].map(|name| Server::start(name, Some(acceptor())));
-    let (a, b, c) = (a.await, b.await, c.await);
+    let a = a.await;
+    let b = b.await;
+    let c = c.await;
     let path = |name| pem(name).display().to_string();
-    let (authority, certificate, key) = (path("authority.pem"), path("node.pem"), path("node.key"));
+    let authority = path("authority.pem");
+    let certificate = path("node.pem");
+    let key = path("node.key");
     let front = Front::start(|listen| {
         format!(
             "listeners:
@@ -297,7 +305,8 @@ pools:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_hardly_a_healthy_server_all_of_a_pool_are_asked() {
-    let (a, b) = (Server::start("a", None).await, Server::start("b", None).await);
+    let a = Server::start("a", None).await;
+    let b = Server::start("b", None).await;
     a.is_well(false);
     b.is_well(false);
     let yaml = |listen: SocketAddr, servers: &str| {

@@ -44,7 +44,8 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
         path(name)
     };
     let parts = pem_parts("old.pem");
-    let (key, authority) = (write("key", &parts[0]), write("ca", &parts[1]));
+    let key = write("key", &parts[0]);
+    let authority = write("ca", &parts[1]);
     let operator = |number: usize| {
         format!(
             "  op-{number}: {{certificates: 'spiffe://example.org/operators/{number}', may: admin}}\n"
@@ -57,8 +58,9 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
         free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
     let certificate = write("node", &parts[2]);
     let node = |place: usize, how: &[&str]| {
-        let (listen, peer, data) =
-            (&ports[2 * place], &ports[2 * place + 1], path(&format!("data-{place}")));
+        let listen = &ports[2 * place];
+        let peer = &ports[2 * place + 1];
+        let data = path(&format!("data-{place}"));
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         let own = ["--tls-cert", &certificate, "--tls-key", &key, "--tls-ca", &authority];
         Process::start(&[&args[..], &own, &["--access-file", &access], how].concat())
@@ -98,7 +100,8 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
     let changes: Value = serde_json::from_slice(&audit.stdout).unwrap();
     let mut found = [0; OPERATORS];
     for change in changes.as_array().unwrap() {
-        let (by, what) = (change["by"].as_str().unwrap(), change["what"].as_str().unwrap());
+        let by = change["by"].as_str().unwrap();
+        let what = change["what"].as_str().unwrap();
         assert!(by.ends_with(" from 127.0.0.1"), "{change}");
         let Some((_, number)) = what.split_once("job-") else { continue };
         let number: usize = number[..1].parse().unwrap();

@@ -20,7 +20,8 @@ use crate::processes::Cluster;
 
 /// Returns the command of a proxy that hands over through this file.
 fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) -> Process {
-    let (listen, admin) = (listen.to_string(), admin.to_string());
+    let listen = listen.to_string();
+    let admin = admin.to_string();
     let file = file.display().to_string();
     let place = ["--listen", &listen, "--admin", &admin, "--workers", "2", "--handover", &file];
     Process::start(&[&["proxy", "--assigners", assigners], &place[..]].concat())
@@ -59,13 +60,15 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
     let assigner = cluster.addresses()[0].to_string();
     let file = cluster.dir().join("proxy.handover");
     let ports = free_ports(3);
-    let (listen, admin) = (local(ports[0]), local(ports[1]));
+    let listen = local(ports[0]);
+    let admin = local(ports[1]);
     let mut serving = proxy(listen, admin, &assigner, &file);
     until("a proxy to be ready", || {
         ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
     });
 
-    let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let done = Arc::new(AtomicBool::new(false));
+    let served = Arc::new(AtomicU64::new(0));
     let callers: Vec<_> = (0..4)
         .map(|_| tokio::spawn(keep_asking(listen, Arc::clone(&done), Arc::clone(&served))))
         .collect();
@@ -125,7 +128,8 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     cluster.served("kv", 1, PATIENCE).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (listen, admin) = (held.local_addr().unwrap(), local(free_ports(1)[0]));
+    let listen = held.local_addr().unwrap();
+    let admin = local(free_ports(1)[0]);
     let start = |listen: SocketAddr| {
         let mut shell = std::process::Command::new("sh");
         let socket: std::os::fd::OwnedFd = held.try_clone().unwrap().into();

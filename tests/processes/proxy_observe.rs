@@ -57,7 +57,8 @@ impl Scene {
         cluster.served("kv", 1, PATIENCE).await.unwrap();
         let ports = free_ports(2);
         let [listen, admin] = [ports[0], ports[1]].map(local);
-        let (config, log) = (cluster.dir().join("proxy.yaml"), cluster.dir().join("access.log"));
+        let config = cluster.dir().join("proxy.yaml");
+        let log = cluster.dir().join("access.log");
         fs::write(&config, yaml(&cluster, listen, admin, &log, "format: json")).unwrap();
         let process = Process::start(&["proxy", "--config", &config.display().to_string()]);
         until("the proxy to be ready", || {

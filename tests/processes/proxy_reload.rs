@@ -27,9 +27,11 @@ fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
     let file = folder.path().join("proxy.yaml");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let ports = free_ports(2);
-    let (listen, admin) = (local(ports[0]), local(ports[1]));
+    let listen = local(ports[0]);
+    let admin = local(ports[1]);
     save(&file, "routes:\n  - {path: /old/*, job: kv}\n");
-    let (config, assigner) = (file.display().to_string(), silent.local_addr().unwrap().to_string());
+    let config = file.display().to_string();
+    let assigner = silent.local_addr().unwrap().to_string();
     let mut proxy = Process::start(&[
         "proxy",
         "--config",
@@ -89,10 +91,13 @@ fn a_file_that_is_emptied_leaves_the_routes_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("proxy.yaml");
     let ports = free_ports(3);
-    let (listen, admin, nobody) = (local(ports[0]), local(ports[1]), local(ports[2]).to_string());
+    let listen = local(ports[0]);
+    let admin = local(ports[1]);
+    let nobody = local(ports[2]).to_string();
     save(&file, "routes:\n  - {path: /old/*, job: kv}\n");
     let config = file.display().to_string();
-    let (at, admin_at) = (listen.to_string(), admin.to_string());
+    let at = listen.to_string();
+    let admin_at = admin.to_string();
     let args = ["--config", &config, "--assigners", &nobody, "--listen", &at, "--admin", &admin_at];
     let mut proxy = Process::start(&[&["proxy"], &args[..]].concat());
     proxy.line("proxy: requests for job kv");
@@ -137,10 +142,12 @@ fn keep_asking(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_reloads_of_a_proxy_fail_no_request() {
     let scene = Scene::start().await;
-    let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let done = Arc::new(AtomicBool::new(false));
+    let served = Arc::new(AtomicU64::new(0));
     let callers: Vec<_> = (0..2)
         .map(|_| {
-            let (done, served) = (Arc::clone(&done), Arc::clone(&served));
+            let done = Arc::clone(&done);
+            let served = Arc::clone(&served);
             let proxy = scene.proxy.address;
             thread::spawn(move || keep_asking(proxy, done, served))
         })

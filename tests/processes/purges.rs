@@ -39,7 +39,8 @@ struct CachingProxy {
 impl CachingProxy {
     fn start(scene: &Scene, name: &str, source: &str, server: SocketAddr) -> Self {
         let [requests, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
-        let (requests, admin) = (local(requests), local(admin));
+        let requests = local(requests);
+        let admin = local(admin);
         let file = scene.dir.path().join(name);
         let config = format!(
             "{{listen: '{requests}', admin: '{admin}', assigners: ['{source}'], workers: 1,

@@ -88,7 +88,8 @@ async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_mov
         &place,
     ]);
     distributor.line("distributor: serving kv");
-    let (at, operators) = (listen.to_string(), admin.to_string());
+    let at = listen.to_string();
+    let operators = admin.to_string();
     let proxy = ["proxy", "--assigners", &place, "--listen", &at, "--admin", &operators];
     let _proxy = Process::start(&proxy);
     until("the proxy to serve the key", || {

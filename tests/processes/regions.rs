@@ -49,7 +49,8 @@ impl Land {
             seats.map(|(client, peer)| format!("127.0.0.1:{client}/{peer}")).collect();
         let node = |at: usize| {
             let kept = data.path().join(at.to_string());
-            let (listen, peer) = (local(clients[at]).to_string(), local(peers[at]).to_string());
+            let listen = local(clients[at]).to_string();
+            let peer = local(peers[at]).to_string();
             let place = ["--listen", &listen, "--peer-listen", &peer, "--peers", &seats.join(",")];
             let kept = ["--data-dir", kept.to_str().unwrap()];
             Process::start(&[&["assigner"], &place[..], &kept].concat())
@@ -81,8 +82,8 @@ impl Land {
             (list.len() == tasks.len() && list.iter().all(serves)).then_some(())?;
             let page = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list]);
             let is_home = |slice: &Value| {
-                let (slice, task) =
-                    (slice["slice"].as_str()?, slice["replicas"][0]["task"].as_str()?);
+                let task = slice["replicas"][0]["task"].as_str()?;
+                let slice = slice["slice"].as_str()?;
                 let upper = slice.as_bytes()[0] >= b'8';
                 task.starts_with(if upper { "us-" } else { "eu-" }).then_some(())
             };
@@ -150,7 +151,8 @@ impl Proxy {
         beyond: &str,
         at: (u16, u16),
     ) -> Self {
-        let (listen, admin) = (local(at.0), local(at.1));
+        let listen = local(at.0);
+        let admin = local(at.1);
         let words = [
             "proxy",
             "--region",
@@ -232,7 +234,8 @@ impl TwoRegions {
         let land = Land::start();
         let ports = free_ports(8);
         let task = |name: &str, region: &str, port: u16| {
-            let (label, listen) = (format!("region={region}"), local(port).to_string());
+            let label = format!("region={region}");
+            let listen = local(port).to_string();
             let place = ["--label", &label, "--listen", &listen, "--assigners", &land.list];
             Process::start(&[&["demo", "task", "--name", name], &place[..]].concat())
         };
@@ -349,7 +352,8 @@ impl Link {
     }
 
     fn mend(&mut self, runtime: &Runtime) {
-        let (near, far) = (self.near, self.far);
+        let near = self.near;
+        let far = self.far;
         let listener = runtime.block_on(TcpListener::bind(near)).expect("the port is free");
         self.relay = Some(runtime.spawn(async move {
             // Cutting the link breaks the open connections.

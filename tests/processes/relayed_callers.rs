@@ -54,8 +54,10 @@ impl Pair {
                 &format!("access-{place}"),
                 &format!("callers:\n{}", rights.map(caller).concat()),
             );
-            let (own, data) = (write("nodes", &token("nodes")), dir.path().join(place.to_string()));
-            let (listen, peer) = (&addresses[2 * place], &addresses[2 * place + 1]);
+            let own = write("nodes", &token("nodes"));
+            let data = dir.path().join(place.to_string());
+            let listen = &addresses[2 * place];
+            let peer = &addresses[2 * place + 1];
             let args = [
                 "assigner",
                 "--listen",
@@ -143,7 +145,8 @@ const FOLLOWER: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_needs_a_request_and_gives_no_rights() {
-    let (pair, cut) = (Pair::start(), Some(NodeId(1)));
+    let pair = Pair::start();
+    let cut = Some(NodeId(1));
     for unreached in [None, Some(NodeId(7))] {
         let (reply, _) = pair.register((FOLLOWER, "kv"), unreached, None).await.unwrap();
         assert!(matches!(reply, Reply::Redirect(pb::Redirect { node: 1, .. })), "{reply:?}");

@@ -43,7 +43,8 @@ const PROCESSES: [(&str, Option<usize>); 9] = [
 
 impl Machines {
     fn new() -> Self {
-        let (old, new) = (pem_parts("old.pem"), pem_parts("new.pem"));
+        let old = pem_parts("old.pem");
+        let new = pem_parts("new.pem");
         let machines = Self { dir: tempfile::tempdir().unwrap(), old, new };
         for (process, _) in PROCESSES {
             fs::create_dir(machines.dir.path().join(process)).unwrap();
@@ -140,10 +141,13 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     let at = |place: usize| local(ports[place]).to_string();
     let seats: Vec<String> =
         (0..3).map(|node| format!("{}/{}", at(2 * node), ports[2 * node + 1])).collect();
-    let (seats, assigners) = (seats.join(","), [at(0), at(2), at(4)].join(","));
+    let seats = seats.join(",");
+    let assigners = [at(0), at(2), at(4)].join(",");
     let start_node = |node: usize| {
         let name = format!("node-{node}");
-        let (listen, peer, data) = (at(2 * node), at(2 * node + 1), machines.file(&name, "data"));
+        let listen = at(2 * node);
+        let peer = at(2 * node + 1);
+        let data = machines.file(&name, "data");
         let args = ["assigner", "--peers", &seats, "--listen", &listen, "--peer-listen", &peer];
         machines.start(&name, &[&args[..], &["--data-dir", &data]].concat())
     };

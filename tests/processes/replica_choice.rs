@@ -34,7 +34,8 @@ fn flags(words: &str) -> ProxyOptions {
 async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&spread(), PATIENCE).await.unwrap();
-    let (near, other) = (Plain::start("near", ANY).await, Plain::start("other", ANY).await);
+    let near = Plain::start("near", ANY).await;
+    let other = Plain::start("other", ANY).await;
     let far = [Plain::start("far-1", ANY).await, Plain::start("far-2", ANY).await];
     let lines = [(&near, "a"), (&other, "a"), (&far[0], "b"), (&far[1], "b")]
         .map(|(task, zone)| format!("{} zone={zone}\n", task.listed()));

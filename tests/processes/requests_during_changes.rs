@@ -142,20 +142,23 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
     };
     cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
     let entrance = cluster.start_echo("kv-0").unwrap();
-    let (mut leaves, mut crashes) =
-        (cluster.start_echo("kv-1").unwrap(), cluster.start_echo("kv-2").unwrap());
+    let mut leaves = cluster.start_echo("kv-1").unwrap();
+    let mut crashes = cluster.start_echo("kv-2").unwrap();
     cluster.served("kv", 3, PATIENCE).await.unwrap();
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
     clerk.ready().await;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
 
-    let (mut hands, mut callers) = (Vec::new(), JoinSet::new());
+    let mut hands = Vec::new();
+    let mut callers = JoinSet::new();
     for _ in 0..2 {
         let channel = Channel::builder(clerk.clone(), KeyFrom::metadata(KEY)).timeout(DEADLINE);
         let [a, b, c, d] = std::array::from_fn(|_| Hand::default());
         hands.extend([&a, &b, &c, &d].map(Hand::clone));
-        let (stub, layer) = (by_stub(a, channel.build()), by_layer(b, clerk.clone()));
-        let (backhaul, proxy) = (at(c, entrance.address), at(d, proxy.address));
+        let stub = by_stub(a, channel.build());
+        let layer = by_layer(b, clerk.clone());
+        let backhaul = at(c, entrance.address);
+        let proxy = at(d, proxy.address);
         callers.spawn(async move { ("stub", stub.await) });
         callers.spawn(async move { ("layer", layer.await) });
         callers.spawn(async move { ("backhaul", backhaul.await) });
@@ -196,7 +199,9 @@ const MOVES: usize = 12;
 /// Writes growing numbers to a key, and reads after each write. Returns the reads of an older number than the last
 /// acknowledged one. A miss is none.
 fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<String> {
-    let (target, mut written, mut old) = (format!("/kv/{key}"), 0, Vec::new());
+    let target = format!("/kv/{key}");
+    let mut written = 0;
+    let mut old = Vec::new();
     for number in 1_u64.. {
         if stop.is_cancelled() {
             break;
@@ -219,7 +224,8 @@ fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<Stri
 fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
     let scene = Scene::start();
     let ports = free_ports(2);
-    let (proxy, admin) = (local(ports[0]), local(ports[1]).to_string());
+    let proxy = local(ports[0]);
+    let admin = local(ports[1]).to_string();
     let listen = proxy.to_string();
     let _proxy = Process::start(&scene.to(&["proxy", "--listen", &listen, "--admin", &admin]));
     let write = |target: &str| {
@@ -228,7 +234,8 @@ fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
         })
     };
     write("/kv/first");
-    let (stop, mut kept) = (&CancellationToken::new(), 0);
+    let stop = &CancellationToken::new();
+    let mut kept = 0;
     let old: Vec<String> = std::thread::scope(|scope| {
         let clients =
             ["a", "b", "c", "d"].map(|key| scope.spawn(move || old_reads(proxy, key, stop)));

@@ -8,7 +8,8 @@ use crate::harness::{Process, ask, free_ports, json, local, run_with, text, unti
 fn routing_goes_on_without_any_assigner_and_can_even_begin() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (data, cache) = (path("node"), path("kv.assignment"));
+    let data = path("node");
+    let cache = path("kv.assignment");
     let ports = free_ports(8);
     let [node, peer, first, first_admin, watch, second, third, other_admin] = ports[..]
         .iter()
@@ -89,7 +90,10 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let ports = free_ports(7);
     let at = |index: usize| local(ports[index]).to_string();
-    let (node, peer, listen, admin) = (at(0), at(1), at(2), at(3));
+    let node = at(0);
+    let peer = at(1);
+    let listen = at(2);
+    let admin = at(3);
     let data = path("node");
     let assigner = ["assigner", "--init", "--data-dir", &data, "--listen", &node];
     let mut assigner = Process::start(&[&assigner[..], &["--peer-listen", &peer]].concat());
@@ -98,7 +102,8 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
         applied.status.success().then_some(())
     });
     let task = |index: usize| {
-        let (name, address) = (format!("kv-{index}"), at(4 + index));
+        let name = format!("kv-{index}");
+        let address = at(4 + index);
         let cache = path(&name);
         let args = ["demo", "task", "--name", &name, "--listen", &address, "--cache", &cache];
         let mut task = Process::start(&[&args[..], &["--assigners", &node]].concat());
@@ -128,7 +133,8 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     until("the task to say so", || tasks[0].stderr().contains(stands_in).then_some(()));
     // The new task has nothing to serve, and reports that. By then, the restarted task would have reported a problem,
     // too.
-    let (address, cache) = (at(6), path("new"));
+    let address = at(6);
+    let cache = path("new");
     let new = ["demo", "task", "--name", "new", "--listen", &address, "--cache", &cache];
     let new = Process::start(&[&new[..], &["--assigners", &node]].concat());
     let complaint = "serves nothing yet";

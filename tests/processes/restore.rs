@@ -139,7 +139,10 @@ fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     let scene = crate::two_tasks::Scene::start();
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (whole, half, foreign, data) = (at("whole"), at("half"), at("foreign"), at("data"));
+    let whole = at("whole");
+    let half = at("half");
+    let foreign = at("foreign");
+    let data = at("data");
     scene.json(&["snapshot", "save", &whole]);
     let content = std::fs::read(&whole).unwrap();
     std::fs::write(&half, &content[..content.len() / 2]).unwrap();

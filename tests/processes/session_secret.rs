@@ -64,7 +64,8 @@ impl Caller {
 }
 
 fn start_node(ports: &[u16], data: &str, token: &str) -> Process {
-    let (listen, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+    let listen = local(ports[0]).to_string();
+    let peer = local(ports[1]).to_string();
     let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", data];
     Process::start(&[&args[..], &["--init", "--token-file", token]].concat())
 }
@@ -83,7 +84,8 @@ async fn attached(task: &Slicelet) -> u64 {
 /// Returns the three ways to speak for a task that anyone can build from its assignment.
 fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
     let info = task.info.clone().unwrap();
-    let (job, secret) = ("ex".to_owned(), bytes::Bytes::copy_from_slice(secret));
+    let job = "ex".to_owned();
+    let secret = bytes::Bytes::copy_from_slice(secret);
     let attach = pb::Attach {
         job: job.clone(),
         session: task.session,
@@ -93,7 +95,9 @@ fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
         takes_callers: false,
     };
     let register = |stopped| {
-        let (job, info, secret) = (job.clone(), Some(info.clone()), secret.clone());
+        let job = job.clone();
+        let info = Some(info.clone());
+        let secret = secret.clone();
         Request::Register(pb::Register { job, info, stopped, secret, ..Default::default() })
     };
     [Request::Attach(attach), register(task.session), register(0)]
@@ -103,7 +107,8 @@ fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
 async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (token, data) = (path("token"), path("data"));
+    let token = path("token");
+    let data = path("data");
     std::fs::write(&token, TOKEN).unwrap();
     let ports = free_ports(2);
     let mut node = start_node(&ports, &data, &token);

@@ -48,7 +48,8 @@ fn share_the_limit(proxies: &[ProxyProcess], key: u32) -> bool {
 fn a_broken_list_leaves_the_old_one_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let [requests, admin, nobody] = <[u16; 3]>::try_from(free_ports(3)).unwrap().map(local);
-    let (file, list) = (folder.path().join("proxy.yaml"), folder.path().join("blocked.txt"));
+    let file = folder.path().join("proxy.yaml");
+    let list = folder.path().join("blocked.txt");
     let config = format!(
         "{{listen: '{requests}', admin: '{admin}', assigners: ['{nobody}'], workers: 1, routes: [{{job: kv}}],
           shield: {{rules: [{{name: blocked, networks: blocked.txt, action: refuse}}]}}}}"

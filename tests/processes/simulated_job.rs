@@ -62,7 +62,8 @@ struct ReportWindow {
 
 impl ReportWindow {
     fn new(began: Time, generation: Generation) -> Self {
-        let (counted, hot) = (BTreeMap::new(), Sketch::new(SKETCH));
+        let counted = BTreeMap::new();
+        let hot = Sketch::new(SKETCH);
         Self { began, generation, counted, hot, requests: 0, total: 0.0 }
     }
 
@@ -84,7 +85,8 @@ impl ReportWindow {
         let hot = self.hottest();
         for (slice, mut carried) in std::mem::take(&mut self.counted) {
             let mut add = |slice, part| *self.counted.entry(slice).or_default() += part;
-            let (first, last) = (now.slices.get(slice.first()).0, now.slices.get(slice.last()).0);
+            let first = now.slices.get(slice.first()).0;
+            let last = now.slices.get(slice.last()).0;
             if first == last {
                 add(first, carried);
                 continue;
@@ -94,7 +96,8 @@ impl ReportWindow {
                 add(now.slices.get(*key).0, part);
                 carried -= part;
             }
-            let (mut given, mut covered) = (0, 0);
+            let mut given = 0;
+            let mut covered = 0;
             for (part, _) in now.slices.touching(slice) {
                 covered += part.overlap(slice).map_or(0, Slice::width);
                 let due = (u128::from(carried) * covered / slice.width()) as u64;

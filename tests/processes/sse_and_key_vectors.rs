@@ -181,7 +181,8 @@ fn whoever_reads_server_sent_events_knows_what_everybody_knows() {
     }
 
     // A reconnecting client continues where it was, even if its URL names an older generation.
-    let (port, (_, known)) = (nodes.ports[0], &mut watchers[1]);
+    let port = nodes.ports[0];
+    let (_, known) = &mut watchers[1];
     let last = format!("last-event-id: {}\r\n", known.generation);
     let mut events = Events::open(port, "/api/v1/jobs/kv/watch?known=1.1", &last);
     nodes.pin("7790000000000000..779fffffffffffff", "kv-1");

@@ -31,7 +31,8 @@ impl Town {
         let clerk = clerk.start().unwrap();
         at_rest(&clerk, tasks.len()).await;
         let callers = Callers::start(proxy.address, KEYS);
-        let (all, began): (Vec<usize>, _) = ((0..KEYS).collect(), Instant::now());
+        let all: Vec<usize> = (0..KEYS).collect();
+        let began = Instant::now();
         let look = async |_: &Cluster| callers.answered(&all, began).then_some(());
         cluster.until("every key to be answered", PATIENCE, look).await.unwrap();
         assert_none("requests failed before anything happened", bad(&callers.since(began)));
@@ -55,7 +56,8 @@ fn bad(outcomes: &[crate::callers::Outcome]) -> impl Iterator<Item = &crate::cal
 async fn no_request_fails_when_a_task_is_killed_or_hangs() {
     for signal in [Signal::KILL, Signal::STOP] {
         let mut town = Town::start().await;
-        let (victim, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
+        let victim = town.tasks.remove(1);
+        let keys = town.keys_of("kv-1");
         assert!((20..KEYS / 2).contains(&keys.len()), "kv-1 has {} of {KEYS} keys", keys.len());
 
         victim.process.signal(signal).unwrap();
@@ -80,7 +82,8 @@ async fn no_request_fails_when_a_task_is_killed_or_hangs() {
 async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() {
     let mut town = Town::start().await;
     for _ in 0..3 {
-        let (mut old, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
+        let mut old = town.tasks.remove(1);
+        let keys = town.keys_of("kv-1");
         old.process.signal(Signal::KILL).unwrap();
         old.process.wait_ended(PATIENCE).await.unwrap();
         let back = Instant::now();
@@ -94,7 +97,8 @@ async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_that_is_told_to_stop_is_drained_and_nothing_fails() {
     let mut town = Town::start().await;
-    let (mut leaver, keys) = (town.tasks.remove(1), town.keys_of("kv-1"));
+    let mut leaver = town.tasks.remove(1);
+    let keys = town.keys_of("kv-1");
     assert!(!keys.is_empty(), "kv-1 has no key");
 
     let told = Instant::now();

@@ -12,16 +12,20 @@ fn file(name: &str) -> String {
 fn a_cluster_speaks_tls_and_asks_for_the_token() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (token, wrong) = (path("token"), path("wrong"));
+    let token = path("token");
+    let wrong = path("wrong");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     std::fs::write(&wrong, "0123456789abcdef0123456789abcdee\n").unwrap();
     let ports = free_ports(8);
     let at = |index: usize| local(ports[index]).to_string();
     let seats = format!("127.0.0.1:{}/{},127.0.0.1:{}/{}", ports[0], ports[1], ports[2], ports[3]);
-    let (authority, certificate, key) = (file("authority.pem"), file("node.pem"), file("node.key"));
+    let authority = file("authority.pem");
+    let certificate = file("node.pem");
+    let key = file("node.key");
     let caller = ["--tls-ca", &authority, "--token-file", &token];
     let node = |index: usize| {
-        let (listen, peer) = (at(2 * index), at(2 * index + 1));
+        let listen = at(2 * index);
+        let peer = at(2 * index + 1);
         let data = path(&index.to_string());
         let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", &data];
         let own = ["--peers", &seats, "--tls-cert", &certificate, "--tls-key", &key];
@@ -58,7 +62,9 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     let task =
         ["demo", "task", "--name", "a", "--listen", "127.0.0.1:0", "--assigners", &assigners];
     let _task = Process::start(&[&task[..], &caller].concat());
-    let (listen, admin, watch) = (at(4), at(5), at(6));
+    let listen = at(4);
+    let admin = at(5);
+    let watch = at(6);
     let proxy = ["proxy", "--listen", &listen, "--admin", &admin, "--assigners", &assigners];
     let own = ["--watch-listen", &watch, "--tls-cert", &certificate, "--tls-key", &key];
     let _proxy = Process::start(&[&proxy[..], &own, &caller].concat());

@@ -16,7 +16,8 @@ impl Scene {
     pub(crate) fn start() -> Self {
         let data = tempfile::tempdir().unwrap();
         let ports = free_ports(2);
-        let (assigner, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+        let assigner = local(ports[0]).to_string();
+        let peer = local(ports[1]).to_string();
         let kept = data.path().to_str().unwrap();
         let place = ["--data-dir", kept, "--listen", &assigner, "--peer-listen", &peer];
         let mut processes = vec![Process::start(&[&["assigner", "--init"], &place[..]].concat())];

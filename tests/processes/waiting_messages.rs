@@ -86,7 +86,8 @@ fn a_task_whose_values_no_other_can_fetch_says_so_wherever_one_looks() {
     let client = local(port).to_string();
     let _node = assigner_with(port, dir.path(), "name: kv\nconsistency: exclusive\n");
     // The task listens for other hosts, without TLS or a token.
-    let (listen, told) = (format!("0.0.0.0:{}", port + 2), local(port + 2).to_string());
+    let listen = format!("0.0.0.0:{}", port + 2);
+    let told = local(port + 2).to_string();
     let place = ["--listen", &listen, "--advertise", &told, "--assigners", &client];
     let task = Process::start(&[&["demo", "task", "--name", "kv-0"], &place[..]].concat());
     says(&task, "Other tasks cannot fetch this task's state, so a drain loses it");

@@ -14,7 +14,8 @@ fn a_page_of_another_origin_reads_responses_refusals_and_limits() {
     let browser = Browser::start(BrowserKind::Chromium);
     let folder = tempfile::tempdir().unwrap();
     let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap().map(local);
-    let (app, api) = (serve_pages(), serve_pages());
+    let app = serve_pages();
+    let api = serve_pages();
     // The digest of `secret`.
     let key = "acme 2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b\n";
     fs::write(folder.path().join("partners.keys"), key).unwrap();

@@ -187,8 +187,10 @@ fn strangers_and_mistakes_get_a_clear_answer() {
 #[ignore = "needs browsers"]
 fn a_cluster_with_a_token_asks_for_it() {
     let browser = Browser::start(BrowserKind::Chromium);
-    let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
-    let (token, kept) = (data.path().join("token"), data.path().join("a"));
+    let data = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
+    let token = data.path().join("token");
+    let kept = data.path().join("a");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let [client, peer] = [ports[0], ports[1]].map(|port| local(port).to_string());
     let place = ["--listen", &client, "--peer-listen", &peer, "--data-dir", kept.to_str().unwrap()];

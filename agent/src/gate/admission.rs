@@ -144,7 +144,8 @@ impl AdmissionRules {
         let Some(keys) = &self.keys else { return self.acquire(head, place, caller) };
         let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into();
-        let (key, deadline) = (NamedKey { place, text }, Instant::now() + ADMIT_WITHIN);
+        let key = NamedKey { place, text };
+        let deadline = Instant::now() + ADMIT_WITHIN;
         loop {
             let changed = keys.changed();
             // The guard comes first. So a release finds each key that it has waited for.
@@ -178,7 +179,8 @@ impl AdmissionRules {
         let Some(registration) = self.registration.borrow().clone() else {
             return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
         };
-        let (slicelet, request) = (&registration.slicelet, registration.requests.token());
+        let slicelet = &registration.slicelet;
+        let request = registration.requests.token();
         // The cost is counted with the answer.
         let guard = slicelet.acquire_at(key, 0.0).map_err(Rejection::from).inspect_err(|why| {
             if matches!(why, Rejection::NotOwner { .. }) && slicelet.note_misrouted(caller) {

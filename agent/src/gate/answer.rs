@@ -125,8 +125,8 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
     let mut server = tokio::io::join(WhileOwned(read, admission), write);
     let socket = admission.slicelet().open_socket(admission.key);
     let count = |TunnelTraffic { up, down, messages }| socket.count_traffic(messages, up + down);
-    let (flow, mut caller) =
-        (TunnelFlow::new(Bytes::new(), Bytes::new(), true), TokioIo::new(caller));
+    let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
+    let mut caller = TokioIo::new(caller);
     let end =
         flow.carry(&mut caller, &mut server, SOCKET_SILENCE, admission.leaving(), count).await;
     debug!(key = %admission.key, %end, "Socket ended");

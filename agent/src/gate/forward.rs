@@ -127,8 +127,8 @@ impl ServerClient {
 
     fn rewrite(&self, head: &mut Parts, caller: IpAddr, admission: &Admission) {
         let Parts { headers, uri, version, .. } = head;
-        let (is_socket, has_trailers) =
-            (is_websocket(headers), lists(headers.get_all(header::TE), "trailers"));
+        let is_socket = is_websocket(headers);
+        let has_trailers = lists(headers.get_all(header::TE), "trailers");
         strip_hop_by_hop(headers);
         // Trailers could carry the gate's headers. Without this header, none are sent.
         headers.remove(header::TRAILER);
@@ -149,7 +149,8 @@ impl ServerClient {
         // Servers trust this header from loopback.
         headers.append(FORWARDED_FOR, value(caller.to_canonical()));
         let mut target = std::mem::take(uri).into_parts();
-        (target.scheme, target.authority) = (Some(Scheme::HTTP), Some(self.authority.clone()));
+        target.scheme = Some(Scheme::HTTP);
+        target.authority = Some(self.authority.clone());
         *uri = Uri::from_parts(target).expect("an admitted request has a path");
         *version = Version::HTTP_11;
     }

@@ -104,7 +104,8 @@ impl KeyTable {
     /// Removes a user. Returns true if the key can be in a call now.
     pub(super) fn leave(&mut self, now: Instant, key: &NamedKey) -> bool {
         let Some(entry) = self.keys.get_mut(key) else { return false };
-        (entry.users, entry.last_used) = (entry.users.saturating_sub(1), now);
+        entry.users = entry.users.saturating_sub(1);
+        entry.last_used = now;
         entry.users == 0 && entry.state != KeyState::Loaded
     }
 
@@ -157,7 +158,9 @@ impl KeyTable {
         now: Instant,
         right: impl Fn(SliceKey) -> KeyRight,
     ) -> Option<HookCall> {
-        let (mut call, mut bytes, mut settled) = (None::<HookCall>, 0, Vec::new());
+        let mut call = None::<HookCall>;
+        let mut bytes = 0;
+        let mut settled = Vec::new();
         for key in &self.due {
             let entry = self.keys.get_mut(key).expect("due keys are in the table");
             let KeyState::Due(reason, not_before) = entry.state else { continue };
@@ -247,7 +250,9 @@ impl UnloadReason {
 impl KeyEntry {
     /// Admits the key's requests again, because the server has kept it.
     const fn reload(&mut self, now: Instant) {
-        (self.state, self.last_used, self.failures) = (KeyState::Loaded, now, 0);
+        self.state = KeyState::Loaded;
+        self.last_used = now;
+        self.failures = 0;
     }
 }
 

@@ -73,7 +73,8 @@ impl GatePort {
         request: Request<Incoming>,
         slot: ConnectionSlot,
     ) -> Result<Answer, GateError> {
-        let (in_progress, caller) = (slot.begin_request(), slot.peer());
+        let in_progress = slot.begin_request();
+        let caller = slot.peer();
         let (head, body) = request.into_parts();
         let admission = self
             .rules

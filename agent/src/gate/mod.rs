@@ -82,7 +82,8 @@ impl Gate {
     /// Starts the server's slicelet, and admits requests by it.
     pub(crate) fn register(&self, mut builder: Builder) -> Result<Arc<Slicelet>, StartError> {
         if let Some(keys) = self.keys() {
-            let (released, removed) = (Arc::clone(keys), Arc::clone(keys));
+            let released = Arc::clone(keys);
+            let removed = Arc::clone(keys);
             let runtime = Handle::current();
             builder = builder
                 // So an outage of the assigners costs the server no state.

@@ -59,7 +59,8 @@ impl LoadedKeys {
         idle_after: Duration,
         registration: CurrentRegistration,
     ) -> Self {
-        let (has_work, changed) = (Notify::new(), Notify::new());
+        let has_work = Notify::new();
+        let changed = Notify::new();
         Self { hook, idle_after, registration, table: Mutex::new(table), has_work, changed }
     }
 
@@ -96,7 +97,8 @@ impl LoadedKeys {
 
     /// Calls the hook, for as long as the gate runs.
     pub(super) async fn run(self: Arc<Self>, server_ended: CancellationToken) {
-        let (mut calls, mut last_problem) = (JoinSet::new(), None);
+        let mut calls = JoinSet::new();
+        let mut last_problem = None;
         let mut sweep = interval(SWEEP_EVERY);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -145,7 +147,8 @@ impl LoadedKeys {
     }
 
     fn end_call(&self, (result, call): (Result<(), String>, HookCall), last: &mut Option<String>) {
-        let (reason, keys) = (call.reason, call.keys.len());
+        let reason = call.reason;
+        let keys = call.keys.len();
         match &result {
             Ok(()) if reason == UnloadReason::Lost => warn!(
                 keys,

@@ -101,9 +101,17 @@ impl ServicePods {
             "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{name}"
         );
         let client = SliceClient { server, account: args.service_account, list, retry_at: None };
-        let (watch, last_notice, slices, tasks) = Default::default();
         let retries = Retries { began: Instant::now(), backoff: None, last_problem: None };
-        Self { service, port: args.port, client, watch, slices, tasks, retries, last_notice }
+        Self {
+            service,
+            port: args.port,
+            client,
+            watch: Default::default(),
+            slices: Default::default(),
+            tasks: Default::default(),
+            retries,
+            last_notice: Default::default(),
+        }
     }
 
     /// Waits until the tasks may have changed, and returns them.
@@ -134,7 +142,8 @@ impl ServicePods {
             self.retries.wait().await;
             let (slices, watch) = self.client.open().await?;
             let named = slices.into_iter().map(|slice| (slice.metadata.name.clone(), slice));
-            (self.slices, self.watch) = (named.collect(), Some(watch));
+            self.slices = named.collect();
+            self.watch = Some(watch);
             return Ok(());
         };
         let deadline = self.tasks.deadline();
@@ -182,7 +191,8 @@ pub(crate) fn api_server() -> Result<Address, UserError> {
                 .try_this("run the agent in the cluster, or set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT")
         })
     };
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
     address_of(&host, port).map_err(|error| {
         UserError::new("KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT name no server")
             .because(error)

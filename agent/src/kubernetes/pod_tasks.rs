@@ -105,7 +105,8 @@ mod tests {
     type Step<'a> = (u64, &'a [(&'a str, PodPhase)], &'a [&'a str]);
 
     fn check(steps: &[Step<'_>]) {
-        let (mut tasks, mut now) = (PodTasks::default(), Instant::now());
+        let mut tasks = PodTasks::default();
+        let mut now = Instant::now();
         for (index, (seconds, pods, expected)) in steps.iter().enumerate() {
             now += Duration::from_secs(*seconds);
             let readable = pods.iter().filter(|(entry, _)| !entry.starts_with('?'));
@@ -123,7 +124,8 @@ mod tests {
 
     #[test]
     fn a_missing_pod_stays_for_a_moment_and_a_terminating_one_leaves() {
-        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        let a = "a=1.1.1.1:1";
+        let b = "b=1.1.1.2:1";
         check(&[
             (0, &[(a, Ready), (b, Ready)], &[a, b]),
             (0, &[(b, Ready)], &[a, b]),
@@ -139,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_pod_that_cannot_be_read_is_not_missing() {
-        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        let a = "a=1.1.1.1:1";
+        let b = "b=1.1.1.2:1";
         check(&[
             (0, &[(a, Ready), (b, Ready)], &[a, b]),
             (0, &[("?a", Ready), (b, Ready)], &[a, b]),
@@ -152,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_pod_that_cannot_be_a_task_keeps_no_other_pod() {
-        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        let a = "a=1.1.1.1:1";
+        let b = "b=1.1.1.2:1";
         check(&[
             (0, &[(a, Ready), (b, Ready), ("?worker", Ready)], &[a, b]),
             (0, &[(b, Ready), ("?worker", Ready)], &[a, b]),
@@ -164,7 +168,8 @@ mod tests {
 
     #[test]
     fn a_terminating_pod_that_serves_stays_while_no_other_is_ready() {
-        let (a, b) = ("a=1.1.1.1:1", "b=1.1.1.2:1");
+        let a = "a=1.1.1.1:1";
+        let b = "b=1.1.1.2:1";
         check(&[
             (0, &[(a, Ready)], &[a]),
             (0, &[(a, Leaving), (b, Unready)], &[a]),
@@ -176,7 +181,9 @@ mod tests {
 
     #[test]
     fn a_pod_is_a_task_once_it_is_ready_and_the_last_ready_one_stays() {
-        let (a, b, c) = ("a=1.1.1.1:1", "b=1.1.1.2:1", "c=1.1.1.3:1");
+        let a = "a=1.1.1.1:1";
+        let b = "b=1.1.1.2:1";
+        let c = "c=1.1.1.3:1";
         check(&[
             (0, &[(a, Unready), (b, Unready)], &[]),
             (0, &[(a, Ready), (b, Ready), (c, Unready)], &[a, b]),
@@ -189,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_service_with_two_addresses_for_each_pod_has_one_task_for_each() {
-        let (v4, v6) = ("a=1.1.1.1:1", "a=[::1]:1");
+        let v4 = "a=1.1.1.1:1";
+        let v6 = "a=[::1]:1";
         check(&[
             (0, &[(v6, Ready), (v4, Ready)], &[v4]),
             (0, &[(v6, Ready)], &[v4]),

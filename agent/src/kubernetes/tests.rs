@@ -133,7 +133,8 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
         ),
     ];
     let check = async |(bad, says): (Answer, &str)| {
-        let (one, two) = (slice("x", &json!([pod(0)])), slice("x", &json!([pod(0), pod(1)])));
+        let one = slice("x", &json!([pod(0)]));
+        let two = slice("x", &json!([pod(0), pod(1)]));
         let (mut pods, _account) =
             follow([list(&[one]), bad, list(&[two]), Answer::KeepOpen(Vec::new())]).await;
         let mut tasks = pods.poll().await;

@@ -22,7 +22,8 @@ pub(super) fn access_findings(
     let mut findings = Vec::new();
     let me = status.node.unwrap_or(NodeId(0));
     let mut add = |kind, node, what: String, advice: &str| {
-        let (about, advice) = (AlarmSubject::Node(node), advice.to_owned());
+        let about = AlarmSubject::Node(node);
+        let advice = advice.to_owned();
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
     if let Some(problem) = file.problem() {

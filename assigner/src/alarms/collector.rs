@@ -84,7 +84,8 @@ impl AlarmCollector {
         findings.extend(caller_findings(self.hub.lagging_watchers()));
         if leads {
             findings.extend(self.rejected_documents.findings());
-            let (brakes, callers) = (self.leader.brakes(), self.leader.caller_totals());
+            let brakes = self.leader.brakes();
+            let callers = self.leader.caller_totals();
             for (name, job) in &self.consensus.state().jobs {
                 findings.extend(job_findings(job, brakes.get(name), callers.get(name)));
             }

@@ -25,7 +25,8 @@ pub(super) fn job_findings(
     brake: Option<&ActiveBrake>,
     callers: Option<&CallerTotals>,
 ) -> Vec<Finding> {
-    let (name, assignment) = (&job.spec.name, &job.assignment);
+    let name = &job.spec.name;
+    let assignment = &job.assignment;
     let task = |session: &SessionId| {
         let task = assignment.tasks.get(session);
         task.map_or_else(|| session.to_string(), |task| task.info.name.to_string())
@@ -49,7 +50,8 @@ pub(super) fn job_findings(
         add(AlarmKind::SlicesUnserved, String::new(), what, advice);
     }
     if let Some(brake) = brake {
-        let (missing, all) = (brake.hold.missing.len(), brake.hold.tasks);
+        let missing = brake.hold.missing.len();
+        let all = brake.hold.tasks;
         let first = match brake.hold.is_total {
             true => {
                 "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
@@ -78,7 +80,8 @@ pub(super) fn job_findings(
         add(AlarmKind::CallersMisroute, caller.to_string(), what, advice);
     }
     for quarantine in &job.quarantines {
-        let (slice, keeper) = (quarantine.slice, &quarantine.task);
+        let slice = quarantine.slice;
+        let keeper = &quarantine.task;
         let what = format!("keys in {slice} crash tasks, and are quarantined on {keeper}");
         let advice = format!(
             "find the request that crashes it, then run: mandoline assignment release {name} {slice}"
@@ -93,7 +96,8 @@ pub(super) fn job_findings(
     }
     let moving = slices().filter_map(|(slice, it)| Some((slice, it.transit.as_deref()?)));
     for (slice, transit) in moving.take(MOVES_MAX) {
-        let (to, phase) = (task(&transit.to), transit.step);
+        let to = task(&transit.to);
+        let phase = transit.step;
         let what = format!("{slice} is on its way to {to}, still {phase}");
         let advice = format!(
             "read the log of {to}. `prepare_within` in the job's spec limits the wait; a drain of {to} ends it"
@@ -161,7 +165,8 @@ pub(super) fn relay_findings(
     let Some(MemberStatus { node: leader, member, .. }) = me else { return Vec::new() };
     let one = |(job, session, relay)| {
         let task = &state.job(&job).ok()?.assignment.tasks.get(&session)?.info;
-        let (name, address) = (&task.name, &task.address);
+        let name = &task.name;
+        let address = &task.address;
         Some(Finding {
             kind: AlarmKind::TasksRelayed,
             about: AlarmSubject::Job(job),

@@ -56,7 +56,8 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
     }
     let leads = matches!(facts.status.role, RaftRole::Leader { .. });
     for member in facts.status.members.iter().filter(|member| member.node != me) {
-        let (node, about) = (member.node, AlarmSubject::Node(member.node));
+        let node = member.node;
+        let about = AlarmSubject::Node(member.node);
         if leads && !member.reachable {
             let what = format!("{node} at {} does not answer the leader", member.member.peer);
             let advice = format!(
@@ -98,7 +99,8 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let advice = "free some space. A node with a full disk stops";
         add(AlarmKind::DiskNearlyFull, AlarmSubject::Node(me), what, advice);
     }
-    let (write, hung_for) = (facts.status.write_time, facts.status.write_hung_for.as_secs());
+    let write = facts.status.write_time;
+    let hung_for = facts.status.write_hung_for.as_secs();
     if hung_for > 0 {
         let what = format!("the disk of {me} has not finished a write for {hung_for} s");
         let advice = "check the disk of its data directory. Until it works, the node does not count for a majority";
@@ -174,7 +176,8 @@ fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> 
 
 /// Returns the finding about a member that lacks entries. It is an alarm only if the member receives none for a while.
 fn member_behind(member: &MemberStatus, status: &RaftStatus) -> Option<Finding> {
-    let (has, newest) = (member.matched.unwrap_or(0), status.last_log?);
+    let has = member.matched.unwrap_or(0);
+    let newest = status.last_log?;
     let node = member.node;
     (member.reachable && has < newest).then(|| Finding {
         kind: AlarmKind::MemberBehind,

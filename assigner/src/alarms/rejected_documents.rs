@@ -38,7 +38,8 @@ impl RejectedDocuments {
             document: short(&one.document),
             why: short(&one.why),
         });
-        let (at, proxy) = (Instant::now(), short(&report.name));
+        let at = Instant::now();
+        let proxy = short(&report.name);
         let rejected = rejected.collect();
         known.insert(report.proxy, DocumentReport { at, proxy, rejected });
     }

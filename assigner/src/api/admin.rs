@@ -66,7 +66,9 @@ impl AdminService {
         node: LeaderHandle,
         connector: Connector,
         metrics: AssignerMetrics,
-        (alarms, heat, calls): (AlarmBoard, HeatRecorder, Arc<CallCounts>),
+        alarms: AlarmBoard,
+        heat: HeatRecorder,
+        calls: Arc<CallCounts>,
     ) -> Self {
         let context = AdminContext {
             router: LeaderRouter::new(consensus.clone(), connector, metrics.clone()),

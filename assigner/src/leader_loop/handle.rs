@@ -174,7 +174,7 @@ impl LeaderHandle {
         let replaced = self.ask(move |it| {
             let mut replaced = stopped;
             it.with_leader(|leader, now, state, out| {
-                replaced = leader.replaced_session(now, state, &job, (&info, stopped), out);
+                replaced = leader.replaced_session(now, state, &job, &info, stopped, out);
             });
             replaced
         });

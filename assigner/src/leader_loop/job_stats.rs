@@ -127,7 +127,8 @@ impl JobStats {
         });
         for (job, hold) in leader.brake_holds() {
             if !shown.contains_key(job) {
-                let (missing, tasks) = (hold.missing.len(), hold.tasks);
+                let missing = hold.missing.len();
+                let tasks = hold.tasks;
                 tracing::warn!(%job, missing, tasks, "Too many tasks are missing at once, so nothing is reassigned. This ends when they return, when their callers' requests fail, or when `mandoline task believe-lost` declares them lost");
             }
             shown.insert(job.clone(), ActiveBrake { hold: hold.clone(), now, seen_at });

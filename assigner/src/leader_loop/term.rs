@@ -41,8 +41,11 @@ pub(super) struct LeadershipTerm {
 
 impl LeadershipTerm {
     pub(super) fn new(term: u64, leader: Leader) -> Self {
-        let (actions, queue) = (Vec::new(), VecDeque::new());
-        let (proposals, plans, confirmations) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let actions = Vec::new();
+        let queue = VecDeque::new();
+        let proposals = JoinSet::new();
+        let plans = JoinSet::new();
+        let confirmations = JoinSet::new();
         Self { term, leader, actions, deadline: None, queue, proposals, plans, confirmations }
     }
 
@@ -131,7 +134,8 @@ async fn propose(consensus: Consensus, term: u64, command: Command) -> Option<Co
 }
 
 fn plan(round: &Round) -> LeaderEvent {
-    let (job, base) = (round.assignment.job.clone(), round.assignment.generation);
+    let job = round.assignment.job.clone();
+    let base = round.assignment.generation;
     // A bug in the planner must not stop the job for good. No slices move this time, and the next round tries again.
     let plan = catch_unwind(AssertUnwindSafe(|| balance::plan(round))).unwrap_or_else(|_| {
         tracing::error!(%job, generation = %base, "The planner panicked; no slices move this round");

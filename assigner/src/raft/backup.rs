@@ -111,7 +111,8 @@ impl Backup {
 
 /// Returns the bytes of a backup's file. Of another kind of file it reads only the beginning.
 pub fn read(file: &Path) -> Result<Vec<u8>, BackupError> {
-    let (mut file, mut content) = (File::open(file)?, Vec::new());
+    let mut file = File::open(file)?;
+    let mut content = Vec::new();
     (&file).take(MAGIC.len() as u64).read_to_end(&mut content)?;
     if content != MAGIC {
         return Err(BackupError::Foreign);
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn a_backup_reads_back_whole_or_not_at_all() {
-        let (backup, file) = (backup(), backup().encode());
+        let file = backup().encode();
+        let backup = backup();
         assert_eq!(Backup::decode(&file).unwrap().state, backup.state);
         for length in 0..file.len() {
             let expected = length < MAGIC.len();
@@ -202,7 +204,8 @@ mod tests {
     #[test]
     fn a_directory_with_a_node_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let (free, used) = (dir.path().join("a/b"), dir.path());
+        let free = dir.path().join("a/b");
+        let used = dir.path();
         place(&free, b"one").unwrap();
         place(&free, b"two").unwrap();
         assert_eq!(std::fs::read(pending(&free).unwrap().unwrap()).unwrap(), b"two");

@@ -17,8 +17,8 @@ pub(crate) async fn name_cluster(node: Arc<RaftNode>, mut role: watch::Receiver<
         if role.wait_for(|role| matches!(role, RaftRole::Leader { .. })).await.is_err() {
             return;
         }
-        let (raft, identity) =
-            (node.raft.running().await, node.identity.get().expect("a leader has an identity"));
+        let raft = node.raft.running().await;
+        let identity = node.identity.get().expect("a leader has an identity");
         if node.state.get().cluster.is_some() {
             return;
         }

@@ -138,13 +138,16 @@ fn run(
     times: &Mutex<WriteTimes>,
     failure: &watch::Sender<Option<Arc<DiskError>>>,
 ) {
-    let (mut mark, mut mark_delay) = (None, COMMITTED_DELAY);
+    let mut mark = None;
+    let mut mark_delay = COMMITTED_DELAY;
     loop {
         let next = match &mark {
             None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
             Some(_) => jobs.recv_timeout(mark_delay),
         };
-        let (mut changes, mut done, mut last) = (Vec::new(), Vec::new(), false);
+        let mut changes = Vec::new();
+        let mut done = Vec::new();
+        let mut last = false;
         let first = match next {
             Ok(job) => Some(job),
             Err(RecvTimeoutError::Timeout) => None,

@@ -303,7 +303,8 @@ impl RaftLogStorage<Types> for RaftLog {
             tail.truncations
         };
         self.snapshot_trigger.add_records(&records, self.disk.snapshot_bytes());
-        let (end, tail) = (next(self.tail().last), self.tail.clone());
+        let end = next(self.tail().last);
+        let tail = self.tail.clone();
         self.writer.write(DiskWrite::Append(records), move |result| {
             if result.is_ok() {
                 let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);

@@ -135,7 +135,8 @@ async fn ask(
         Ok(_) | Err(_) => return Ok(None),
     };
     node.peer_reports.note(NodeId(id), PeerReport::new(&reply, wall_time()));
-    let (acknowledged, newest) = (reply.acknowledged, node.last_index());
+    let acknowledged = reply.acknowledged;
+    let newest = node.last_index();
     if let Some(node) = node.id().filter(|_| acknowledged > newest) {
         return Err(RaftStartError::OldDisk { node, peer: peer.to_owned(), acknowledged, newest });
     }
@@ -232,7 +233,8 @@ mod tests {
 
     #[test]
     fn members_that_are_missing_are_told_of_once() {
-        let (none, two) = (BTreeSet::new(), BTreeSet::from([NodeId(2), NodeId(3)]));
+        let none = BTreeSet::new();
+        let two = BTreeSet::from([NodeId(2), NodeId(3)]);
         let mut missing = UnreachableMembers::default();
         assert_eq!(missing.changed(two.clone()), None, "they may just start");
         assert_eq!(missing.changed(two.clone()), Some(two.clone()));
@@ -242,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_feature_waits_for_the_last_member_that_does_not_know_it() {
-        let (none, all) = (BTreeSet::new(), BTreeSet::from([Feature::Trial]));
+        let none = BTreeSet::new();
+        let all = BTreeSet::from([Feature::Trial]);
         assert_eq!(features_to_enable(&none, &all, &[]), all, "a cluster of one");
         assert_eq!(features_to_enable(&none, &all, &[all.clone(), none.clone()]), none);
         assert_eq!(features_to_enable(&none, &none, &[all.clone(), all.clone()]), none);

@@ -205,7 +205,8 @@ impl Consensus {
     /// Rejects the removal of a voter if the others could not form a quorum. The change itself could then neither be
     /// finished nor undone. The others have one election timeout to answer a heartbeat.
     async fn check_majority_without(&self, node: NodeId) -> Result<(), MemberError> {
-        let (raft, asked) = (self.running()?, Instant::now());
+        let raft = self.running()?;
+        let asked = Instant::now();
         let deadline = asked + self.node.raft.timings().election_max;
         loop {
             let now = raft.metrics().borrow_watched().clone();

@@ -42,7 +42,8 @@ impl fmt::Display for MemberTransition {
 /// Returns the transition of a member.
 pub(crate) fn transition_of(membership: &Membership, node: u64) -> Option<MemberTransition> {
     let configs = membership.get_joint_config();
-    let (old, new) = (configs.first()?, configs.last()?);
+    let old = configs.first()?;
+    let new = configs.last()?;
     match (old.contains(&node), new.contains(&node)) {
         (false, true) => Some(MemberTransition::Joining),
         (true, false) => Some(MemberTransition::Leaving),
@@ -90,7 +91,8 @@ async fn finish_change(raft: &Raft) {
 
 /// Returns true on a leader whose voters have committed the first step of a change and not the second.
 fn is_half_way(now: &RaftMetrics<Types>) -> bool {
-    let (newest, agreed) = (&now.membership_config, &now.committed_membership_config);
+    let newest = &now.membership_config;
+    let agreed = &now.committed_membership_config;
     let joint = newest.membership().get_joint_config().len() > 1;
     joint && newest.log_id() == agreed.log_id() && now.state.is_leader()
 }

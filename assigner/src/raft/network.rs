@@ -138,7 +138,8 @@ impl PeerLink {
         if let Some(kind) = rejection_kind(status) {
             // A leader calls ten times a second. The first rejection is news, and the others only a reminder.
             if self.refusals.fetch_add(1, Ordering::Relaxed).is_multiple_of(REFUSALS_PER_WARNING) {
-                let (peer, error) = (self.target, status.message());
+                let peer = self.target;
+                let error = status.message();
                 tracing::warn!(%peer, %address, kind, error, "Peer rejected a call");
             }
         }

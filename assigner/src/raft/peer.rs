@@ -224,7 +224,8 @@ pub(crate) struct PeerDialer {
 
 impl PeerDialer {
     pub(crate) fn new(transport: PeerTransport, known: OwnIdentity, book: AddressBook) -> Self {
-        let (round_trips, channels) = (RoundTrips::default(), Mutex::default());
+        let round_trips = RoundTrips::default();
+        let channels = Mutex::default();
         Self { transport, identity: known, address_book: book, round_trips, channels }
     }
 

@@ -199,7 +199,8 @@ fn leader_address(raft: &Raft) -> String {
 async fn reassemble(
     parts: &mut Streaming<pb::RaftPart>,
 ) -> Result<Option<(Option<pb::RaftSnapshotHead>, Bytes)>, Status> {
-    let (mut head, mut bytes) = (None, BytesMut::new());
+    let mut head = None;
+    let mut bytes = BytesMut::new();
     let mut first = true;
     while let Some(part) = parts.message().await? {
         if first {

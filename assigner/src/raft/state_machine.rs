@@ -156,7 +156,8 @@ impl StateMachine {
         let entry = Arc::unwrap_or_clone(entry);
         let (result, assignment, flags, documents) = {
             let mut state = self.state.lock();
-            let (version, documents_version) = (state.flags.version, state.documents.version);
+            let version = state.flags.version;
+            let documents_version = state.documents.version;
             let result = Arc::make_mut(&mut state).apply(entry);
             let assignment =
                 job.as_ref().and_then(|job| state.jobs.get(job).map(|job| job.assignment.clone()));
@@ -337,7 +338,8 @@ impl SnapshotStore {
 
 /// Returns the header of a snapshot.
 pub(crate) fn snapshot_header(meta: SnapshotMeta, bytes: &[u8]) -> SnapshotHeader {
-    let (format, length) = (snapshot_format(bytes), bytes.len() as u64);
+    let format = snapshot_format(bytes);
+    let length = bytes.len() as u64;
     SnapshotHeader { format, meta, length, checksum: record::snapshot_checksum(bytes) }
 }
 

@@ -129,7 +129,8 @@ impl Clerk {
 
     #[pyo3(signature = (timeout, done=None))]
     fn _ready(&self, py: Python<'_>, timeout: Option<f64>, done: Done) -> PyResult<Py<PyAny>> {
-        let (clerk, late) = (self.clerk.clone(), self.clerk.clone());
+        let clerk = self.clerk.clone();
+        let late = self.clerk.clone();
         let late = move || failure::late("no assignment", state(&late).2);
         let ready = async move { Ok(Generation(clerk.ready().await.generation)) };
         wait(py, timeout, done, late, ready)
@@ -143,7 +144,8 @@ impl Clerk {
         timeout: Option<f64>,
         done: Done,
     ) -> PyResult<Py<PyAny>> {
-        let (clerk, wanted) = (self.clerk.clone(), generation.0);
+        let clerk = self.clerk.clone();
+        let wanted = generation.0;
         let patience = patience(timeout)?;
         let reached = async move {
             let reached = clerk.wait_for(wanted, patience).await;
@@ -162,7 +164,9 @@ impl Clerk {
         timeout: Option<f64>,
         done: Done,
     ) -> PyResult<Py<PyAny>> {
-        let (clerk, told, key) = (self.clerk.clone(), generation.0, SliceKey(slice_key));
+        let clerk = self.clerk.clone();
+        let told = generation.0;
+        let key = SliceKey(slice_key);
         let patience = patience(timeout)?;
         let moved = async move {
             match clerk.wait_moved(key, told, patience).await {
@@ -192,7 +196,8 @@ impl Clerk {
 
 impl Target {
     fn of(target: &mandoline::Target<SnapshotGuard>) -> Self {
-        let (task, generation) = (Arc::clone(target.task()), target.generation());
+        let task = Arc::clone(target.task());
+        let generation = target.generation();
         Self { task, generation, is_spilled: target.is_spilled() }
     }
 }

@@ -28,7 +28,8 @@ struct Held {
 
 impl Guard {
     pub(crate) fn new(guard: Inner) -> Self {
-        let (token, since) = (guard.fencing_token(), guard.since());
+        let token = guard.fencing_token();
+        let since = guard.since();
         let held = Held { guard: Arc::new(guard), open: watch::Sender::new(()) };
         Self { held: Mutex::new(Some(held)), token, since }
     }

@@ -133,7 +133,8 @@ impl Slicelet {
         match claimed.map_err(|error| Failure::config(&error))? {
             Claim::Mine => Ok(()),
             Claim::Elsewhere(owner) => {
-                let (owner, generation) = (owner.address, owner.generation);
+                let generation = owner.generation;
+                let owner = owner.address;
                 Err(Failure::NotOwner(NotOwner::Elsewhere { owner, generation }).into())
             }
         }
@@ -188,7 +189,8 @@ impl Slicelet {
 
     #[pyo3(signature = (timeout, done=None))]
     fn _ready(&self, py: Python<'_>, timeout: Option<f64>, done: Done) -> PyResult<Py<PyAny>> {
-        let (slicelet, late) = (Arc::clone(&self.slicelet), Arc::clone(&self.slicelet));
+        let slicelet = Arc::clone(&self.slicelet);
+        let late = Arc::clone(&self.slicelet);
         let late = move || failure::late("the task was not ready", state(&late).2);
         let ready = async move {
             slicelet.ready().await.map_err(Failure::NotReady)?;
@@ -211,7 +213,8 @@ impl Slicelet {
     }
 
     fn __repr__(&self) -> String {
-        let (generation, owned) = (self.slicelet.generation(), self.owned());
+        let generation = self.slicelet.generation();
+        let owned = self.owned();
         format!("<Slicelet with {owned} slices as of {generation}, {}>", self._state().0)
     }
 }

@@ -52,7 +52,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
     for (rank, place) in checked.table().order().enumerate() {
         let route = &checked.routes[place];
         let (to, key) = route.describe();
-        let (rank, takes) = ((rank + 1).to_string(), route.matches.to_string());
+        let rank = (rank + 1).to_string();
+        let takes = route.matches.to_string();
         table.row([rank, route.name.to_string(), takes, to, key]);
     }
     print!("{table}");

@@ -98,7 +98,9 @@ fn test(args: &ShieldTestArgs) -> Result<TrialReport, UserError> {
     let format = args.format.as_ref().map(|Text(format)| format);
     let mut log = RequestLog::open(&args.log, format).map_err(|error| failure(&error))?;
     let progress = ProgressLine::new("requests", None);
-    let (mut report, mut has_agents, mut has_clients) = (TrialReport::default(), false, false);
+    let mut report = TrialReport::default();
+    let mut has_agents = false;
+    let mut has_clients = false;
     for read in log.by_ref() {
         let (at, request) = read.map_err(|error| failure(&error))?;
         progress.add(1);
@@ -165,7 +167,8 @@ impl TrialReport {
     fn add(&mut self, trial: &ShieldTrial, at: Duration, request: &PastRequest) {
         let PastRequest { method, target, host, agent, client } = request;
         let client = client.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let (host, agent) = (host.as_deref(), agent.as_deref());
+        let host = host.as_deref();
+        let agent = agent.as_deref();
         let decisions = trial.decide(&TrialRequest { method, target, host, agent, client, at });
         let Some(decisions) = decisions else {
             self.malformed += 1;
@@ -220,7 +223,8 @@ impl TrialReport {
         if !self.decisions.is_empty() {
             let mut table = TextTable::new(&["rule", "decision", "requests", "clients", "first"]);
             for ((rule, decision), count) in &self.decisions {
-                let (rule, decision) = (rule.to_string(), (*decision).to_owned());
+                let rule = rule.to_string();
+                let decision = (*decision).to_owned();
                 let [requests, clients] =
                     [count.requests, count.clients.len() as u64].map(|number| number.to_string());
                 table.row([rule, decision, requests, clients, count.example.clone()]);
@@ -244,7 +248,8 @@ mod tests {
     /// Tests a shield on a log, and returns each decision with its number, and the notes.
     fn tested(shield: &str, log: &str) -> (String, Vec<String>) {
         let folder = tempfile::tempdir().unwrap();
-        let (config, file) = (folder.path().join("proxy.yaml"), folder.path().join("access.log"));
+        let config = folder.path().join("proxy.yaml");
+        let file = folder.path().join("access.log");
         fs::write(&config, format!("shield: {shield}\n")).unwrap();
         fs::write(&file, log).unwrap();
         let report = test(&ShieldTestArgs {

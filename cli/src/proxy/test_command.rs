@@ -311,7 +311,9 @@ mod tests {
         let expect =
             "{route: bots, job: carts, key: bob, tags: [], status: 200, headers: {x-user: null}}";
         let expect: ExpectSection = yaml_file::parse(expect, "expect").unwrap();
-        let (name, response, times) = ("a".to_owned(), None, None);
+        let name = "a".to_owned();
+        let response = None;
+        let times = None;
         let test = TestSection { name, request, response, times, expect };
         let config = Path::new(EXAMPLES).join("proxy.yaml");
         let settings = ProxySettings::of_file(config, None).unwrap();

@@ -58,7 +58,8 @@ impl PressureLimits {
                     }
                 };
                 // A fixed width applies on both sides of the mean, and must hold until the next round.
-                let (width, inner) = (ratio.of(whole), tuning.fixed_inner);
+                let width = ratio.of(whole);
+                let inner = tuning.fixed_inner;
                 Self {
                     floor: mean.saturating_sub(width),
                     fill_to: mean.saturating_sub(inner.of(width)),

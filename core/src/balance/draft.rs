@@ -297,7 +297,8 @@ impl Draft<'_> {
             meter.take(from, share);
             meter.add(to, share);
         }
-        let (load, space) = (self.load(part) / replicas, space_of(self.slices.of(part)) / replicas);
+        let load = self.load(part) / replicas;
+        let space = space_of(self.slices.of(part)) / replicas;
         self.holders.take(from, load, space);
         self.holders.add(to, load, space);
         self.replicas.replace(part, from, to);
@@ -306,7 +307,8 @@ impl Draft<'_> {
     fn put(&mut self, part: PartId, new: Vec<HolderId>) {
         let old = self.replicas.of(part);
         self.meters.iter_mut().for_each(|meter| meter.reassign(part, old, &new));
-        let (load, space) = (self.load(part), space_of(self.slices.of(part)));
+        let load = self.load(part);
+        let space = space_of(self.slices.of(part));
         for holder in old {
             self.holders.take(*holder, load / old.len() as u64, space / old.len() as u64);
         }

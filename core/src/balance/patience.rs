@@ -14,7 +14,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Decides whether this round waits, and how many later ones may.
 pub(super) fn decide(draft: &Draft<'_>) -> Patience {
-    let (round, meter) = (draft.round, &draft.meters[LOAD]);
+    let round = draft.round;
+    let meter = &draft.meters[LOAD];
     // The job is new, or its tasks change. An excess that follows is no spike.
     if round.fresh || round.policy.frozen || draft.holders.has_newcomer() {
         Patience::default()

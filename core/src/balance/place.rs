@@ -50,7 +50,8 @@ pub(super) fn place(draft: &mut Draft<'_>) {
 /// at once as a hot slice.
 fn orphans_need(draft: &Draft<'_>, part: PartId) -> usize {
     let Draft { round, tuning, .. } = draft;
-    let (weight, mean) = (draft.meters[LOAD].weight(part), draft.meters[LOAD].limits.mean);
+    let weight = draft.meters[LOAD].weight(part);
+    let mean = draft.meters[LOAD].limits.mean;
     let is_light = weight <= tuning.grow_above.of(mean);
     if is_light || round.policy.frozen || !draft.replicas.of(part).is_empty() {
         return 0;

@@ -35,7 +35,8 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
 pub(super) fn cut_out(draft: &mut Draft<'_>, range: Slice) {
     for border in [Some(range.first()), range.last().next()].into_iter().flatten() {
         let part = draft.slices.find(border);
-        let (slice, load) = (draft.slices.of(part), Load::from_milli(draft.load(part)));
+        let slice = draft.slices.of(part);
+        let load = Load::from_milli(draft.load(part));
         if let Some((lower, _)) = slice.split_at(border) {
             draft.cut(part, border, load_within(lower, slice, load, &draft.round.hot).milli());
         }
@@ -49,7 +50,8 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
         return;
     }
     let mean = draft.meters[LOAD].limits.mean;
-    let (heavy, light) = (draft.tuning.grow_above.of(mean), draft.tuning.merge_below.of(mean));
+    let heavy = draft.tuning.grow_above.of(mean);
+    let light = draft.tuning.merge_below.of(mean);
     let is_heavy_group = |part: &PartId| {
         let slice = || draft.slices.of(*part);
         draft.meters[LOAD].weight(*part) > heavy

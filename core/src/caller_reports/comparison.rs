@@ -35,7 +35,8 @@ impl OfferedSums {
         offers: impl Iterator<Item = &'a CallerReport>,
     ) -> Self {
         let slices = vec![OfferedSum::default(); assignment.slices.count()];
-        let (load, failed) = (Load::ZERO, Load::ZERO);
+        let load = Load::ZERO;
+        let failed = Load::ZERO;
         let mut sums = Self { slices, load, failed, window: Duration::MAX };
         for offer in offers {
             sums.window = sums.window.min(offer.window);

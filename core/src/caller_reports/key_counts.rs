@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn totals_become_rates_by_slice_and_heavy_keys_are_named() {
-        let (assignment, mut counts) = (halves(), KeyCounts::default());
+        let assignment = halves();
+        let mut counts = KeyCounts::default();
         for (key, amount) in [(SliceKey(1), 2), (SliceKey(1 << 32), 2), (HALF, 60), (HALF, 40)] {
             counts.add(&assignment, key, units(amount));
         }
@@ -109,7 +110,8 @@ mod tests {
 
     #[test]
     fn keys_beyond_the_limit_count_for_their_slice_and_their_group() {
-        let (assignment, mut counts) = (halves(), KeyCounts::default());
+        let assignment = halves();
+        let mut counts = KeyCounts::default();
         for nth in 0..3 * KEYS_MAX as u64 {
             counts.add(&assignment, SliceKey(HALF.0 + nth), units(1));
         }

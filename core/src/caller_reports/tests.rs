@@ -119,7 +119,8 @@ fn offered_in_two_rounds(reports: &[TimedCount]) -> [u64; 2] {
             let load = Load::from_milli(count * 1_000 / window);
             let part =
                 (*count > 0).then_some(CallerLoad { slice: Slice::FULL, load, failed: load });
-            let (window, slices) = (Duration::from_secs(*window), part.into_iter().collect());
+            let window = Duration::from_secs(*window);
+            let slices = part.into_iter().collect();
             let report = CallerReport { window, slices, ..offer(1, &[]) };
             offers.receive(at(*second), report.try_into().unwrap()).unwrap();
         }
@@ -209,7 +210,8 @@ fn a_silent_tasks_slice_that_callers_knew_as_part_of_another_is_not_taken_for_id
     receive(&mut offers, offer(1, &spoken)).unwrap();
     offers.weigh(Time::ZERO, &assignment, &mut table);
     let load = |nth: u64| {
-        let (first, last) = (nth * 100, nth * 100 + 99);
+        let first = nth * 100;
+        let last = nth * 100 + 99;
         table.measured(SessionId(nth + 1), Generation::ZERO, slice(first, last))
     };
     assert_eq!(load(1), Some((FIVE, units(50))));
@@ -331,7 +333,8 @@ fn callers_say_of_whom_they_are_served() {
             failed: units(failed),
         };
         let slices = parts.iter().map(part).collect();
-        let (hot, avoided) = (vec![], vec![]);
+        let hot = vec![];
+        let avoided = vec![];
         CallerReport {
             texts: vec![],
             caller: CallerId(caller),

@@ -215,7 +215,10 @@ pub fn group_and_member(text: &str) -> Option<(&str, &str)> {
 
 /// Returns the places of a separator outside of parentheses and quotes, and whether those are balanced.
 fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
-    let (mut found, mut depth, mut quoted, mut is_balanced) = (Vec::new(), 0_usize, false, true);
+    let mut found = Vec::new();
+    let mut depth = 0_usize;
+    let mut quoted = false;
+    let mut is_balanced = true;
     for (at, byte) in text.bytes().enumerate() {
         match byte {
             b'\'' => quoted = !quoted,

@@ -120,7 +120,8 @@ impl CrashTracker {
                 && away_since.is_some_and(|away| now.since(away) >= KEEPER_ABSENCE_MAX)
                 && let Some(task) = next_keeper(job, loads)
             {
-                let (slices, crashes) = (kept.iter().map(|it| it.slice).collect(), Vec::new());
+                let slices = kept.iter().map(|it| it.slice).collect();
+                let crashes = Vec::new();
                 commands.push(Command::Quarantine { job: name(), slices, task, crashes });
             }
         }

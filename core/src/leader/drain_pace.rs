@@ -89,7 +89,8 @@ fn schedule(
     let own: Vec<(Slice, u64)> = own.map(|((slice, _), count)| (slice, *count)).collect();
     let total: u64 = own.iter().map(|(_, count)| count).sum();
     let per_step = total.div_ceil(STEPS_MAX).max(STEP_SOCKETS);
-    let (mut turns, mut closed) = (Vec::new(), 0);
+    let mut turns = Vec::new();
+    let mut closed = 0;
     for (slice, count) in own.into_iter().filter(|(_, count)| *count > 0) {
         if closed >= per_step {
             turns.push((slice, now + STEP * (closed / per_step) as u32));

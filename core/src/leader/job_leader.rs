@@ -184,7 +184,8 @@ impl JobLeader {
         &mut self,
         now: Time,
         job: &Job,
-        (info, stopped): (&TaskInfo, Option<SessionId>),
+        info: &TaskInfo,
+        stopped: Option<SessionId>,
         out: &mut Actions,
     ) -> Option<SessionId> {
         let before = job.assignment.tasks.values().find(|task| task.info.name == info.name);
@@ -231,7 +232,8 @@ impl JobLeader {
         out: &mut Actions,
     ) {
         let end = |session| {
-            let (job, reason) = (job.spec.name.clone(), EndReason::Lost);
+            let job = job.spec.name.clone();
+            let reason = EndReason::Lost;
             LeaderAction::Propose(Command::EndSession { job, session, reason })
         };
         out.extend(self.failures.ends_to_retry(now).into_iter().map(end));
@@ -400,7 +402,8 @@ fn policy(job: &Job) -> BalancePolicy {
 /// Returns the assignment as it will be after all hand-offs, and the indexes of slices that are in a hand-off or
 /// reserved.
 fn after_hand_offs(job: &Job, hand_offs: &HandOffTracker) -> (Arc<Assignment>, Vec<u32>) {
-    let (assignment, reserved) = (&job.assignment, job.reserved_slices());
+    let assignment = &job.assignment;
+    let reserved = job.reserved_slices();
     let reserved = reserved.iter().map(|slice| assignment.slices.index_of(slice.first()) as u32);
     let mut moving: Vec<u32> = reserved.collect();
     if hand_offs.is_empty() {

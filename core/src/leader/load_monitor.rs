@@ -167,7 +167,8 @@ impl LoadMonitor {
         let loads = self.forecast.loads(assignment);
         let mut slices = assignment.slices.iter().zip(&loads);
         let has_changed = slices.any(|((_, assigned), load)| assigned.load != *load);
-        let (job, base) = (assignment.job.clone(), assignment.generation);
+        let job = assignment.job.clone();
+        let base = assignment.generation;
         has_changed.then_some(Command::StoreLoads { job, base, loads })
     }
 }

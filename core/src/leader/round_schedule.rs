@@ -124,7 +124,8 @@ fn newest_session(assignment: &Assignment) -> Option<SessionId> {
 /// Returns true if something cannot wait for the next round: an unserved slice, a leaving task with slices, or a task
 /// without any.
 pub(super) fn is_urgent(job: &Job) -> bool {
-    let (assignment, reserved) = (&job.assignment, job.reserved_slices());
+    let assignment = &job.assignment;
+    let reserved = job.reserved_slices();
     let mut busy = assignment.per_task::<bool>();
     for (slice, assigned) in assignment.slices.iter() {
         if assigned.replicas.as_slice().is_empty() && !reserved.contains(&slice) {

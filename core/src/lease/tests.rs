@@ -32,8 +32,8 @@ fn assignment(
 ) -> LeaseEvent {
     let mut made = Assignment::exclusive("kv".parse().unwrap(), number(generation));
     for session in [A, B] {
-        let (name, address): (TaskName, Address) =
-            (format!("t{session}").parse().unwrap(), format!("h:{}", session.0).parse().unwrap());
+        let name: TaskName = format!("t{session}").parse().unwrap();
+        let address: Address = format!("h:{}", session.0).parse().unwrap();
         let task = Task::new(session, TaskInfo::new(name, session.0, address));
         let task = Task { phase: TaskPhase::Serving, lease: Some(T), ..task };
         made.tasks.insert(session, Arc::new(task));

@@ -63,7 +63,8 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
     };
     let hint = "give 1 to 10000 tasks, or more than 0% and at most 100%";
     require(is_some, "max_unavailable", format_args!("{}", spec.max_unavailable), hint)?;
-    let (after, hint) = (spec.confine_after, "give 1 to 1000, or 0 for never");
+    let after = spec.confine_after;
+    let hint = "give 1 to 1000, or 0 for never";
     require(after <= CONFINE_AFTER_MAX, "confine_after", format_args!("{after}"), hint)?;
     match spec.consistency {
         Consistency::Affinity => Ok(()),
@@ -134,7 +135,8 @@ fn homes(homes: &[Home]) -> Checked {
     let value = format_args!("a list of {}", homes.len());
     require(homes.len() <= HOMES_MAX, "homes", value, "give at most 10000")?;
     for pair in homes.windows(2) {
-        let (one, next) = (pair[0].slice, pair[1].slice);
+        let one = pair[0].slice;
+        let next = pair[1].slice;
         let hint = "give them in order, without overlap";
         require(one.last() < next.first(), "homes", format_args!("{one} and then {next}"), hint)?;
     }

@@ -191,9 +191,12 @@ struct QueueOutcome {
 /// refuses a request while eight are waiting. Each key has `replicas` holders.
 fn through_queues(service_millis: [u64; 4], replicas: u64, counts_in_flight: bool) -> QueueOutcome {
     const REQUESTS: u32 = 20_000;
-    let (mut router, mut prng) = (overflow(4), SplitMix64::seed_from_u64(7));
+    let mut router = overflow(4);
+    let mut prng = SplitMix64::seed_from_u64(7);
     let mut queues: [Vec<u64>; 4] = Default::default();
-    let (mut now, mut failed, mut spilled) = (0, 0, 0);
+    let mut now = 0;
+    let mut failed = 0;
+    let mut spilled = 0;
     for _ in 0..REQUESTS {
         now += (-25.0 * (1.0 - prng.random::<f64>()).ln()).round() as u64;
         for (seat, ends) in (0..).zip(&mut queues) {
@@ -226,13 +229,15 @@ fn a_slow_task_gets_only_what_it_can_serve() {
 #[test]
 fn another_holder_relieves_a_slow_task_before_keys_spill() {
     let slow = [200, 50, 50, 50];
-    let (alone, replicated) = (through_queues(slow, 1, true), through_queues(slow, 2, true));
+    let alone = through_queues(slow, 1, true);
+    let replicated = through_queues(slow, 2, true);
     assert!(replicated.failed < 0.1 && replicated.spilled < alone.spilled, "{replicated:?}");
 }
 
 #[test]
 fn requests_that_meet_by_chance_rarely_spill() {
-    let (blind, outcome) = (through_queues([50; 4], 1, false), through_queues([50; 4], 1, true));
+    let blind = through_queues([50; 4], 1, false);
+    let outcome = through_queues([50; 4], 1, true);
     assert!(outcome.spilled < blind.spilled + 3.0, "{outcome:?}, against {blind:?}");
 }
 

@@ -75,8 +75,10 @@ impl LoadWindow {
         let nanos = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX).max(1);
         let began = Time::from_nanos(now.as_nanos() / nanos * nanos);
         let mean_before = rate * length.as_secs_f64();
-        let (own_before, load_before) = (self.own, self.load);
-        let (ends, stale) = (began + length, began);
+        let own_before = self.own;
+        let load_before = self.load;
+        let ends = began + length;
+        let stale = began;
         let first = Self::first(length);
         Self { began, ends, stale, mean_before, own_before, load_before, ..first }
     }

@@ -78,7 +78,8 @@ impl Job {
         match self.pins.get_mut(place) {
             Some(pin) if pin.slice == slice => pin.task = task,
             Some(pin) if pin.slice.overlap(slice).is_some() => {
-                let (pinned, task) = (pin.slice, pin.task.clone());
+                let pinned = pin.slice;
+                let task = pin.task.clone();
                 return Err(CommandError::Pinned { slice, pinned, task });
             }
             _ if full => return Err(CommandError::Limit { what: "pins of a job", max: PINS_MAX }),
@@ -190,10 +191,12 @@ impl Job {
         if origin.is_some() {
             let specs = Arc::make_mut(&mut self.specs);
             if self.version > 0 && specs.iter().len() == 0 {
-                let (version, spec) = (self.version, self.spec.clone());
+                let version = self.version;
+                let spec = self.spec.clone();
                 specs.push(SpecVersion { version, spec, origin: None });
             }
-            let (version, spec) = (self.version + 1, spec.clone());
+            let version = self.version + 1;
+            let spec = spec.clone();
             specs.push(SpecVersion { version, spec, origin });
         }
         self.spec = spec;
@@ -238,7 +241,8 @@ impl Job {
     /// the process knows that its state in memory is valid. The token is new, so that storage can refuse earlier
     /// writes. Hand-offs away from the task are aborted, and its phase stays the same.
     pub(super) fn resume_session(&mut self, task: Task, old: SessionId) -> Delta {
-        let (token, phase) = (self.assignment.generation.next(), self.assignment.tasks[&old].phase);
+        let token = self.assignment.generation.next();
+        let phase = self.assignment.tasks[&old].phase;
         let mut slices: BTreeMap<Slice, SliceAssignment> = self.without(old).into_iter().collect();
         for (slice, assigned) in self.assignment.slices.iter() {
             if assigned.replicas.of(old).is_some() {
@@ -427,7 +431,8 @@ impl Job {
         slices: Vec<(Slice, SliceAssignment)>,
     ) -> Delta {
         let from = self.assignment.generation;
-        let (job, spill) = (self.spec.name.clone(), self.spill());
+        let job = self.spec.name.clone();
+        let spill = self.spill();
         let delta = Delta { job, from, to: from.next(), tasks, slices, spill };
         self.assignment =
             Arc::new(delta.apply_to(&self.assignment).expect("a step is made for what there is"));

@@ -25,11 +25,13 @@ impl ClusterState {
         // The old cluster has minted more sessions since the backup. None may be reused, even if the clock behind
         // `incarnation` went backwards.
         let last_session = (self.last_session + RESTORE_GAP).max(incarnation);
-        let (flags, last_pause) = (Arc::new(no_flags(incarnation)), self.last_pause + RESTORE_GAP);
+        let flags = Arc::new(no_flags(incarnation));
+        let last_pause = self.last_pause + RESTORE_GAP;
         // Proxies may have later documents, and go back to those of the backup.
         let mut documents = (*self.documents).clone();
         documents.version = Generation { incarnation, number: documents.version.number };
-        let (cluster, hold_off) = (Some(id), true);
+        let cluster = Some(id);
+        let hold_off = true;
         let mut state = Self {
             cluster,
             incarnation,

@@ -30,7 +30,8 @@ impl LeaderContact {
     pub(super) fn note_answer(&mut self, stream: StreamId) {
         self.ended_at = None;
         if self.leaderless.is_none_or(|(leaderless, _)| leaderless != stream) {
-            (self.lost_at, self.leaderless) = (None, None);
+            self.lost_at = None;
+            self.leaderless = None;
         }
     }
 

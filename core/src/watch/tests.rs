@@ -17,7 +17,8 @@ struct Play {
 impl Play {
     fn new(sources: usize, peers: usize, known: Option<u64>, seed: u64) -> Self {
         let known = known.map(|number| Arc::new(assignment("kv", &format!("1.{number}"))));
-        let (job, prng) = ("kv".parse().unwrap(), SplitMix64::seed_from_u64(seed));
+        let job = "kv".parse().unwrap();
+        let prng = SplitMix64::seed_from_u64(seed);
         let watcher = Watcher::new(job, sources, peers, known, Time::ZERO, prng);
         Self { now: Time::ZERO, watcher, stream: StreamId(0) }
     }
@@ -94,7 +95,8 @@ fn assignment(job: &str, generation: &str) -> Assignment {
 }
 
 fn delta(from: &str, to: &str, slices: Vec<(Slice, SliceAssignment)>) -> Delta {
-    let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
+    let from = from.parse().unwrap();
+    let to = to.parse().unwrap();
     Delta { job: "kv".parse().unwrap(), from, to, tasks: vec![], slices, spill: None }
 }
 
@@ -387,12 +389,13 @@ fn a_source_that_opens_and_fails_at_once_is_not_asked_without_pause() {
 fn whatever_comes_nothing_goes_back_and_someone_is_asked() {
     for seed in 0..300 {
         let mut prng = SplitMix64::seed_from_u64(seed);
-        let (sources, peers) =
-            (prng.random_range(0..3_u64) as usize, 1 + prng.random_range(0..2_u64) as usize);
+        let sources = prng.random_range(0..3_u64) as usize;
+        let peers = 1 + prng.random_range(0..2_u64) as usize;
         let mut play = Play::new(sources, peers, None, seed);
         let mut known = None;
         for _ in 0..200 {
-            let (a, b) = (prng.random_range(0..9_u64), prng.random_range(0..9_u64));
+            let a = prng.random_range(0..9_u64);
+            let b = prng.random_range(0..9_u64);
             let step = match prng.random_range(0..12_u64) {
                 0 => "pass 700".to_owned(),
                 1 => "open".into(),

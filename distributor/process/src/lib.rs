@@ -186,7 +186,8 @@ struct FollowedJobs {
 }
 
 fn pages(followed: Arc<FollowedJobs>) -> Router {
-    let (ready, counted) = (Arc::clone(&followed), followed);
+    let ready = Arc::clone(&followed);
+    let counted = followed;
     Router::new()
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(async move || ready.readiness()))
@@ -204,7 +205,8 @@ impl FollowedJobs {
                 (None, State::Empty { why, .. }) => (false, format!("no assignment yet: {why}")),
                 (None, _) => (false, "no assignment yet".to_owned()),
                 (Some(known), State::Stale { lasting, why }) => {
-                    let (at, lasting) = (known.generation, HumanDuration(lasting));
+                    let at = known.generation;
+                    let lasting = HumanDuration(lasting);
                     (true, format!("at {at}, without updates for {lasting}: {why}"))
                 }
                 (Some(known), _) => (true, format!("at {}", known.generation)),

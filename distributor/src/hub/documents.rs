@@ -88,7 +88,8 @@ impl DocumentsSubscription {
         known_version: Generation,
         place: WatcherSlot,
     ) -> Self {
-        let (known, ready) = (Arc::new(known), VecDeque::new());
+        let known = Arc::new(known);
+        let ready = VecDeque::new();
         Self { changed, known, known_version, told: None, ready, _place: place }
     }
 
@@ -137,7 +138,8 @@ mod tests {
 
     /// Applies all messages that are ready, and returns their number.
     fn follow(subscription: &mut DocumentsSubscription, known: &mut Documents) -> usize {
-        let (mut assembler, mut count) = (DocumentAssembler::default(), 0);
+        let mut assembler = DocumentAssembler::default();
+        let mut count = 0;
         while let Some(frame) = subscription.next().now_or_never() {
             count += 1;
             let part = pb::DocumentChanges::decode(frame.message()).unwrap();

@@ -105,7 +105,8 @@ mod tests {
 
     /// Returns how long a stream lasts that begins now, up to a minute.
     async fn stream_lasts(contact: &LeaderContact) -> Option<Duration> {
-        let (began, ends) = (Instant::now(), contact.clone().until_stream_ends(contact.is_lost()));
+        let began = Instant::now();
+        let ends = contact.clone().until_stream_ends(contact.is_lost());
         timeout(Duration::from_secs(60), ends).await.ok().map(|()| began.elapsed())
     }
 
@@ -113,7 +114,8 @@ mod tests {
     async fn streams_end_while_no_feed_has_a_leader() {
         let contact = LeaderContact::default();
         assert_eq!(stream_lasts(&contact).await, None, "a hub without feeds");
-        let (first, second) = (contact.feed(), contact.feed());
+        let first = contact.feed();
+        let second = contact.feed();
         second.set_leaderless(None);
         assert_eq!(stream_lasts(&contact).await, None);
         second.set_leaderless(Some(Instant::now()));

@@ -186,7 +186,8 @@ impl<'a> TreeBuilder<'a> {
     }
 
     fn fields(&mut self) -> Result<YamlValue, FileProblem> {
-        let (mut fields, mut merges) = (Vec::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut merges = Vec::new();
         let mut names: HashMap<String, FilePosition> = HashMap::new();
         loop {
             let name = match self.next()? {

@@ -176,7 +176,8 @@ fn rounded(nanos: f64) -> f64 {
 
 fn ours(slices: u32) -> Vec<LookupContender> {
     let clerk = Clerk::frozen(assignment(slices as usize, 1));
-    let (mut router, mut hashed) = (clerk.router(), clerk.router());
+    let mut router = clerk.router();
+    let mut hashed = clerk.router();
     let place = |key: &LookupKey| {
         let (first, _) = key.split_first_chunk().expect("16 bytes begin with eight");
         SliceKey(u64::from_le_bytes(*first))

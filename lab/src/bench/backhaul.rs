@@ -141,7 +141,8 @@ impl BackhaulCluster {
         let spec =
             JobSpec { balance_every: Duration::from_millis(100), ..JobSpec::new("kv".parse()?) };
         cluster.apply(&(&spec).into(), WITHIN).await?;
-        let (near, far) = (cluster.start_echo("kv-0")?, cluster.start_echo("kv-1")?);
+        let near = cluster.start_echo("kv-0")?;
+        let far = cluster.start_echo("kv-1")?;
         cluster.served("kv", 2, WITHIN).await?;
         let mut stage = Self { cluster, near, far, key: String::new() };
         stage.key = stage.of_far().await?;
@@ -161,7 +162,8 @@ impl BackhaulCluster {
             for n in 0..KEYS {
                 let key = format!("key-{n}");
                 let said = |at| self.said(&way, at, "/", &key);
-                let (near, far) = (said(&self.near).await.ok()?, said(&self.far).await.ok()?);
+                let near = said(&self.near).await.ok()?;
+                let far = said(&self.far).await.ok()?;
                 if near == self.far.name && far == self.far.name {
                     return Some(key);
                 }

@@ -57,7 +57,9 @@ pub(crate) async fn run(args: CrashArgs) -> Result<ExitCode, UserError> {
         )));
     }
     let at = |share: f64| outages[((kills - 1) as f64 * share).round() as usize].last.as_secs_f64();
-    let (p50, p99, max) = (at(0.5), at(0.99), at(1.0));
+    let p50 = at(0.5);
+    let p99 = at(0.99);
+    let max = at(1.0);
     if args.json {
         println!(
             "{}",

@@ -143,7 +143,8 @@ impl EchoApp {
         let text = match path {
             "/take" => {
                 let mut whole = BrokenBodyCounter(Some(self.left));
-                let (mut body, mut bytes) = (Box::pin(request.into_body()), 0);
+                let mut body = Box::pin(request.into_body());
+                let mut bytes = 0;
                 loop {
                     match body.frame().await {
                         Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),

@@ -233,7 +233,8 @@ async fn replace_leader(
         };
         // The old leader may accept some changes before it ends. So changes go on, and the longest gap counts.
         let change = async {
-            let (mut accepted_at, mut longest) = (began, Duration::ZERO);
+            let mut accepted_at = began;
+            let mut longest = Duration::ZERO;
             loop {
                 let is_last = leads.load(Ordering::Relaxed);
                 let band = spec.band.ratio().millionths();
@@ -326,10 +327,13 @@ struct GenerationMonitor {
 
 impl GenerationMonitor {
     fn begin(clerk: &Clerk) -> Self {
-        let (changes, stop) = (clerk.changes(), CancellationToken::new());
-        let (mut heard, ending) = (changes.clone(), stop.clone());
+        let changes = clerk.changes();
+        let stop = CancellationToken::new();
+        let mut heard = changes.clone();
+        let ending = stop.clone();
         let watching = tokio::spawn(async move {
-            let (mut newest, mut back) = (None, vec![]);
+            let mut newest = None;
+            let mut back = vec![];
             loop {
                 let generation = heard.borrow_and_update().as_ref().map(|a| a.generation);
                 if generation < newest {

@@ -160,12 +160,17 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
     others.during(sleep(2 * window)).await?;
     let rest_kib = memory_kib(stage.proxy.process.id(), "VmRSS:")?;
     eprintln!("{rest_kib} KiB at rest");
-    let (mut effects, mut asked, mut failed) = (Vec::new(), 0, 0);
+    let mut effects = Vec::new();
+    let mut asked = 0;
+    let mut failed = 0;
     let is_wanted =
         |kind: &FloodKind| args.only.is_empty() || args.only.iter().any(|name| name == kind.name);
     for kind in KINDS.into_iter().filter(is_wanted) {
-        let (mut peak, mut ended) = (0, 0);
-        let (mut ratios, mut p99s, mut elsewhere) = (Vec::new(), Vec::new(), Vec::new());
+        let mut peak = 0;
+        let mut ended = 0;
+        let mut ratios = Vec::new();
+        let mut p99s = Vec::new();
+        let mut elsewhere = Vec::new();
         for _ in 0..args.rounds {
             let calm = others.during(sleep(window)).await?;
             let flooding = flood(&stage.elsewhere, &kind, window);
@@ -179,7 +184,8 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
             let (flooded, beside) = others.during_with(flooding).await?;
             let (most, closed) = flooded?;
             sleep(window / 4).await;
-            (peak, ended) = (peak.max(most), ended + closed);
+            peak = peak.max(most);
+            ended += closed;
             ratios.push(beside.p99() / calm.p99());
             p99s.push(beside.p99());
             asked += calm.asked() + beside.asked();
@@ -216,7 +222,9 @@ async fn flood(
     let ended = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for index in 0..kind.connections {
-        let (address, kind, ended) = (proxy.address, *kind, Arc::clone(&ended));
+        let address = proxy.address;
+        let kind = *kind;
+        let ended = Arc::clone(&ended);
         // Connections start one after another, since a burst of them would be another flood.
         let first = window.mul_f64(0.5 * index as f64 / kind.connections as f64);
         connections.spawn(async move {

@@ -54,7 +54,9 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
         let at = ((dark.len() - 1) as f64 * share).round() as usize;
         dark[at].as_secs_f64() * 1e3
     };
-    let (p50, p99, max) = (ms(0.5), ms(0.99), ms(1.0));
+    let p50 = ms(0.5);
+    let p99 = ms(0.99);
+    let max = ms(1.0);
     if args.json {
         let dark_ms = json!({ "p50": p50, "p99": p99, "max": max });
         println!(
@@ -146,7 +148,8 @@ async fn watch(
     key: &str,
     found: &mut HandOffResults,
 ) -> anyhow::Result<()> {
-    let (mut last, mut at) = (None, owner);
+    let mut last = None;
+    let mut at = owner;
     loop {
         found.asked += 1;
         let served = callers[at].ask("GET", key, &[]).await?.is_served();

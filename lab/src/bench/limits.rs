@@ -146,7 +146,8 @@ shield:
     slow.take(Duration::ZERO);
     let _load = start_load(&addresses, args.clients, &counts);
     let length = Duration::from_secs(args.seconds.into());
-    let (clients, rate) = (f64::from(args.clients), f64::from(RATE) / 60.0);
+    let clients = f64::from(args.clients);
+    let rate = f64::from(RATE) / 60.0;
     let began = Instant::now();
     sleep(length).await;
     let before = counts.take();

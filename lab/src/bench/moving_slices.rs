@@ -115,7 +115,8 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     drop(take(&tally));
     let mut found =
         MovingResults { tasks: tasks.len(), clients: clerks.len(), ..MovingResults::default() };
-    let (began, busy) = (Instant::now(), processor_time());
+    let began = Instant::now();
+    let busy = processor_time();
     let seen = MoveCounter::new(&clerks[0])?;
     for second in 1..=u32::from(args.seconds) {
         let end = began + Duration::from_secs(second.into());
@@ -182,7 +183,9 @@ struct SliceMover {
 impl SliceMover {
     fn new(clerk: &Clerk, moves: u8) -> Self {
         let every = (moves > 0).then(|| Duration::from_secs(1) / u32::from(moves.max(1)));
-        let (clerk, prng, pinned) = (clerk.clone(), SplitMix64::seed_from_u64(1), VecDeque::new());
+        let clerk = clerk.clone();
+        let prng = SplitMix64::seed_from_u64(1);
+        let pinned = VecDeque::new();
         Self { clerk, every, due: Instant::now(), at: 0.0, prng, pinned }
     }
 
@@ -262,7 +265,8 @@ impl MoveCounter {
         let mut before = clerk.assignment().context("the clerk knows an assignment")?;
         let moved = Arc::<Mutex<MovedSlices>>::default();
         let mut watching = JoinSet::new();
-        let (mut changes, sums) = (clerk.changes(), Arc::clone(&moved));
+        let mut changes = clerk.changes();
+        let sums = Arc::clone(&moved);
         watching.spawn(async move {
             while changes.changed().await.is_ok() {
                 let newest = changes.borrow_and_update().clone();
@@ -375,7 +379,9 @@ impl BenchClient {
         loop {
             sleep_until(due).await;
             let permit = Arc::clone(&room).acquire_owned().await.expect("it is never closed");
-            let (client, key, was_due) = (Arc::clone(&self), prng.random_range(0..KEYS), due);
+            let client = Arc::clone(&self);
+            let key = prng.random_range(0..KEYS);
+            let was_due = due;
             asking.spawn(async move {
                 client.ask(key, was_due).await;
                 drop(permit);
@@ -389,7 +395,8 @@ impl BenchClient {
     async fn ask(&self, key: u64, due: Instant) {
         let key = format!("key-{key}");
         let late = due.elapsed();
-        let (mut tried, mut error) = (0, None);
+        let mut tried = 0;
+        let mut error = None;
         let mut tries = Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), PATIENCE);
         loop {
             let target = match tries.next().await {
@@ -428,7 +435,8 @@ impl BenchClient {
                 *tally.errors.entry(error).or_default() += 1;
             }
             None => {
-                let (at_first, soon) = (tried == 1, took <= SOON);
+                let at_first = tried == 1;
+                let soon = took <= SOON;
                 tally.at_first += u64::from(at_first);
                 tally.soon += u64::from(soon);
                 tally.good += u64::from(at_first || soon);
@@ -548,7 +556,8 @@ struct CpuTicks {
 
 impl CpuTicks {
     fn busy_since(self, before: Self) -> f64 {
-        let (all, idle) = (self.all - before.all, self.idle - before.idle);
+        let all = self.all - before.all;
+        let idle = self.idle - before.idle;
         1.0 - idle as f64 / all.max(1) as f64
     }
 }

@@ -109,14 +109,16 @@ pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
     let Some(found) = until_stopped(Box::pin(measure(&args))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let (mut is_good, mut all) = (true, Map::new());
+    let mut is_good = true;
+    let mut all = Map::new();
     for (shelter, [rest, flood]) in &found {
         let ratio = flood.p99().as_secs_f64() / rest.p99().as_secs_f64();
         if *shelter == Shelter::Ours {
             is_good = 1.0 - flood.success() <= GOALS.0 && ratio <= GOALS.1;
         }
         let [rest_ms, flood_ms] = [rest, flood].map(|view| view.p99().as_secs_f64() * 1e3);
-        let (name, success) = (shelter.name(), flood.success());
+        let name = shelter.name();
+        let success = flood.success();
         all.insert(
             name.to_owned(),
             json!({"success": success, "p99_ratio": ratio, "p99_ms": flood_ms, "rest_p99_ms": rest_ms}),
@@ -135,7 +137,8 @@ pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
 }
 
 async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(Shelter, [ClientsView; 2])>> {
-    let (dir, service) = (tempfile::tempdir()?, start_service()?);
+    let dir = tempfile::tempdir()?;
+    let service = start_service()?;
     let mut found = Vec::new();
     for shelter in [Shelter::Ours, Shelter::Haproxy] {
         if shelter == Shelter::Haproxy && !Path::new(HAPROXY).exists() {
@@ -143,7 +146,7 @@ async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(Shelter, [ClientsVi
             continue;
         }
         let address = free_port()?;
-        let _process = start_proxy(shelter, (address, service), dir.path()).await?;
+        let _process = start_proxy(shelter, address, service, dir.path()).await?;
         eprintln!("{}: without a flood", shelter.name());
         let rest = ask_as_usual(args, address).await;
         eprintln!("{}: with a flood", shelter.name());
@@ -157,7 +160,8 @@ async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(Shelter, [ClientsVi
 
 async fn start_proxy(
     shelter: Shelter,
-    (address, service): (SocketAddr, SocketAddr),
+    address: SocketAddr,
+    service: SocketAddr,
     dir: &Path,
 ) -> anyhow::Result<Process> {
     let file = dir.join(shelter.name());
@@ -247,7 +251,8 @@ async fn ask_as_usual(args: &OverloadArgs, proxy: SocketAddr) -> ClientsView {
         let view = Arc::clone(&view);
         asked.spawn(async move {
             sleep_until(start + every * number).await;
-            let (mut client, since) = (client(number % clients, proxy), Instant::now());
+            let mut client = client(number % clients, proxy);
+            let since = Instant::now();
             let answer = timeout(ANSWER_WITHIN, client.ask("GET", "a", &[])).await;
             let mut view = view.lock().unwrap_or_else(PoisonError::into_inner);
             match answer {

@@ -114,7 +114,8 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     let began = Instant::now();
     let pause = begin(&cluster).await?;
     until_quiet(&cluster, pause).await?;
-    let (quiet, stopped) = (began.elapsed(), Instant::now());
+    let quiet = began.elapsed();
+    let stopped = Instant::now();
     eprintln!("pause p{pause}: no request in flight after {quiet:.1?}; stopping every task");
     let down = async {
         for task in &tasks {
@@ -145,7 +146,8 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     let mut late: Vec<Instant> =
         answers.iter().map(|answer| answer.at).filter(|at| *at > ended).collect();
     late.sort_unstable();
-    let (first, last) = (late.first().context("an answer")?, late.last().context("an answer")?);
+    let first = late.first().context("an answer")?;
+    let last = late.last().context("an answer")?;
     Ok(PauseResults {
         held,
         failed: answers.iter().filter(|answer| !answer.is_good).count(),
@@ -312,7 +314,8 @@ async fn leave(proxy: &ProxyProcess, pause: u64, times: u32) -> anyhow::Result<[
     let body = vec![b'x'; BODY_BYTES];
     for nth in 0..times {
         let has_body = nth % 2 == 1;
-        let (left, holds) = (number(proxy, "pause_left_total", pause).await?, "pause_holds_total");
+        let left = number(proxy, "pause_left_total", pause).await?;
+        let holds = "pause_holds_total";
         let before = number(proxy, holds, pause).await?;
         let mut stream = TcpStream::connect(proxy.address).await?;
         if has_body {

@@ -237,7 +237,8 @@ impl Cluster {
             eprintln!("keeping logs and data in {}", dir.path().display());
         }
         let node = |index: usize| -> anyhow::Result<NodeProcess> {
-            let (client, peer) = (free_port()?, free_port()?);
+            let client = free_port()?;
+            let peer = free_port()?;
             let endpoint = Endpoint::from_shared(format!("http://{client}"))?;
             let admin = AdminClient::new(endpoint.connect_timeout(CALL_WITHIN).connect_lazy());
             let data = dir.path().join(format!("node-{}", index + 1));
@@ -279,7 +280,8 @@ impl Cluster {
 
     /// Starts a node, with its old data if it ran before.
     pub(crate) fn start_node(&mut self, index: usize) -> anyhow::Result<()> {
-        let (args, name) = (self.node_args(index), format!("node-{}", index + 1));
+        let args = self.node_args(index);
+        let name = format!("node-{}", index + 1);
         let process = Process::start(&self.program, &name, &args, self.dir.path())?;
         self.nodes[index].process = Some(process);
         Ok(())
@@ -395,7 +397,8 @@ impl Cluster {
     /// Creates or updates a job through any node. Retries, since applying a spec twice does no harm. Returns the last
     /// error if no node accepts the spec in time.
     pub(crate) async fn apply(&self, spec: &pb::JobSpec, within: Duration) -> anyhow::Result<u64> {
-        let (end, mut error) = (Instant::now() + within, None);
+        let end = Instant::now() + within;
+        let mut error = None;
         let running = self.running();
         for index in running.iter().cycle() {
             let left = end.saturating_duration_since(Instant::now());
@@ -460,7 +463,9 @@ impl Cluster {
         name: &str,
         knows: ProxyOptions,
     ) -> anyhow::Result<ProxyProcess> {
-        let (listen, admin, watch) = (free_port()?, free_port()?, free_port()?);
+        let listen = free_port()?;
+        let admin = free_port()?;
+        let watch = free_port()?;
         let mut args = words("proxy --workers 1");
         args.extend(["--listen".to_owned(), listen.to_string()]);
         args.extend(["--admin".to_owned(), admin.to_string()]);

@@ -95,8 +95,8 @@ impl Remedy {
             Self::Replicate => ReplicaBounds::ALL,
             Self::Clear => 1,
         };
-        let (HumanDuration(report_every), HumanDuration(balance_every)) =
-            (args.report_every, args.balance_every);
+        let HumanDuration(report_every) = args.report_every;
+        let HumanDuration(balance_every) = args.balance_every;
         let replicas = ReplicaBounds { min: 1, max };
         let spec = JobSpec { report_every, balance_every, replicas, ..JobSpec::new("kv".parse()?) };
         spec.check()?;
@@ -243,7 +243,8 @@ fn over_mean(recent: &VecDeque<BTreeMap<Box<str>, u64>>, tasks: usize) -> f64 {
     for (task, cost) in recent.iter().flatten() {
         *sums.entry(task).or_default() += cost;
     }
-    let (total, max) = (sums.values().sum::<u64>(), sums.values().max().copied().unwrap_or(0));
+    let total = sums.values().sum::<u64>();
+    let max = sums.values().max().copied().unwrap_or(0);
     if total == 0 { f64::INFINITY } else { max as f64 * tasks as f64 / total as f64 }
 }
 
@@ -301,7 +302,8 @@ impl ReactionResults {
         let mut text = String::new();
         for remedy in Remedy::ALL {
             if let Some((half, max)) = self.spread(remedy) {
-                let (name, runs) = (remedy.name(), self.took[&remedy].len());
+                let name = remedy.name();
+                let runs = self.took[&remedy].len();
                 text.push_str(&format!(
                     "{name:<22} {runs:>3} times  p50 {half:>6.1} s  max {max:>6.1} s\n"
                 ));

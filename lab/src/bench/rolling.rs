@@ -160,11 +160,14 @@ async fn restart_all(
     tasks: &mut [TaskProcess],
     driver: &Driver,
 ) -> anyhow::Result<Restarts> {
-    let (began, count, mut must_move) = (Instant::now(), tasks.len(), 0.0);
+    let began = Instant::now();
+    let count = tasks.len();
+    let mut must_move = 0.0;
     for task in tasks {
         must_move += restart(cluster, task, count).await?;
     }
-    let (lasted, totals) = (began.elapsed(), driver.totals());
+    let lasted = began.elapsed();
+    let totals = driver.totals();
     // The moves of balancing count for this run. If they take too long, the other results are still valid.
     let job = timeout(FILL_WITHIN, until_all_carry(cluster, count)).await;
     let filled = job.is_ok_and(|job| job.is_ok());
@@ -180,7 +183,9 @@ async fn restart_all(
 /// Waits for the end of `work`. Also returns the lowest hit rate in any window meanwhile.
 async fn with_lowest_hit_rate<T>(driver: &Driver, work: impl Future<Output = T>) -> (T, f64) {
     let mut work = std::pin::pin!(work);
-    let (mut looks, mut last, mut lowest) = (interval(HITS_OVER), driver.totals(), 1.0_f64);
+    let mut looks = interval(HITS_OVER);
+    let mut last = driver.totals();
+    let mut lowest = 1.0_f64;
     looks.tick().await;
     loop {
         tokio::select! {
@@ -247,7 +252,8 @@ async fn until_all_carry(cluster: &Cluster, count: usize) -> anyhow::Result<pb::
 /// Waits until the cache has nearly every requested key, and returns its hit rate.
 async fn until_warm(driver: &Driver) -> anyhow::Result<f64> {
     let warm = async {
-        let (mut looks, mut last) = (interval(WARM_OVER), driver.totals());
+        let mut looks = interval(WARM_OVER);
+        let mut last = driver.totals();
         looks.tick().await;
         loop {
             looks.tick().await;
@@ -266,7 +272,8 @@ async fn until_warm(driver: &Driver) -> anyhow::Result<f64> {
 
 /// Returns the hit rate between two moments, or `None` without reads.
 fn hit_rate(before: &RunTotals, after: &RunTotals) -> Option<f64> {
-    let (hits, misses) = (after.hits - before.hits, after.misses - before.misses);
+    let hits = after.hits - before.hits;
+    let misses = after.misses - before.misses;
     (hits + misses > 0).then(|| hits as f64 / (hits + misses) as f64)
 }
 

@@ -235,7 +235,8 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
     let mut tasks = Vec::new();
     for n in 0..TASKS {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (name, address) = (format!("kv-{n}"), listener.local_addr()?.to_string());
+        let name = format!("kv-{n}");
+        let address = listener.local_addr()?.to_string();
         let assigners = cluster.addresses().into_iter().map(|address| address.to_string());
         let slicelet = Slicelet::builder("kv", &name, &address).assigners(assigners);
         let slicelet = Arc::new(slicelet.start()?);
@@ -470,7 +471,8 @@ async fn write_fixtures(
     assignment: &Assignment,
     tasks: &[LocalTask],
 ) -> anyhow::Result<()> {
-    let (mut keys, mut owners) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut owners = String::new();
     let mut prng = SplitMix64::seed_from_u64(args.seed);
     for nth in 0..args.keys {
         let asked = RandomKey::draw(&mut prng, nth);

@@ -97,7 +97,8 @@ async fn measure(args: &StubArgs) -> anyhow::Result<StubResults> {
         ensure!(Instant::now() < end, "the task did not start within {WITHIN:?}");
         sleep(Duration::from_millis(5)).await;
     }
-    let (pairs, calls) = (args.pairs, args.calls);
+    let pairs = args.pairs;
+    let calls = args.calls;
     // One thread runs the channels and everything that they spawn.
     let measured = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -118,7 +119,9 @@ async fn blocks(address: SocketAddr, pairs: u16, calls: u32) -> anyhow::Result<S
     let mut sharded = clerk.channel(KeyFrom::metadata(KEY_HEADER));
     block(&mut plain, calls).await?;
     block(&mut sharded, calls).await?;
-    let (mut by_plain, mut by_sharded, mut added) = (Vec::new(), Vec::new(), Vec::new());
+    let mut by_plain = Vec::new();
+    let mut by_sharded = Vec::new();
+    let mut added = Vec::new();
     for pair in 0..pairs {
         // The second block finds warmer caches, so the order alternates.
         let (one, other) = if pair % 2 == 0 {

@@ -123,7 +123,8 @@ async fn accept<S: KeyOwnership>(
                 Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    let (task, stop) = (Arc::clone(&task), stop.clone());
+                    let task = Arc::clone(&task);
+                    let stop = stop.clone();
                     connections.spawn(async move {
                         serve(stream, task, stop).await;
                         drop(permit);
@@ -401,7 +402,8 @@ mod tests {
 
     async fn serve(part: Slice) -> (DemoServer, Arc<Part>, CancellationToken) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (part, stop) = (Arc::new(Part::new(part)), CancellationToken::new());
+        let part = Arc::new(Part::new(part));
+        let stop = CancellationToken::new();
         let store = Arc::new(Store::new(2 << 20));
         let name = "task-1".parse().unwrap();
         (

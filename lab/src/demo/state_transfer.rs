@@ -277,8 +277,10 @@ mod tests {
 
     impl Pair {
         async fn begin(new_bytes_max: usize) -> Self {
-            let (old, new) = (Store::new(BYTES_MAX), Store::new(new_bytes_max));
-            let (old, new) = (Arc::new(old), Arc::new(new));
+            let old = Store::new(BYTES_MAX);
+            let new = Store::new(new_bytes_max);
+            let old = Arc::new(old);
+            let new = Arc::new(new);
             let HandOff { id, slice } = lower_half();
             let leaving = PendingExport { slice, to: NEW, key: None, due: Pass::Bulk };
             let hand_offs = BTreeMap::from([(id, leaving)]);

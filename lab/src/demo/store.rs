@@ -202,7 +202,8 @@ impl StoredValues {
     /// Stores a value, and drops others if there is no room.
     fn insert(&mut self, place: SliceKey, entry: StoreEntry, bytes_max: usize) {
         self.arrivals += 1;
-        let (arrival, StoreEntry { key, value }) = (self.arrivals, entry);
+        let arrival = self.arrivals;
+        let StoreEntry { key, value } = entry;
         let value = StoredValue { key, value, arrival, was_asked_for: false };
         self.bytes += value.bytes();
         if let Some(before) = self.by_place.insert(place, value) {

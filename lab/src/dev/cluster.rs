@@ -69,7 +69,8 @@ impl DevCluster {
             self.tasks.addresses().map(|(name, address)| format!("{name} {address}")).collect();
         let kept = if self.data.is_temporary() { " (removed on exit)" } else { " (kept)" };
         let program = std::env::args().next().unwrap_or_else(|| "mandoline".to_owned());
-        let (proxy, first) = (self.proxy.address(), nodes[0]);
+        let proxy = self.proxy.address();
+        let first = nodes[0];
         format!(
             "mandoline dev is ready after {:.1} s: {} assigners, {} tasks of job {}, one proxy\n\
              \x20 assigners  {}\n\
@@ -143,7 +144,8 @@ impl DevCluster {
 
 /// Creates or updates the job, unless it has this spec already.
 async fn apply_job(spec: &JobSpec, assigners: &[Address]) -> Result<(), UserError> {
-    let (job, spec) = (&spec.name, pb::JobSpec::from(spec));
+    let job = &spec.name;
+    let spec = pb::JobSpec::from(spec);
     let client = AssignerClient {
         addresses: assigners.to_vec(),
         connector: Connector::default(),

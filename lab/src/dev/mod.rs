@@ -117,7 +117,9 @@ impl LoadArgs {
                 (None, Some(speed)) => ReplayPace::Speed(speed),
                 (None, None) => ReplayPace::Rate(usual_rate()),
             };
-            let (path, key, format) = (path.clone(), self.key.clone(), self.format.clone());
+            let path = path.clone();
+            let key = self.key.clone();
+            let format = self.format.clone();
             return Some(DriverLoad::Recorded { path, key, format, pace });
         }
         let workload = self.load?;
@@ -227,8 +229,9 @@ async fn watch(
     let at = |span: Option<HumanDuration>| {
         span.map_or(start + FOR_GOOD, |HumanDuration(after)| start + after)
     };
-    let (mut add_at, mut drain_at, end) =
-        (at(args.add_task_at), at(args.drain_task_at), at(args.length));
+    let mut add_at = at(args.add_task_at);
+    let mut drain_at = at(args.drain_task_at);
+    let end = at(args.length);
     let mut seconds = tokio::time::interval_at(start + SECOND, SECOND);
     let error = loop {
         let ended = ended(driver.as_mut(), end);

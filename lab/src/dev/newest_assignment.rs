@@ -61,10 +61,12 @@ impl NewestAssignment {
     /// Follows the hubs of all nodes, and takes the newest assignment of any of them.
     pub(crate) fn follow<'a>(job: &JobName, hubs: impl IntoIterator<Item = &'a Hub>) -> Self {
         let (tell, assignment) = watch::channel(None);
-        let (tell, past) = (Arc::new(tell), Arc::new(Mutex::new(AssignmentHistory::default())));
+        let tell = Arc::new(tell);
+        let past = Arc::new(Mutex::new(AssignmentHistory::default()));
         let mut feeders = JoinSet::new();
         for hub in hubs {
-            let (tell, past) = (Arc::clone(&tell), Arc::clone(&past));
+            let tell = Arc::clone(&tell);
+            let past = Arc::clone(&past);
             let mut changes = hub.watch_changes(job);
             feeders.spawn(async move {
                 loop {
@@ -131,7 +133,8 @@ pub(crate) struct FirstTryCounter {
 impl FirstTryCounter {
     /// Creates the observer that a proxy calls for each request.
     pub(crate) fn observer(self: &Arc<Self>, newest: &NewestAssignment) -> RequestObserver {
-        let (tally, past) = (Arc::clone(self), Arc::clone(&newest.past));
+        let tally = Arc::clone(self);
+        let past = Arc::clone(&newest.past);
         RequestObserver::new(move |record| tally.count(record, &past))
     }
 
@@ -176,7 +179,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_is_judged_by_what_was_newest_while_it_was_under_way() {
-        let (second, mut past) = (Duration::from_secs(1), AssignmentHistory::default());
+        let second = Duration::from_secs(1);
+        let mut past = AssignmentHistory::default();
         past.add(assignment(1, 1));
         tokio::time::advance(second).await;
         past.add(assignment(2, 2));

@@ -29,7 +29,8 @@ impl DevTasks {
         assigners: &[Address],
         count: u16,
     ) -> Result<Self, UserError> {
-        let (job, assigners) = (job.clone(), assigners.to_vec());
+        let job = job.clone();
+        let assigners = assigners.to_vec();
         let mut tasks =
             Self { job, assigners, serving: Vec::new(), draining: JoinSet::new(), next: 0 };
         for _ in 0..count {
@@ -48,7 +49,8 @@ impl DevTasks {
         let name = format!("kv-{}", self.next);
         let listener = ports::bind(SocketAddr::from(([127, 0, 0, 1], 0)), "a task", "--tasks")?;
         let parsed = name.parse().expect("kv and a number are a valid name");
-        let (job, assigners) = (self.job.clone(), self.assigners.clone());
+        let job = self.job.clone();
+        let assigners = self.assigners.clone();
         let task = DemoTask::start(DemoTaskConfig::new(parsed, job, listener, assigners))?;
         let address = task.address();
         self.next += 1;

@@ -52,8 +52,10 @@ pub(crate) struct DriverClient {
 impl DriverClient {
     pub(crate) fn new(target: SocketAddr) -> Self {
         let host = HeaderValue::try_from(target.to_string()).expect("an address is visible ASCII");
-        let (idle, dials) = (Mutex::default(), Semaphore::new(DIALS_MAX));
-        let (connections, stop) = (TaskTracker::new(), CancellationToken::new());
+        let idle = Mutex::default();
+        let dials = Semaphore::new(DIALS_MAX);
+        let connections = TaskTracker::new();
+        let stop = CancellationToken::new();
         Self { target, host, idle, connections, dials, stop }
     }
 

@@ -113,8 +113,10 @@ fn read(
 ) -> Result<(), InputError> {
     let mut offset = Duration::ZERO;
     for pass in 1.. {
-        let (mut last, mut count) = (Duration::ZERO, 0_u32);
-        let (mut spread, mut at_end) = (TimeSpreader::default(), false);
+        let mut last = Duration::ZERO;
+        let mut count = 0_u32;
+        let mut spread = TimeSpreader::default();
+        let mut at_end = false;
         while !at_end {
             let mut events = Vec::with_capacity(BATCH_EVENTS);
             while events.len() < BATCH_EVENTS && !at_end {

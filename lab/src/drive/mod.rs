@@ -386,7 +386,8 @@ mod tests {
 
     async fn task(name: &str) -> (DemoServer, Arc<Part>, CancellationToken) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (part, stop) = (Arc::new(Part::new(Slice::FULL)), CancellationToken::new());
+        let part = Arc::new(Part::new(Slice::FULL));
+        let stop = CancellationToken::new();
         let store = Arc::new(Store::new(16 << 20));
         let server = DemoServer::start(
             &name.parse().unwrap(),
@@ -484,7 +485,8 @@ mod tests {
     #[tokio::test]
     async fn made_load_comes_at_its_rate_until_it_is_stopped() {
         let (server, _, _stop) = task("t1").await;
-        let (workload, rate) = ("zipf:1,keys=50".parse().unwrap(), "2000".parse().unwrap());
+        let workload = "zipf:1,keys=50".parse().unwrap();
+        let rate = "2000".parse().unwrap();
         let load = DriverLoad::Made { workload, seed: 1, rate };
         let stop = CancellationToken::new();
         let mut driver =
@@ -587,7 +589,8 @@ mod tests {
         let (address, speaker) = speaks("").await;
         let limits =
             RunLimits { in_flight: 3, timeout: Duration::from_millis(200), ..RunLimits::default() };
-        let (workload, rate) = ("zipf:0".parse().unwrap(), "1000".parse().unwrap());
+        let workload = "zipf:0".parse().unwrap();
+        let rate = "1000".parse().unwrap();
         let load = DriverLoad::Made { workload, seed: 1, rate };
         let stop = CancellationToken::new();
         let mut driver = Driver::start(address, load, limits, &stop).await.unwrap();

@@ -70,7 +70,8 @@ impl fmt::Display for RunTotals {
         if self.abandoned > 0 {
             write!(f, ", {} cancelled at the end", self.abandoned)?;
         }
-        let (half, most) = (self.latency.quantile(0.5), self.latency.quantile(0.99));
+        let half = self.latency.quantile(0.5);
+        let most = self.latency.quantile(0.99);
         write!(f, "\nlatency    p50 {}, p99 {}", millis(half), millis(most))?;
         write!(f, ", max {}", millis(self.latency.max()))?;
         if self.late > 0 {
@@ -253,7 +254,8 @@ impl RunStats {
 
     pub(crate) fn pass(&self, passes: u64, skipped: SkippedLines) {
         let totals = &mut self.lock().totals;
-        (totals.passes, totals.skipped) = (passes, skipped);
+        totals.passes = passes;
+        totals.skipped = skipped;
     }
 
     /// Stops the clock.
@@ -336,8 +338,10 @@ mod tests {
         let told = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed\n\
                     latency    p50 3.0 ms, p99 3.0 ms, max 3.0 ms";
         assert_eq!(totals.to_string(), told);
-        (totals.passes, totals.abandoned) = (2, 1);
-        (totals.late, totals.late_max) = (5, Duration::from_millis(20));
+        totals.passes = 2;
+        totals.abandoned = 1;
+        totals.late = 5;
+        totals.late_max = Duration::from_millis(20);
         totals.skipped = SkippedLines { malformed: 1, without_key: 2, far_off: 4, late: 3 };
         let told = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed, 1 cancelled at the end\n\
                     latency    p50 3.0 ms, p99 3.0 ms, max 3.0 ms; 5 sent late, by up to 20.0 ms\n\

@@ -76,7 +76,8 @@ pub(crate) struct AdviseArgs {
 
 /// Reads the log, compares policies, and prints the advice.
 pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
-    let (mut survey, mut replay) = (LoadSurvey::default(), LogReplay::new(args.tasks));
+    let mut survey = LoadSurvey::default();
+    let mut replay = LogReplay::new(args.tasks);
     let mut take = |request: &TimedRequest| {
         survey.take(request);
         replay.iter_mut().for_each(|replay| replay.take(request));

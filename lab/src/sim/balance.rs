@@ -111,7 +111,9 @@ struct RecordingArgs {
 impl RecordingArgs {
     fn file(&self) -> Option<RecordedLoadFile<'_>> {
         let Self { trace, key, format, lenient } = self;
-        let (key, format, lenient) = (key.as_ref(), format.as_ref(), *lenient);
+        let key = key.as_ref();
+        let format = format.as_ref();
+        let lenient = *lenient;
         trace.as_deref().map(|path| RecordedLoadFile { path, key, format, lenient })
     }
 }
@@ -167,7 +169,8 @@ impl FromStr for Seeds {
 /// Runs all policies, and prints the results.
 pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
     let scenario = scenario(args)?;
-    let (count, warmup) = (scenario.count(), scenario.warmup());
+    let count = scenario.count();
+    let warmup = scenario.warmup();
     if count <= warmup {
         let few = format!("{count} interval(s) are too few: the first {warmup} are the warm-up");
         return Err(UserError::new(few).try_this(

@@ -172,7 +172,8 @@ fn explain(args: &ClusterArgs, violation: &FailedSeed, length: Duration) -> Stri
     for line in ran.trace.about(breach.slice, LINES) {
         writeln!(text, "  {line}").expect("a string takes it");
     }
-    let (scenario, minutes) = (args.scenario, args.minutes);
+    let scenario = args.scenario;
+    let minutes = args.minutes;
     writeln!(
         text,
         "  repeat: mandoline sim cluster --scenario {scenario} --first-seed {seed} --seeds 1 --minutes {minutes} --trace"

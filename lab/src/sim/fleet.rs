@@ -113,7 +113,8 @@ pub(crate) fn run(args: &FleetArgs) -> Result<ExitCode, UserError> {
     let scenario =
         |(tasks, seed)| OutageScenario { tasks, regions, replicas, seconds: minutes * 60, seed };
     let costs = simulate(&sizes.zip(1..).map(scenario).collect::<Vec<_>>());
-    let (mut rest, mut rows) = (costs.as_slice(), Vec::new());
+    let mut rest = costs.as_slice();
+    let mut rows = Vec::new();
     for &group in &args.jobs {
         let jobs = rest.split_off(..group.jobs).expect("each job has its costs");
         rows.extend(OutagePhase::ALL.map(|phase| FleetRow::new(group, phase, jobs)));
@@ -129,7 +130,8 @@ pub(crate) fn run(args: &FleetArgs) -> Result<ExitCode, UserError> {
 /// Runs the scenarios on all processors. Returns their costs in the same order.
 fn simulate(scenarios: &[OutageScenario]) -> Vec<[PhaseCost; 3]> {
     let total = scenarios.iter().map(|it| u64::from(it.tasks) * it.seconds).sum();
-    let (progress, next) = (ProgressLine::new("task seconds", Some(total)), AtomicUsize::new(0));
+    let progress = ProgressLine::new("task seconds", Some(total));
+    let next = AtomicUsize::new(0);
     let work = || {
         let mut done = Vec::new();
         while let Some(scenario) = scenarios.get(next.fetch_add(1, Ordering::Relaxed)) {

@@ -107,7 +107,8 @@ pub(crate) fn run(args: &LlmArgs) -> Result<ExitCode, UserError> {
         trace.add_heavy_sessions(args.seed).map_err(too_large)?;
     }
     let fleet = Fleet::steady(args.servers).map_err(|error| failure(&error))?;
-    let (cache_tokens, prefill_rate) = (args.cache_tokens.into(), args.prefill_rate.into());
+    let cache_tokens = args.cache_tokens.into();
+    let prefill_rate = args.prefill_rate.into();
     let model = EngineModel { cache_tokens, prefill_rate };
     let experiment =
         LlmExperiment { trace: &trace, fleet: &fleet, model, spec: &spec, seed: args.seed };
@@ -135,8 +136,10 @@ fn compare(args: &LlmArgs, experiment: &LlmExperiment<'_>) -> Vec<LlmOutcome> {
 }
 
 fn text(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> String {
-    let (requests, sessions) = (trace.request_count(), trace.session_count());
-    let (format, minutes) = (trace.format, trace.span().as_secs_f64() / 60.0);
+    let requests = trace.request_count();
+    let sessions = trace.session_count();
+    let format = trace.format;
+    let minutes = trace.span().as_secs_f64() / 60.0;
     let mut text = format!(
         "{format}: {requests} requests of {sessions} sessions in {minutes:.0} min, on {} servers\n\n{}\n",
         args.servers,
@@ -177,7 +180,8 @@ fn table(outcomes: &[LlmOutcome]) -> TextTable {
 /// Compares Mandoline with round robin at the most routers, if both have run.
 fn advice(outcomes: &[LlmOutcome]) -> Option<String> {
     let of = |policy| outcomes.iter().filter(|it| it.policy == policy).max_by_key(|it| it.routers);
-    let (ours, plain) = (of(LlmPolicy::Mandoline)?, of(LlmPolicy::RoundRobin)?);
+    let ours = of(LlmPolicy::Mandoline)?;
+    let plain = of(LlmPolicy::RoundRobin)?;
     let verdict = match ours.hits - plain.hits >= HITS_WORTH_ROUTING {
         true => "Session routing saves work here",
         false => "Session routing saves little work here",

@@ -126,8 +126,10 @@ fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
     }
     for (number, outcome) in outcomes.iter().enumerate() {
         let Some(imbalance) = outcome.imbalance else { continue };
-        let (at, colour) = (x_of(outcome.load_churn), colour(number));
-        let (half, tail) = (y.at(imbalance.p50), y.at(imbalance.p99));
+        let at = x_of(outcome.load_churn);
+        let colour = colour(number);
+        let half = y.at(imbalance.p50);
+        let tail = y.at(imbalance.p99);
         let _ = writeln!(
             svg,
             "<g stroke=\"{colour}\" fill=\"{colour}\"><title>{name}: p50 {:.3}, p99 {:.3}, churn {:.4} %</title>\

@@ -27,7 +27,8 @@ impl Job {
         let mut assignment = Assignment::new("chat".parse().unwrap(), generation);
         assignment.spill = Some(Ratio::percent(115));
         for number in 1..=4 {
-            let (name, address) = (format!("s{number}"), format!("h:{number}"));
+            let name = format!("s{number}");
+            let address = format!("h:{number}");
             let info = TaskInfo::new(name.parse().unwrap(), 1, address.parse().unwrap());
             assignment
                 .tasks
@@ -182,7 +183,8 @@ fn alone_a_session_stays_with_its_server_until_it_is_forgotten_or_moved() {
 
 #[test]
 fn among_others_only_a_long_queue_moves_a_request_and_all_routers_agree() {
-    let (mut one, mut two) = (Job::with_share(5), Job::shared());
+    let mut one = Job::with_share(5);
+    let mut two = Job::shared();
     let _calls = [one.queue(OWNER, 30_000), two.queue(OWNER, 30_000)];
     assert_eq!(one.choose(2, 10_000), OWNER);
     let calls = [one.queue(OWNER, 400_000), two.queue(OWNER, 400_000)];

@@ -59,7 +59,8 @@ impl Directives {
     fn targeted(headers: &HeaderMap) -> Option<Self> {
         let text = joined(headers, &CDN_CACHE_CONTROL)?;
         let mut parser = Parser::new(&text);
-        let (mut found, mut is_empty) = (Self { is_targeted: true, ..Self::default() }, true);
+        let mut found = Self { is_targeted: true, ..Self::default() };
+        let mut is_empty = true;
         while let Some((name, value)) = parser.parse_dict().ok()? {
             is_empty = false;
             if value == Value::Bool(false) {
@@ -150,7 +151,8 @@ impl<'a> Iterator for Items<'a> {
 
     fn next(&mut self) -> Option<&'a [u8]> {
         while !self.0.is_empty() {
-            let (mut is_quoted, mut is_escaped) = (false, false);
+            let mut is_quoted = false;
+            let mut is_escaped = false;
             let ends = |byte: &u8| {
                 match byte {
                     _ if is_escaped => is_escaped = false,

@@ -126,7 +126,9 @@ impl BodyReader {
 
     /// Returns the data in the next bytes, and takes nothing. Returns `None` if the body ends in them, or is malformed.
     pub fn peek(&self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let (mut reader, mut buffer, mut data) = (self.clone(), BytesMut::from(bytes), Vec::new());
+        let mut reader = self.clone();
+        let mut buffer = BytesMut::from(bytes);
+        let mut data = Vec::new();
         while let Some(frame) = reader.read(&mut buffer).ok()? {
             data.extend_from_slice(frame.data_ref()?);
         }
@@ -252,8 +254,10 @@ mod tests {
         text: &str,
         piece: usize,
     ) -> Result<(String, Option<HeaderMap>, String), BodyError> {
-        let (mut reader, mut buffer) = (BodyReader::new(length), BytesMut::new());
-        let (mut data, mut trailers) = (Vec::new(), None);
+        let mut reader = BodyReader::new(length);
+        let mut buffer = BytesMut::new();
+        let mut data = Vec::new();
+        let mut trailers = None;
         for piece in text.as_bytes().chunks(piece) {
             buffer.extend_from_slice(piece);
             while let Some(part) = reader.read(&mut buffer)? {

@@ -99,7 +99,8 @@ mod tests {
         assert!(request("*").starts_with("GET * HTTP/1.1\r\n"));
         assert!(request("http://a?b").starts_with("GET /?b HTTP/1.1\r\n"));
         let response = |version, reason: Option<&[u8]>| {
-            let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
+            let status = StatusCode::NOT_FOUND;
+            let headers = HeaderMap::new();
             write(&|to| response_head(version, status, reason, &headers, to))
         };
         assert_eq!(response(Version::HTTP_11, None), "HTTP/1.1 404 Not Found\r\n\r\n");

@@ -146,7 +146,8 @@ impl HeadReader {
             return if is_long { Err(HeadError::TooLarge) } else { Ok(None) };
         };
         let length = self.searched + length;
-        (self.searched, self.skipped) = (0, 0);
+        self.searched = 0;
+        self.skipped = 0;
         if length > limits.bytes {
             return Err(HeadError::TooLarge);
         }
@@ -223,7 +224,8 @@ const TARGET_MAX_BYTES: usize = u16::MAX as usize - 1;
 fn encode_target(head: &[u8]) -> Option<Bytes> {
     let begin = memchr(b' ', head)? + 1;
     let end = begin + memchr(b' ', &head[begin..])?;
-    let (mut encoded, mut is_query) = (String::new(), false);
+    let mut encoded = String::new();
+    let mut is_query = false;
     let is_plain = |byte: &u8| {
         is_query |= *byte == b'?';
         match byte {
@@ -248,7 +250,10 @@ struct Framing {
 /// Reads the framing from the lines, since they are few and most names differ in length (RFC 9112, 6.3).
 fn framing(version: Version, lines: &[Header<'_>]) -> Result<Framing, HeadError> {
     let is_old = version == Version::HTTP_10;
-    let (mut length, mut is_chunked, mut closes, mut stays) = (None, None, false, !is_old);
+    let mut length = None;
+    let mut is_chunked = None;
+    let mut closes = false;
+    let mut stays = !is_old;
     for line in lines {
         let is = |name: &str| line.name.eq_ignore_ascii_case(name);
         match line.name.len() {
@@ -372,7 +377,8 @@ mod tests {
     fn read(text: &str) -> Result<Option<(ResponseHead, BytesMut)>, HeadError> {
         let mut last = Ok(None);
         for length in 1..=text.len() {
-            let (mut reader, mut buffer) = (HeadReader::default(), BytesMut::new());
+            let mut reader = HeadReader::default();
+            let mut buffer = BytesMut::new();
             let mut pieces = text.as_bytes().chunks(length);
             let head = loop {
                 let Some(piece) = pieces.next() else { break Ok(None) };
@@ -433,7 +439,8 @@ mod tests {
     fn read_request(text: &[u8]) -> Result<Option<Box<RequestHead>>, HeadError> {
         let mut first = None;
         for length in 1..=text.len() {
-            let (mut reader, mut buffer) = (HeadReader::default(), BytesMut::new());
+            let mut reader = HeadReader::default();
+            let mut buffer = BytesMut::new();
             let mut pieces = text.chunks(length);
             let read = loop {
                 let Some(piece) = pieces.next() else { break Ok(None) };
@@ -443,7 +450,8 @@ mod tests {
                     read => break read,
                 }
             };
-            let (shown, first) = (format!("{read:?}"), first.get_or_insert(read));
+            let shown = format!("{read:?}");
+            let first = first.get_or_insert(read);
             assert_eq!(shown, format!("{first:?}"), "{text:?} in pieces of {length}");
         }
         first.unwrap_or(Ok(None))
@@ -479,7 +487,8 @@ mod tests {
             read_request(text.as_bytes())
                 .map(|head| head.map(|head| (head.length, head.keeps_alive)).unwrap())
         };
-        let (none, some) = (BodyLength::Exact(0), BodyLength::Exact(3));
+        let none = BodyLength::Exact(0);
+        let some = BodyLength::Exact(3);
         for (version, lines, expected) in [
             ("1.0", "a: b", (none, false)),
             ("1.0", "connection: a, Keep-Alive", (none, true)),

@@ -269,7 +269,8 @@ impl Connection {
         };
         let is_over = stream.is_sent && stream.is_received;
         let token = stream.token;
-        (stream.is_sent, stream.is_received) = (true, true);
+        stream.is_sent = true;
+        stream.is_received = true;
         if let Some(reason) = reason {
             self.write_reset(id, reason);
         }
@@ -365,7 +366,8 @@ impl Connection {
             return Ok(());
         }
         while payload.has_remaining() {
-            let (setting, value) = (payload.get_u16(), payload.get_u32());
+            let setting = payload.get_u16();
+            let value = payload.get_u32();
             match setting {
                 frame::MAX_CONCURRENT_STREAMS => self.most = value as usize,
                 frame::INITIAL_WINDOW_SIZE => {

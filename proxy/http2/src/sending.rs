@@ -43,7 +43,8 @@ impl Connection {
         self.newest = id;
         self.open += 1;
         let mut stream = Stream::new(token, self.window, self.limits.stream_window);
-        (stream.is_sent, stream.is_head) = (is_end, *method == Method::HEAD);
+        stream.is_sent = is_end;
+        stream.is_head = *method == Method::HEAD;
         self.streams.insert(id, stream);
         let encoder = &mut self.encoder;
         encoder.begin();
@@ -83,7 +84,8 @@ impl Connection {
     /// Writes the encoded header block, in as many frames as it needs.
     fn write_block(&mut self, stream: u32, is_end: bool) {
         let mut rest = self.encoder.block();
-        let (mut kind, mut flags) = (frame::HEADERS, if is_end { frame::END_STREAM } else { 0 });
+        let mut kind = frame::HEADERS;
+        let mut flags = if is_end { frame::END_STREAM } else { 0 };
         loop {
             let (payload, next) = rest.split_at(rest.len().min(PAYLOAD_BYTES));
             if next.is_empty() {
@@ -91,7 +93,9 @@ impl Connection {
                 return frame::frame(kind, flags, stream, payload, &mut self.output);
             }
             frame::frame(kind, flags, stream, payload, &mut self.output);
-            (rest, kind, flags) = (next, frame::CONTINUATION, 0);
+            rest = next;
+            kind = frame::CONTINUATION;
+            flags = 0;
         }
     }
 

@@ -159,7 +159,8 @@ impl TokenKey {
 fn verifying_key(jwk: &Jwk, origin: KeySetOrigin) -> Result<DecodingKey, KeyFault> {
     match &jwk.algorithm {
         AlgorithmParameters::RSA(key) => {
-            let (n, e) = (number(&key.n)?, number(&key.e)?);
+            let n = number(&key.n)?;
+            let e = number(&key.e)?;
             if n.len() < RSA_MIN_BYTES {
                 return Err(KeyFault::Short);
             }

@@ -350,7 +350,8 @@ impl ByteSet {
                 Some(_) => 1,
             };
         }
-        let (mut parts, mut all) = (&text[..end], Self([0; 2]));
+        let mut parts = &text[..end];
+        let mut all = Self([0; 2]);
         while let [first, rest @ ..] = parts {
             let part;
             (part, parts) = match (first, rest) {
@@ -468,7 +469,8 @@ mod tests {
             b"?", b"(", b")", b"()", b"%1", b"%2", b"%b()", b"%f[a]", b"$", b"^", b"%", b"[", b"1",
             b"%w",
         ];
-        let (mut found, mut failed) = (0, 0);
+        let mut found = 0;
+        let mut failed = 0;
         for _ in 0..20_000 {
             let some = |prng: &mut SplitMix64, most: u64, of: &[&[u8]]| {
                 let many = prng.next_u64() % most;
@@ -481,7 +483,8 @@ mod tests {
             if !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
                 continue;
             }
-            let (ours, theirs) = (by_us(&text, &pattern), by_lua(&lua, &text, &pattern));
+            let ours = by_us(&text, &pattern);
+            let theirs = by_lua(&lua, &text, &pattern);
             let what = format!(
                 "{:?} in {:?}: {ours:?}, in Lua {theirs:?}",
                 pattern.escape_ascii().to_string(),

@@ -120,7 +120,8 @@ impl Sandbox {
         let own = Rc::clone(budget);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(TICK), move |_, at| {
             own.tick(TICK.into()).map(|()| VmState::Continue).map_err(|over| {
-                let (file, line) = (at.source().short_src, at.current_line());
+                let file = at.source().short_src;
+                let line = at.current_line();
                 let file = file.unwrap_or_default();
                 let line = line.map_or_else(String::new, |line| format!(":{line}"));
                 mlua::Error::runtime(format!("{file}{line}: {over}"))
@@ -161,7 +162,8 @@ impl Sandbox {
             None => self.lua.create_thread(function.clone()),
         };
         let thread = thread.map_err(|error| ScriptError::of(&self.name, *line, &error))?;
-        let (sandbox, remaining) = (Rc::clone(self), self.budget.whole());
+        let sandbox = Rc::clone(self);
+        let remaining = self.budget.whole();
         Ok(ScriptCall { sandbox, thread, remaining, line: *line })
     }
 }
@@ -180,7 +182,8 @@ fn run(
     let script = lua.load(text).set_name(format!("={name}")).set_mode(ChunkMode::Text);
     // A coroutine has the hook, and the main thread does not.
     lua.create_thread(script.into_function()?)?.resume::<()>(())?;
-    let (globals, defined) = (lua.globals(), lua.create_table()?);
+    let globals = lua.globals();
+    let defined = lua.create_table()?;
     for pair in globals.pairs::<Value, Value>() {
         let (name, value) = pair?;
         defined.raw_set(name, value)?;

@@ -41,7 +41,8 @@ pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, bytes: usize) -> Result<()
     let gmatch = move |lua: &Lua, (text, pattern, init): (LuaString, LuaString, Option<i64>)| {
         let next = Cell::new(start(init, text.as_bytes().len()));
         // An empty match may not begin where the last match has ended.
-        let (last, own) = (Cell::new(None), Rc::clone(&own));
+        let last = Cell::new(None);
+        let own = Rc::clone(&own);
         own.is_long(&pattern.as_bytes());
         let pattern = Pattern::unanchored(&pattern.as_bytes());
         lua.create_function(move |lua, ()| {
@@ -62,7 +63,8 @@ pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, bytes: usize) -> Result<()
 
 impl Matcher {
     fn pattern(&self, text: &LuaString) -> Rc<Pattern> {
-        let (text, mut known) = (text.as_bytes(), self.patterns.borrow_mut());
+        let text = text.as_bytes();
+        let mut known = self.patterns.borrow_mut();
         if let Some(pattern) = known.get(&*text) {
             return Rc::clone(pattern);
         }
@@ -177,7 +179,8 @@ fn find(
     init: Option<i64>,
     is_plain: bool,
 ) -> Result<MultiValue> {
-    let (text, plain) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let plain = pattern.as_bytes();
     let Some(from) = start(init, text.len()) else { return Ok(none()) };
     if is_plain || !plain.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
         let found = memchr::memmem::find(&text[from..], &plain).map(|at| from + at);
@@ -291,12 +294,17 @@ fn replace(
     most: Option<i64>,
 ) -> Result<(LuaString, usize)> {
     let most = most.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(0));
-    let (mut out, mut count, mut at, mut last) = (Vec::with_capacity(text.len()), 0, 0, None);
+    let mut out = Vec::with_capacity(text.len());
+    let mut count = 0;
+    let mut at = 0;
+    let mut last = None;
     while count < most && !(pattern.is_anchored && count > 0) {
         let Some(found) = matcher.search(text, pattern, at, last)? else { break };
         out.extend_from_slice(&text[at..found.range.start]);
         by.append(lua, text, &found, &mut out)?;
-        (count, at, last) = (count + 1, found.range.end, Some(found.range.end));
+        count += 1;
+        at = found.range.end;
+        last = Some(found.range.end);
         // The memory limit sees only the finished string.
         if out.len() > bytes {
             return Err(Error::MemoryError("string.gsub".to_owned()));
@@ -312,7 +320,8 @@ mod tests {
 
     /// Evaluates an expression with Lua's own functions and with ours.
     fn both(expression: &str) -> [std::result::Result<String, String>; 2] {
-        let (theirs, ours) = (Lua::new(), Lua::new());
+        let theirs = Lua::new();
+        let ours = Lua::new();
         let budget = Rc::new(Budget::default());
         budget.set_left(1 << 20);
         install(&ours, &budget, 1 << 10).unwrap();

@@ -134,10 +134,10 @@ impl AdaptiveLimit {
             // All proxies do this now.
             Phase::Open { slow: Some((since, slow)) } if since != tick => {
                 let busy = slow.rate * self.usual.as_secs_f64();
-                self.drain((now, tick), Some(slow), busy);
+                self.drain(now, tick, Some(slow), busy);
             }
             Phase::Limited { checked, .. } if tick / CHECK_EVERY != checked / CHECK_EVERY => {
-                self.drain((now, tick), None, f64::from(self.limit));
+                self.drain(now, tick, None, f64::from(self.limit));
             }
             Phase::Draining { since, before, until: Some(until) } => {
                 if in_flight > self.limit && now < until {
@@ -158,7 +158,8 @@ impl AdaptiveLimit {
 
     /// Looks whether a task without a limit is slow.
     fn watch(&mut self, now: Duration, tick: u64) {
-        let (latency, rate) = (self.window.latency(), self.window.rate(now));
+        let latency = self.window.latency();
+        let rate = self.window.rate(now);
         // It follows slow changes.
         self.usual = match latency.checked_sub(self.usual) {
             Some(more) if more <= self.usual.max(SLACK) => self.usual + more / 64,
@@ -189,7 +190,7 @@ impl AdaptiveLimit {
     }
 
     /// Gives the task half of the requests that it would need to be busy.
-    fn drain(&mut self, (now, since): (Duration, u64), before: Option<SlowTask>, busy: f64) {
+    fn drain(&mut self, now: Duration, since: u64, before: Option<SlowTask>, busy: f64) {
         let until = Some(now + DRAIN_MAX.max(self.usual * 16));
         self.phase = Phase::Draining { since, before, until };
         self.limit = whole(busy / 2.0);
@@ -218,12 +219,15 @@ impl AdaptiveLimit {
             Some(before) => self.limit = whole(before.rate * latency.as_secs_f64() * 1.25),
             None => self.limit = self.limit.saturating_mul(2),
         }
-        (self.phase, self.usual, self.false_alarms) = (limited, latency, 0);
+        self.phase = limited;
+        self.usual = latency;
+        self.false_alarms = 0;
     }
 
     /// Moves the limit to where a task is busy, and has hardly a queue.
     fn adapt(&mut self, now: Duration, reached: Duration, checked: u64) {
-        let (latency, rate) = (self.window.latency(), self.window.rate(now));
+        let latency = self.window.latency();
+        let rate = self.window.rate(now);
         if !self.window.is_full && now.saturating_sub(reached) > REACHED_WITHIN {
             return self.open(rate * latency.as_secs_f64());
         }
@@ -248,7 +252,10 @@ fn whole(limit: f64) -> u32 {
 
 impl Window {
     fn restart(&mut self, now: Duration) {
-        (self.since, self.answers, self.was_full, self.is_full) = (now, 0, self.is_full, false);
+        self.since = now;
+        self.answers = 0;
+        self.was_full = self.is_full;
+        self.is_full = false;
         self.latencies.clear();
     }
 

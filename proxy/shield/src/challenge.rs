@@ -107,7 +107,9 @@ impl Challenge {
         if !is_current(stamp, now, ANSWER_WAIT) {
             return Err(ProofError::Expired);
         }
-        let (mut count, mut last, bound) = (0, None, self.bound());
+        let mut count = 0;
+        let mut last = None;
+        let bound = self.bound();
         for answer in answers.split('.') {
             let number = answer.parse::<u64>().ok().filter(|number| Some(*number) > last);
             last = Some(number.ok_or(ProofError::Wrong)?);

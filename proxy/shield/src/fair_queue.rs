@@ -48,8 +48,13 @@ impl<T> Default for FairQueue<T> {
     fn default() -> Self {
         // Sessions begin below the first number.
         let served = SESSION_LEAD;
-        let (waiting, next, early, arrivals) = Default::default();
-        Self { waiting, next, served, early, arrivals }
+        Self {
+            waiting: Default::default(),
+            next: Default::default(),
+            served,
+            early: Default::default(),
+            arrivals: Default::default(),
+        }
     }
 }
 
@@ -109,7 +114,8 @@ impl<T> FairQueue<T> {
         self.early += 1;
         if number > self.served || self.early > self.waiting.len() {
             // Also after a round of requests with low numbers. Otherwise new clients could keep known ones out for ever.
-            (self.served, self.early) = (number.max(self.served + 1), 0);
+            self.served = number.max(self.served + 1);
+            self.early = 0;
         }
         self.forget();
         Some(request)
@@ -153,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_key_with_many_requests_does_not_delay_others() {
-        let (mut queue, hot) = (FairQueue::default(), 9);
+        let mut queue = FairQueue::default();
+        let hot = 9;
         for (client, request) in [(1, "hot1"), (2, "hot2"), (3, "hot3")] {
             queue.join([client, hot], false, request);
         }

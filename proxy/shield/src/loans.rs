@@ -104,7 +104,8 @@ impl LoanTable {
         &self,
         limit: &RateLimit,
         client: u64,
-        (question, answer): (LoanQuestion, LoanAnswer),
+        question: LoanQuestion,
+        answer: LoanAnswer,
         now: u64,
     ) -> RateTaken {
         let mut part = self.0.part(client);
@@ -214,7 +215,7 @@ mod tests {
                 let table = &self.tables[proxy];
                 let passed = if is_owner_there {
                     let answer = self.owner.lend(&self.limit, 7, question, now);
-                    table.answer(&self.limit, 7, (question, answer), now)
+                    table.answer(&self.limit, 7, question, answer, now)
                 } else {
                     table.take_share(&self.limit, 7, self.tables.len() as u32, now)
                 };
@@ -276,12 +277,13 @@ mod tests {
 
     #[test]
     fn a_limit_that_is_raised_holds_at_once() {
-        let (table, [low, high]) = (LoanTable::default(), ["3/h", "100/s"]);
+        let table = LoanTable::default();
+        let [low, high] = ["3/h", "100/s"];
         let [low, high] = [low, high].map(|rate| RateLimit::new(rate.parse().unwrap(), 3));
         let question = table.take(&low, 7, MS).expect_err("a new client");
         let hour = 3_600_000 * MS;
         let answer = LoanAnswer { lent: 0, retry_in: hour / 3, full_in: hour };
-        assert!(table.answer(&low, 7, (question, answer), MS).is_err());
+        assert!(table.answer(&low, 7, question, answer, MS).is_err());
         assert!(matches!(table.take(&low, 7, 2 * MS), Ok(Err(_))));
         assert!(table.take(&high, 7, 2 * MS).is_err());
     }

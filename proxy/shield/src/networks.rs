@@ -49,7 +49,8 @@ impl NetworkSet {
 
     /// Makes a set of networks, each with its line in the list.
     fn of<'a>(networks: impl Iterator<Item = (usize, &'a str)>) -> Result<Self, NetworkListError> {
-        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        let mut v4 = Vec::new();
+        let mut v6 = Vec::new();
         for (line, network) in networks {
             let range = address_range(network);
             match range
@@ -124,9 +125,12 @@ const JSON_FIELDS: [&str; 5] = ["cidr", "ip_prefix", "ipv6_prefix", "ipv4Prefix"
 /// Finds the networks in a list as JSON, as Spamhaus, AWS, Google and Bing publish theirs. Returns each with its line, from 1. Several objects may follow each other. Returns `None` if the text is not
 /// complete.
 fn json_networks(text: &str) -> Option<Vec<(usize, String)>> {
-    let (mut found, mut line, mut depth) = (Vec::new(), 1, 0_usize);
+    let mut found = Vec::new();
+    let mut line = 1;
+    let mut depth = 0_usize;
     // The latest string, and the one before the latest colon.
-    let (mut latest, mut field) = ("", "");
+    let mut latest = "";
+    let mut field = "";
     let mut rest = text;
     while let Some(at) = rest.find(['\n', '{', '[', '}', ']', ':', ',', '"']) {
         let mark = rest.as_bytes()[at];

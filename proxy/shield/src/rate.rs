@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn a_burst_passes_and_then_the_rate() {
-        let (limit, mut full_at) = (limit("10/s", 3), 0);
+        let limit = limit("10/s", 3);
+        let mut full_at = 0;
         let mut take = |now| {
             let left = limit.take(&mut full_at, now)?;
             Ok((limit.requests(left), left.full_in))
@@ -262,7 +263,8 @@ mod tests {
     #[test]
     fn a_limit_is_half_used_once_no_more_than_half_is_left() {
         for (burst, first) in [(1, 1), (2, 1), (3, 2), (10, 5), (11, 6)] {
-            let (limit, mut full_at) = (limit("1/h", burst), 0);
+            let limit = limit("1/h", burst);
+            let mut full_at = 0;
             let mut take = || limit.take(&mut full_at, SECOND).is_ok_and(|l| limit.is_half_used(l));
             assert_eq!((1..=burst).find(|_| take()), Some(first), "{burst}");
         }
@@ -270,7 +272,9 @@ mod tests {
 
     #[test]
     fn a_limit_that_is_raised_holds_at_once() {
-        let (low, high, mut full_at) = (limit("5/h", 5), limit("100/s", 100), 0);
+        let low = limit("5/h", 5);
+        let high = limit("100/s", 100);
+        let mut full_at = 0;
         while low.take(&mut full_at, SECOND).is_ok() {}
         let retry_in = SECOND / 100;
         assert_eq!(high.take(&mut full_at, SECOND), Err(RateExceeded { retry_in }));
@@ -279,7 +283,8 @@ mod tests {
     #[test]
     fn a_minute_has_the_burst_and_the_rate() {
         for (rate, burst, most) in [("100/s", 1, 6_001), ("10/m", 10, 20), ("7/30s", 2, 16)] {
-            let (limit, mut full_at) = (limit(rate, burst), 0);
+            let limit = limit(rate, burst);
+            let mut full_at = 0;
             let passed =
                 (0..=60_000).filter(|ms| limit.take(&mut full_at, SECOND + ms * 1_000_000).is_ok());
             assert_eq!(passed.count(), most, "{rate}");
@@ -288,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_request_that_is_given_back_may_come_again() {
-        let (limit, mut full_at) = (limit("1/m", 1), 0);
+        let limit = limit("1/m", 1);
+        let mut full_at = 0;
         assert!(limit.take(&mut full_at, SECOND).is_ok());
         assert!(limit.take(&mut full_at, SECOND).is_err());
         limit.give_back(&mut full_at);

@@ -149,7 +149,8 @@ impl RateTable {
             self.fill(origin);
         }
         // All who want two groups lock the lower one first.
-        let (mut old, mut new) = (self.lock(origin), self.lock(place));
+        let mut old = self.lock(origin);
+        let mut new = self.lock(place);
         if std::mem::replace(&mut new.is_filled, true) {
             return;
         }
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn each_client_has_its_own_limit() {
-        let (table, limit) = (RateTable::new(1 << 16), RateLimit::new("2/s".parse().unwrap(), 2));
+        let table = RateTable::new(1 << 16);
+        let limit = RateLimit::new("2/s".parse().unwrap(), 2);
         for client in (1..100).map(hash) {
             assert_eq!(limit.requests(table.peek(&limit, client ^ 1, SECOND)), 2);
             assert!(table.take(&limit, client ^ 1, SECOND).is_ok());
@@ -217,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_clients_frees_none_that_has_used_its_limit() {
-        let (table, limit) = (RateTable::new(1 << 12), RateLimit::new("10/m".parse().unwrap(), 10));
+        let table = RateTable::new(1 << 12);
+        let limit = RateLimit::new("10/m".parse().unwrap(), 10);
         let heavy = hash(0);
         while table.take(&limit, heavy ^ 1, SECOND).is_ok() {}
         for client in (1..100_000).map(hash) {
@@ -228,7 +231,8 @@ mod tests {
 
     #[test]
     fn the_table_grows_and_forgets_nobody() {
-        let (table, limit) = (RateTable::new(1 << 24), RateLimit::new("1/h".parse().unwrap(), 1));
+        let table = RateTable::new(1 << 24);
+        let limit = RateLimit::new("1/h".parse().unwrap(), 1);
         for client in (0..5_000).map(hash) {
             assert!(table.take(&limit, client ^ 1, SECOND).is_ok());
         }

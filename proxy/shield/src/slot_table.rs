@@ -189,7 +189,8 @@ impl ClientSlots {
         if wanted < self.claimed {
             self.reduced = self.asked;
         }
-        (self.claimed, self.lent) = (wanted, self.lent.min(wanted));
+        self.claimed = wanted;
+        self.lent = self.lent.min(wanted);
         SlotQuestion { number: self.asked, used: self.used, wanted }
     }
 
@@ -291,7 +292,8 @@ impl SlotTable {
         &self,
         id: u64,
         client: SharedClient,
-        (question, lent): (SlotQuestion, u32),
+        question: SlotQuestion,
+        lent: u32,
         now: u64,
     ) -> Option<(SharedClient, SlotQuestion)> {
         let mut part = self.0.part(id);
@@ -299,7 +301,8 @@ impl SlotTable {
         if question.number > slots.answered {
             slots.answered = question.number;
             if question.number >= slots.asked {
-                (slots.asked, slots.claimed) = (question.number, lent);
+                slots.asked = question.number;
+                slots.claimed = lent;
             }
             if question.number >= slots.reduced {
                 slots.lent = lent;

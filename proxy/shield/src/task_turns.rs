@@ -55,8 +55,15 @@ const LONG_MIN: Duration = Duration::from_secs(1);
 impl<T> TaskTurns<T> {
     /// Begins without requests. Without a fixed limit, the limit follows the latency.
     pub fn new(fixed: Option<u32>) -> Self {
-        let (adaptive, in_flight, sent, first, left, queue) = Default::default();
-        Self { fixed, adaptive, in_flight, sent, first, left, queue }
+        Self {
+            fixed,
+            adaptive: Default::default(),
+            in_flight: Default::default(),
+            sent: Default::default(),
+            first: Default::default(),
+            left: Default::default(),
+            queue: Default::default(),
+        }
     }
 
     /// Changes the fixed limit.

@@ -239,7 +239,8 @@ impl LogLineFormat {
     }
 
     fn new(pieces: Vec<TemplatePart<LogField>>, is_json: bool) -> Result<Self, LogLineFormatError> {
-        let (mut headers, mut names_any) = (Vec::new(), false);
+        let mut headers = Vec::new();
+        let mut names_any = false;
         for piece in &pieces {
             let TemplatePart::Value(field) = piece else { continue };
             names_any = true;

@@ -129,7 +129,8 @@ fn run(
     let mut was_told = false;
     while let Ok(first) = messages.recv() {
         let mut next = Ok(first);
-        let (mut lines, mut then) = (0, None);
+        let mut lines = 0;
+        let mut then = None;
         // Write all queued lines together.
         loop {
             match next {
@@ -240,7 +241,8 @@ mod tests {
     #[test]
     fn a_file_that_was_moved_away_is_opened_anew() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, old) = (folder.path().join("access.log"), folder.path().join("access.log.1"));
+        let path = folder.path().join("access.log");
+        let old = folder.path().join("access.log.1");
         let writer = LogWriter::open(path.to_str().unwrap().parse().unwrap()).unwrap();
         writer.write("one".to_owned());
         writer.flush(PATIENCE);

@@ -59,7 +59,8 @@ impl FromStr for ResponseCoding {
         let Some(text) = level else { return Ok(Self { coding, level: usual }) };
         let level = text.trim().parse().ok().filter(|level| (1..=most).contains(level));
         let level = level.ok_or_else(|| {
-            let (name, level) = (coding.as_str(), shown(text));
+            let name = coding.as_str();
+            let level = shown(text);
             InvalidText(format!("{name} has no level {level:?}: use 1 to {most}"))
         })?;
         Ok(Self { coding, level })

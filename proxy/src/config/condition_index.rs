@@ -262,13 +262,16 @@ impl ConditionIndex {
         headers: &HeaderMap,
         findings: &ClientFindings,
     ) -> ConditionSet {
-        let (mut names, mut has_piece) = (0, false);
-        let (mut agent, mut agents) = (None, 0);
+        let mut names = 0;
+        let mut has_piece = false;
+        let mut agent = None;
+        let mut agents = 0;
         for (name, value) in headers {
             names |= name_bit(name);
             has_piece = has_piece || self.any_header_pieces.finds(value.as_bytes());
             if *name == header::USER_AGENT {
-                (agent, agents) = (Some(value), agents + 1);
+                agent = Some(value);
+                agents += 1;
             }
         }
         for (bit, needing) in &self.by_header {
@@ -415,7 +418,8 @@ mod tests {
     fn the_index_misses_no_condition_that_is_met() {
         let all: Vec<RequestConditions> = (0..400).map(conditions).collect();
         let index = ConditionIndex::new(&all);
-        let (mut met, mut candidates) = (0, 0);
+        let mut met = 0;
+        let mut candidates = 0;
         for target in [
             "/",
             "/admin/x",

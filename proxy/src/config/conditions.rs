@@ -56,7 +56,8 @@ pub(crate) struct ConditionInput<'a> {
 
 impl<'a> ConditionInput<'a> {
     pub(crate) fn new(head: &'a Parts, host: Option<&'a str>, client: IpAddr) -> Self {
-        let (host, path) = (host.unwrap_or_default(), PathForms::of(head.uri.path()));
+        let host = host.unwrap_or_default();
+        let path = PathForms::of(head.uri.path());
         Self { head, host, client, path, query: OnceCell::new() }
     }
 

@@ -19,7 +19,8 @@ pub struct IpNetwork {
 impl IpNetwork {
     /// Returns true if the network contains the address. IPv4 addresses in IPv6 notation count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let (own, other) = (self.address, address.to_canonical());
+        let own = self.address;
+        let other = address.to_canonical();
         let same_bits = (bits_of(own) ^ bits_of(other)).leading_zeros();
         own.is_ipv4() == other.is_ipv4() && same_bits >= self.bits.into()
     }

@@ -184,8 +184,11 @@ impl RouteTable {
         // The sort is stable, so conflicting routes stay in their original order.
         entries.sort_by_key(|(given, _)| Reverse(given.rank()));
         if let Some((first, second)) = first_conflict(&entries) {
-            let ((_, first), (other, second)) = (&entries[first], &entries[second]);
-            let (first, second, what) = (first + 1, second + 1, other.to_string());
+            let (_, first) = &entries[first];
+            let (other, second) = &entries[second];
+            let first = first + 1;
+            let second = second + 1;
+            let what = other.to_string();
             return Err(AmbiguousRoutes { first, second, what });
         }
         let reads_paths = entries.iter().any(|(given, _)| given.path.is_some());
@@ -316,7 +319,8 @@ mod tests {
 
     fn find(table: &RouteTable, request: &str) -> Result<usize, NoMatch> {
         let mut words = request.split(' ');
-        let (method, place) = (words.next().unwrap(), words.next().unwrap());
+        let method = words.next().unwrap();
+        let place = words.next().unwrap();
         let (host, path) = place.split_at(place.find('/').unwrap());
         let mut head = Request::builder().method(method).uri(path);
         for (name, value) in words.map(|word| word.split_once('=').unwrap()) {

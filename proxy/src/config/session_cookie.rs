@@ -54,8 +54,11 @@ impl FromStr for SessionCookie {
         let key = key.map_err(|_| {
             InvalidText::new(name, "is not the name of a cookie: use letters, digits, - and _")
         })?;
-        let (mut path, mut same_site) = ("/", "Lax");
-        let (mut others, mut is_secure, mut has_domain) = (String::new(), false, false);
+        let mut path = "/";
+        let mut same_site = "Lax";
+        let mut others = String::new();
+        let mut is_secure = false;
+        let mut has_domain = false;
         for part in parts.filter(|part| !part.is_empty()) {
             let (attribute, value) = part.split_once('=').unwrap_or((part, ""));
             let value = value.trim();

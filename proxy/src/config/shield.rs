@@ -75,7 +75,8 @@ impl ShieldConfig {
         let others = limits[for_all..].iter().map(|limit| &limit.conditions);
         let conditions = conditions.chain(others);
         let index = ConditionIndex::new(conditions);
-        let (rules, limits) = (rules.into(), limits.into());
+        let rules = rules.into();
+        let limits = limits.into();
         Self { rules, limits, for_all, index, challenge, is_challenging, overload: None }
     }
 

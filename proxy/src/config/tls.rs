@@ -77,7 +77,8 @@ impl UpstreamTls {
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             Arc::new(config)
         };
-        let (http1, http2) = (with(&[b"http/1.1"]), with(&[b"h2"]));
+        let http1 = with(&[b"http/1.1"]);
+        let http2 = with(&[b"h2"]);
         let either = with(&[b"h2", b"http/1.1"]);
         let complaints = LogThrottle::default();
         Ok(Self { http1, http2, either, files, fingerprint: print, name, own, complaints })

@@ -69,7 +69,8 @@ fn update<T>(
     }
     match build(&candidate) {
         Ok(built) => {
-            (chosen.documents, chosen.built) = (candidate, built);
+            chosen.documents = candidate;
+            chosen.built = built;
             vec![]
         }
         Err(error) if names.len() == 1 => {
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn a_mistake_elsewhere_is_an_error() {
         let fails = |_: &Documents| Err::<(), _>(UserError::new("the file"));
-        let (in_force, newest) = (documents(1, &[]), documents(2, &[("a", "fine")]));
+        let in_force = documents(1, &[]);
+        let newest = documents(2, &[("a", "fine")]);
         assert!(choose(&newest, &[&in_force], fails).is_err());
         assert!(choose(&newest, &[&newest], fails).is_err());
         assert!(choose(&newest, &[&in_force], check).unwrap().rejected.is_empty());

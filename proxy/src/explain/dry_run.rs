@@ -190,7 +190,8 @@ fn refused(draft: &ExplanationDraft, refusal: &ProxyError) -> Value {
             "only a running proxy knows who owns the key: ask one with --proxy"
         }
         _ => {
-            let (status, text) = (refusal.status().as_u16(), refusal.to_string());
+            let status = refusal.status().as_u16();
+            let text = refusal.to_string();
             draft.says(format!("answers {status}: {text}"));
             return json!({"answers": {"status": status, "text": text}});
         }
@@ -227,26 +228,30 @@ fn forward(
     let facts =
         applying.iter().map(|(name, length)| ((*name).to_owned(), json!(length.as_secs_f64())));
     draft.fact("timeouts", Value::Object(facts.collect()));
-    let (session, generation) = (target.session().to_string(), target.generation.to_string());
+    let session = target.session().to_string();
+    let generation = target.generation.to_string();
     json!({"sent_to": {"session": session, "address": to, "generation": generation}})
 }
 
 /// Explains who learns of the request.
 fn observe(request: &IncomingRequest<ExplanationDraft>) {
-    let (config, draft) = (&request.setup.config, &request.exchange);
+    let config = &request.setup.config;
+    let draft = &request.exchange;
     draft.enters("observe");
     match &config.access_log {
         None => draft.says("there is no access log"),
         Some(log) => {
             let slow = log.slow.map(|slow| format!(", or takes {}", seconds(slow)));
-            let (share, slow) = (&log.share, slow.unwrap_or_default());
+            let share = &log.share;
+            let slow = slow.unwrap_or_default();
             draft.says(format!(
                 "the access log tells of {share} of such requests, and of any that fails{slow}"
             ));
         }
     }
     if let Some(debug) = &config.debug {
-        let (header, client) = (&debug.header, request.client.address());
+        let header = &debug.header;
+        let client = request.client.address();
         draft.says(match debug.trusts(client) {
             true => {
                 format!("{client} may use the header {header} to see what became of the request")

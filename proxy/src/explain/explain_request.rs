@@ -23,8 +23,9 @@ const NO_URL: &str = "url is missing: add one, such as url=http://shop.example.c
 impl ExplainRequest {
     /// Parses the query: `url`, and optionally `method`, `client` and any number of `header`, each as `NAME: VALUE`.
     pub fn of(query: &str) -> Result<Self, InvalidText> {
-        let (mut url, mut method, mut client) =
-            (None, Method::GET, IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let mut url = None;
+        let mut method = Method::GET;
+        let mut client = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut headers = Vec::new();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let refuse = |what| InvalidText::new(&value, format!("is not a valid {what}"));

@@ -64,12 +64,14 @@ impl ShieldTrial {
 
     /// Returns the decisions about a request. The last one tells whether it passes. Returns `None` if no proxy takes it.
     pub fn decide(&self, request: &TrialRequest<'_>) -> Option<Vec<TrialDecision>> {
-        let (head, client) = (head(request)?, request.client);
+        let head = head(request)?;
+        let client = request.client;
         let asked = ConditionInput::new(&head, request.host, client);
         let input = LimitInput::new(&head, request.host, client);
         let now = u64::try_from(request.at.as_nanos()).unwrap_or(u64::MAX);
         let knows_agent = request.agent.is_some();
-        let (mut decisions, mut taken) = (Vec::new(), TakenLimits::default());
+        let mut decisions = Vec::new();
+        let mut taken = TakenLimits::default();
         let decides = |matching: ShieldMatch<'_>| match matching {
             ShieldMatch::Limit(place, limit) => {
                 if is_tested(limit, knows_agent) {

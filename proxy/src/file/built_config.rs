@@ -48,7 +48,9 @@ impl BuiltConfig {
 impl ProxySettings {
     /// Builds and checks the configuration.
     pub fn build(&self) -> Result<BuiltConfig, UserError> {
-        let (args, sections, beside) = (&self.args, &self.args.sections, &self.texts.folder);
+        let args = &self.args;
+        let sections = &self.args.sections;
+        let beside = &self.texts.folder;
         let plan = self.service_plan()?;
         let routes = self.routes(&plan)?;
         let mut jobs: BTreeMap<JobName, UpstreamTransport> =
@@ -115,7 +117,8 @@ impl ProxySettings {
     }
 
     fn clerk_config(&self, job: JobName) -> ClerkConfig {
-        let (args, sections) = (&self.args, &self.args.sections);
+        let args = &self.args;
+        let sections = &self.args.sections;
         let cache = match &sections.routes {
             None => args.cache.clone(),
             Some(_) => {
@@ -210,7 +213,8 @@ impl ProxySettings {
 
     /// Sets timeouts and limits. Those for held requests are flags, too, and override the sections.
     fn apply_limits(&self, config: &mut ProxyConfig) -> Result<(), UserError> {
-        let (args, sections) = (&self.args, &self.args.sections);
+        let args = &self.args;
+        let sections = &self.args.sections;
         config.timeouts = sections.timeouts;
         config.limits = sections.limits.unwrap_or_default();
         sections.pauses.apply(config, &self.texts.folder)?;

@@ -61,13 +61,15 @@ impl ProxyFile {
     /// Reads the file, if there is one. Flags and environment variables override it.
     pub fn read(mut args: ProxyArgs) -> Result<Self, UserError> {
         let name = args.config.clone();
-        let (mut warnings, mut is_empty) = (Vec::new(), false);
+        let mut warnings = Vec::new();
+        let mut is_empty = false;
         if let Some(path) = &name {
             let text = yaml_file::read_text(path)?;
             let read =
                 yaml_file::parse_with_warnings::<ProxyArgs>(&text, &path.display().to_string())?;
             let from_file = read.value;
-            (warnings, is_empty) = (read.warnings, read.is_empty);
+            warnings = read.warnings;
+            is_empty = read.is_empty;
             overlay!(
                 args, from_file;
                 listen, admin, job, key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,

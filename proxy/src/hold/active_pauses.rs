@@ -92,7 +92,8 @@ impl ActivePauses {
     /// Applies the flags, and ends pauses on time, for as long as the worker lives.
     pub(crate) async fn run(&self) {
         let mut flags = self.flags.borrow().clone();
-        let (mut has_news, mut is_told) = (true, true);
+        let mut has_news = true;
+        let mut is_told = true;
         loop {
             if std::mem::take(&mut is_told) {
                 let told = Arc::clone(&flags.borrow_and_update());
@@ -111,7 +112,8 @@ impl ActivePauses {
             let newest = self.flags.borrow();
             if !newest.same_channel(&flags) {
                 flags = newest.clone();
-                (has_news, is_told) = (true, true);
+                has_news = true;
+                is_told = true;
             }
         }
     }
@@ -167,7 +169,8 @@ impl ActivePauses {
         state.worker_applied();
         let lasts = state.until.saturating_duration_since(Instant::now());
         info!(pause = %pause.id, scope = %pause.order.scope, ?lasts, "Pause begins");
-        let (queues, stirred) = (Rc::clone(&self.queues), Rc::clone(&self.stirred));
+        let queues = Rc::clone(&self.queues);
+        let stirred = Rc::clone(&self.stirred);
         ActivePause {
             queue: BoundedQueue::new(queues, Some(Arc::clone(&state)), stirred),
             state,
@@ -256,8 +259,8 @@ impl ActivePause {
         };
         if self.release.replace(Some(release)) != Some(release) {
             // The standard library's hasher is the one source of randomness that needs no dependency.
-            let (waiting, seed) =
-                (self.queue.waiting.borrow().len(), RandomState::new().hash_one(now));
+            let waiting = self.queue.waiting.borrow().len();
+            let seed = RandomState::new().hash_one(now);
             debug!(pause = %self.state.id, waiting, ?over, ?turn, seed, "Pause ends");
             self.queue.waiting.borrow_mut().set_ramp(Ramp::new(
                 pauses.queues.ramp_time(now),

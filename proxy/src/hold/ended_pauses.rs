@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn the_last_end_that_concerns_a_request_is_told() {
-        let (ends, start) = (EndedPauses::default(), Instant::now());
+        let ends = EndedPauses::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(ends.last_covering(&facts("a.org")), None);
         for (host, second) in [("a.org", 1), ("b.org", 2), ("a.org", 3), ("b.org", 4)] {
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn whose_key_is_not_known_may_be_in_any_slice_but_not_at_any_host() {
-        let (ends, at) = (EndedPauses::default(), Instant::now());
+        let ends = EndedPauses::default();
+        let at = Instant::now();
         ends.note(PauseId(1), &PauseScope { slice: Some(Slice::FULL), ..of("a.org") }, at);
         assert_eq!(ends.last_covering(&facts("a.org")), None);
         assert_eq!(ends.last_covering_any_key(&facts("a.org")), Some(at));
@@ -120,7 +122,8 @@ mod tests {
 
     #[test]
     fn one_whose_scope_is_forgotten_may_have_concerned_anything() {
-        let (ends, start) = (EndedPauses::default(), Instant::now());
+        let ends = EndedPauses::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         ends.note(PauseId(0), &of("a.org"), at(0));
         for second in 1..=REMEMBERED as u64 {

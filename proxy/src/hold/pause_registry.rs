@@ -47,8 +47,8 @@ impl HoldCapacity {
 
     /// Reserves capacity for a request of this size.
     pub(crate) fn enter(&self, bytes: usize) -> Result<(), PauseRefusalReason> {
-        let (requests_max, bytes_max) =
-            (self.requests_max.load(Relaxed), self.bytes_max.load(Relaxed));
+        let requests_max = self.requests_max.load(Relaxed);
+        let bytes_max = self.bytes_max.load(Relaxed);
         if !add(&self.requests, 1, requests_max) {
             return Err(PauseRefusalReason::TooManyRequests(requests_max));
         }

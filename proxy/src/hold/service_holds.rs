@@ -80,7 +80,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_hold_ends_by_itself() {
-        let (holds, job) = (ServiceHolds::default(), "kv".parse().unwrap());
+        let holds = ServiceHolds::default();
+        let job = "kv".parse().unwrap();
         let second = Duration::from_secs(1);
         let left = |key| holds.left(&job, Some(SliceKey(key)));
         assert!(holds.set(&job, Some(SliceKey(1)), 5 * second));

@@ -189,7 +189,8 @@ impl<F> BoundedQueue<F> {
         let turn = self.waiting.borrow_mut().join(arrival, key, waits_for);
         self.shared.counters.count(CounterId::Holds);
         self.stirred.notify_one();
-        let (bytes, since) = (Cell::new(bytes), Instant::now());
+        let bytes = Cell::new(bytes);
+        let since = Instant::now();
         Ok((QueueTicket { queue: self, arrival, bytes, since, end: WaitEnd::ClientLeft }, turn))
     }
 
@@ -232,7 +233,8 @@ impl<F> QueueTicket<'_, F> {
 
 impl<F> Drop for QueueTicket<'_, F> {
     fn drop(&mut self) {
-        let (queue, bytes) = (self.queue, self.bytes.get());
+        let queue = self.queue;
+        let bytes = self.bytes.get();
         let mut waiting = queue.waiting.borrow_mut();
         waiting.leave(self.arrival);
         if waiting.is_empty() {

@@ -90,7 +90,8 @@ impl AuthService {
         within: Duration,
     ) -> (Self, mpsc::Receiver<AuthQuestion>) {
         let (ask, asked) = mpsc::channel(WAITING_MAX);
-        let (url, log_throttle) = (url.into(), Arc::default());
+        let url = url.into();
+        let log_throttle = Arc::default();
         (Self { ask, within, url, log_throttle, subject }, asked)
     }
 

@@ -35,7 +35,8 @@ pub(crate) fn check(
     head: &Parts,
     callers: &KnownCallers,
 ) -> Result<Option<Rc<Caller>>, CheckError> {
-    let (mut failed, mut keys) = (None, Vec::new());
+    let mut failed = None;
+    let mut keys = Vec::new();
     for method in auth.methods.iter().filter(|method| !is_service(method)) {
         let found = match method.from.find(head) {
             Ok(None) => continue,
@@ -97,7 +98,8 @@ pub(crate) struct Caller {
 
 impl Caller {
     fn new(method: &Arc<AuthMethod>, claims: Claims) -> Self {
-        let (method, assertion) = (Arc::clone(method), RefCell::default());
+        let method = Arc::clone(method);
+        let assertion = RefCell::default();
         Self { method, claims, assertion, cookies: Vec::new(), removed: Vec::new() }
     }
 

@@ -72,7 +72,8 @@ impl ClientInfo {
     /// Returns the client on whose behalf this one, a trusted proxy, sends a request.
     pub(crate) fn with_forwarded(&self, told: &ForwardedInfo) -> Self {
         let ForwardedInfo { hops, proto, host } = told;
-        let (mut prefix, mut x_for) = (String::new(), String::new());
+        let mut prefix = String::new();
+        let mut x_for = String::new();
         for (place, hop) in hops.iter().enumerate() {
             prefix.push_str(&node(*hop));
             if place == 0 {

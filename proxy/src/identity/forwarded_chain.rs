@@ -62,7 +62,8 @@ pub(crate) fn strip_forwarding_headers(
 /// count.
 fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, bool) {
     let believed = |name: &HeaderName| by.believes(name);
-    let (mut told, mut is_sound) = (ForwardedInfo::default(), true);
+    let mut told = ForwardedInfo::default();
+    let mut is_sound = true;
     if believed(&header::FORWARDED) {
         let lines = headers.get_all(header::FORWARDED).iter().rev();
         let elements = lines.flat_map(|line| split(line.as_bytes(), b',').into_iter().rev());
@@ -75,8 +76,10 @@ fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, b
         is_sound &= follow(entries, by, &mut told.hops);
         // The last element in use belongs to the client, unless it was invalid.
         if is_sound {
-            let (said_proto, said_host) = (pair(client, "proto"), pair(client, "host"));
-            (told.proto, told.host) = (said_proto.and_then(proto), said_host.and_then(host));
+            let said_proto = pair(client, "proto");
+            let said_host = pair(client, "host");
+            told.proto = said_proto.and_then(proto);
+            told.host = said_host.and_then(host);
             is_sound = said_proto.is_some() == told.proto.is_some()
                 && said_host.is_some() == told.host.is_some();
         }

@@ -46,7 +46,8 @@ impl LimitTables {
     /// does not wait for a slot.
     pub(crate) async fn borrow_slot(
         &self,
-        (id, client): (u64, SharedClient),
+        id: u64,
+        client: SharedClient,
         is_dry_run: bool,
         peers: &LimitPeers,
     ) -> bool {
@@ -95,7 +96,7 @@ impl LimitTables {
     /// Notes the slots that this proxy has of a client, as the owner says.
     pub(crate) fn note_slots(&self, asked: SlotsAsked, lent: u32) {
         let SlotsAsked { id, client, question } = asked;
-        let told = self.slots.note(id, client, (question, lent), self.now());
+        let told = self.slots.note(id, client, question, lent, self.now());
         if let Some(peers) = self.peers() {
             self.tell_owner(id, told, peers);
         }

@@ -217,7 +217,7 @@ impl LimitTables {
         };
         let now = self.nanos(Instant::now());
         match answer {
-            Some(answer) => self.loans.answer(limit, id, (question, answer), now),
+            Some(answer) => self.loans.answer(limit, id, question, answer, now),
             None => self.loans.take_share(limit, id, peers.count(), now),
         }
     }
@@ -273,7 +273,7 @@ impl LimitTables {
             }
             Wanted::Slot { most, is_dry_run } => {
                 let client = SharedClient { digest: *client, most: *most, proxies: peers.count() };
-                Borrowed::Slot(self.borrow_slot((*id, client), *is_dry_run, peers).await)
+                Borrowed::Slot(self.borrow_slot(*id, client, *is_dry_run, peers).await)
             }
         }
     }

@@ -82,7 +82,8 @@ impl TaskQueue {
 
     /// Lets a request go to the task in any case. The flag is true if it would have had to wait.
     pub(crate) fn enter_dry(self: &Arc<Self>, fixed: Option<u32>) -> (TaskTurn, bool) {
-        let (mut turns, now) = (lock(&self.turns), self.start.elapsed());
+        let mut turns = lock(&self.turns);
+        let now = self.start.elapsed();
         turns.set_fixed(fixed);
         let number = turns.begin(now);
         let has_to_wait = number.is_none();

@@ -289,7 +289,9 @@ fn is_end(error: &io::Error) -> bool {
 
 /// Reads one message, and the file descriptor that comes with it.
 fn record(stream: &UnixStream) -> io::Result<([u8; RECORD_BYTES], Option<OwnedFd>)> {
-    let (mut record, mut read, mut descriptor) = ([0; RECORD_BYTES], 0, None);
+    let mut record = [0; RECORD_BYTES];
+    let mut read = 0;
+    let mut descriptor = None;
     while read < RECORD_BYTES {
         let mut space =
             [const { std::mem::MaybeUninit::uninit() }; rustix::cmsg_space!(ScmRights(1))];

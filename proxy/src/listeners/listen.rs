@@ -120,7 +120,8 @@ pub(crate) async fn run(
             debug!(%error, "Client disconnected before it was served");
             return;
         }
-        let (entrance, stop) = (Arc::clone(entrance), stop.clone());
+        let entrance = Arc::clone(entrance);
+        let stop = stop.clone();
         let address = peer.map(|peer| peer.ip());
         drop(connections.spawn_local(connection(open, socket, address, entrance, stop)));
     };
@@ -280,7 +281,8 @@ mod tests {
         let entrance = Arc::new(Entrance::new(address.into(), None));
         let doors =
             sockets.map(|socket| (Arc::clone(&entrance), ClientListener::new(socket).unwrap()));
-        let (mut turn, mut came) = (0, Vec::new());
+        let mut turn = 0;
+        let mut came = Vec::new();
         for _ in clients.iter().flatten() {
             let (place, accepted) = accept(&doors, turn).await;
             accepted.unwrap();

@@ -150,7 +150,8 @@ struct SortedSockets {
 impl SortedSockets {
     fn of(config: &ProxyConfig, given: Vec<TcpListener>) -> Result<Self, SocketsError> {
         let mut requests: Vec<Vec<Socket>> = config.listeners.iter().map(|_| Vec::new()).collect();
-        let (mut admin, mut others) = (None, Vec::new());
+        let mut admin = None;
+        let mut others = Vec::new();
         for socket in given.into_iter().map(Socket::from) {
             let address = socket.local_addr().map_err(SocketsError::NoListener)?;
             let listens = config.listeners.iter().position(|l| is_at(&l.address, &address));

@@ -194,7 +194,8 @@ impl Cache {
     pub(crate) fn mark_asked(&mut self, key: &[u8], now: Instant) {
         self.stats.questions += 1;
         if let Some(question) = self.questions.get_mut(key) {
-            (question.is_outdated, question.asked) = (false, Some(now));
+            question.is_outdated = false;
+            question.asked = Some(now);
         }
     }
 
@@ -210,7 +211,8 @@ impl Cache {
         let question = self.questions.get_mut(key);
         let is_outdated = question.as_ref().is_some_and(|one| one.is_outdated);
         if let Some(question) = question.filter(|one| is_outdated && one.rounds < ROUNDS_MAX) {
-            (question.is_outdated, question.asked) = (false, Some(now));
+            question.is_outdated = false;
+            question.asked = Some(now);
             question.rounds += 1;
             self.stats.questions += 1;
             return false;
@@ -275,7 +277,8 @@ impl Cache {
     }
 
     fn insert(&mut self, key: &[u8], answer: Translation, since: Instant) {
-        let (key, number): (Arc<[u8]>, u64) = (key.into(), self.next);
+        let key: Arc<[u8]> = key.into();
+        let number: u64 = self.next;
         self.next += 1;
         self.bytes += size(&key, &answer);
         let entry = CachedAnswer { answer, since, number };
@@ -331,7 +334,8 @@ mod tests {
 
     #[test]
     fn a_key_that_fails_is_left_alone_for_a_while_or_until_it_changes() {
-        let (mut cache, now) = (Cache::new(LookupLimits::default()), Instant::now());
+        let mut cache = Cache::new(LookupLimits::default());
+        let now = Instant::now();
         let fails = |cache: &mut Cache, key: &[u8], at| match cache.get(key, at, None) {
             CacheResult::Miss(_) => {
                 cache.mark_asked(key, at);
@@ -360,7 +364,8 @@ mod tests {
 
     #[test]
     fn what_changes_while_it_is_asked_for_is_asked_for_again() {
-        let (mut cache, now) = (Cache::new(LookupLimits::default()), Instant::now());
+        let mut cache = Cache::new(LookupLimits::default());
+        let now = Instant::now();
         let CacheResult::Miss(mut hears) = cache.get(b"a", now, None) else {
             panic!("nothing is known")
         };
@@ -392,7 +397,8 @@ mod tests {
 
     #[test]
     fn what_was_asked_for_before_something_happened_is_asked_for_again() {
-        let (mut cache, now) = (Cache::new(LookupLimits::default()), Instant::now());
+        let mut cache = Cache::new(LookupLimits::default());
+        let now = Instant::now();
         let after = now + Duration::from_millis(1);
         let CacheResult::Miss(mut early) = cache.get(b"a", now, None) else {
             panic!("nothing is known")

@@ -277,7 +277,8 @@ impl ClientInput {
     }
 
     fn poll_read(&self, context: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
-        let (mut stream, mut received) = (self.stream.borrow_mut(), self.received.borrow_mut());
+        let mut stream = self.stream.borrow_mut();
+        let mut received = self.received.borrow_mut();
         self.buffers.poll_read(context, &mut *stream, &mut received, bytes)
     }
 

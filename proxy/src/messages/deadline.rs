@@ -109,7 +109,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_deadline_from_the_pool_knows_nothing_of_the_last_request() {
-        let (pool, second) = (DeadlinePool::default(), Duration::from_secs(1));
+        let pool = DeadlinePool::default();
+        let second = Duration::from_secs(1);
         for length in [5, 9, 2, 7] {
             let began = Instant::now();
             let mut deadline = pool.take(began + length * second);

@@ -206,7 +206,8 @@ mod tests {
             taken.set(taken.get() + 1);
             Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[b'x'; 30_000])))
         }));
-        let (mut body, stream) = (OutgoingBody::new(StreamBody::new(pieces)), stream());
+        let mut body = OutgoingBody::new(StreamBody::new(pieces));
+        let stream = stream();
         let mut context = Context::from_waker(Waker::noop());
         for _ in 0..10 {
             assert!(body.poll(&mut context, &stream).is_pending());

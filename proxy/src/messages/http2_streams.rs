@@ -202,7 +202,8 @@ impl Inbox {
     fn fail(&mut self, failure: StreamFailure) {
         self.is_refused = true;
         if !self.is_over {
-            (self.is_over, self.error) = (true, Some(failure));
+            self.is_over = true;
+            self.error = Some(failure);
         }
         [self.reader.take(), self.owner.take()].into_iter().flatten().for_each(Waker::wake);
     }

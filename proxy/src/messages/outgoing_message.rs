@@ -201,7 +201,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
             let frame = match ready!(Pin::new(&mut *body).poll_frame(context)).transpose() {
                 Ok(frame) => frame,
                 Err(failure) => {
-                    (self.body, self.failure) = (None, Some(failure));
+                    self.body = None;
+                    self.failure = Some(failure);
                     break;
                 }
             };
@@ -235,7 +236,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
             self.lines.extend_from_slice(&data);
             self.lines.extend_from_slice(tail);
         } else {
-            (self.piece, self.tail) = (data, tail);
+            self.piece = data;
+            self.tail = tail;
         }
     }
 
@@ -255,7 +257,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
     }
 
     fn advance(&mut self, mut written: usize) {
-        (self.has_written, self.needs_flush) = (true, true);
+        self.has_written = true;
+        self.needs_flush = true;
         if written >= self.lines.len() {
             // `clear` keeps the whole capacity for the next message. `Buf::advance` does not.
             written -= self.lines.len();

@@ -190,7 +190,8 @@ mod tests {
     #[test]
     fn the_batch_writes_short_messages_and_wakes_nobody() {
         let batch = batch();
-        let (mut run, batch_wakes) = (pin!(Rc::clone(&batch).run()), Arc::<Wakes>::default());
+        let mut run = pin!(Rc::clone(&batch).run());
+        let batch_wakes = Arc::<Wakes>::default();
         let waker = Waker::from(Arc::clone(&batch_wakes));
         assert!(run.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         let mut connections = [(); 3].map(|()| Connection::answer(&batch, 100, "ok"));

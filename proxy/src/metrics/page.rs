@@ -50,7 +50,8 @@ impl CounterTotals {
         let mut ended = Vec::new();
         for (route, stats) in &stats.routes {
             for ((outcome, class), count) in &stats.ended {
-                let (outcome, status) = (outcome.as_str(), CLASSES[usize::from(*class)]);
+                let outcome = outcome.as_str();
+                let status = CLASSES[usize::from(*class)];
                 let route = Arc::clone(route);
                 let labels = labels!("route" => route, "outcome" => outcome, "status" => status);
                 ended.push((labels, count));
@@ -96,7 +97,8 @@ fn record_tasks_and_gateways(recorder: &OpenMetricsRecorder, stats: &ProxyStats)
     record(recorder, tables::TASKS, &tasks.collect::<Vec<_>>());
     record(recorder, tables::REGIONS, &one(&stats.gateways));
     let gateways = stats.gateways.gateways.iter().map(|(gateway, link)| {
-        let (region, address) = (gateway.region.to_string(), gateway.address.to_string());
+        let region = gateway.region.to_string();
+        let address = gateway.address.to_string();
         (labels!("region" => region, "address" => address), link)
     });
     record(recorder, tables::GATEWAYS, &gateways.collect::<Vec<_>>());

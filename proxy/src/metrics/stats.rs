@@ -310,7 +310,8 @@ impl CounterTotals {
     fn routes(&self) -> BTreeMap<Arc<str>, RouteStats> {
         let sum = |workers: Vec<Arc<RouteCounters>>| {
             let mut stats = RouteStats::default();
-            let (mut begun, mut ended) = (0, 0);
+            let mut begun = 0;
+            let mut ended = 0;
             for counters in workers {
                 // Read the ends before the beginnings, so the difference is never negative.
                 for outcome in RequestOutcome::ALL {

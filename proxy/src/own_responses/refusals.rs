@@ -163,7 +163,8 @@ impl PauseRefusal {
 /// People on call read this text at night, so it names the pause, the cause and the next step.
 impl fmt::Display for PauseRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (pause, seconds) = (self.pause, self.retry_after());
+        let pause = self.pause;
+        let seconds = self.retry_after();
         let what = match self.why {
             PauseRefusalReason::FailsAtEnd => {
                 return write!(

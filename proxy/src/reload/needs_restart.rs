@@ -8,10 +8,13 @@ use crate::file::settings::ProxySettings;
 
 /// Fails if a new configuration changes a setting that needs a restart, and names the setting.
 pub(crate) fn check_reload(
-    (old_settings, old_config): (&ProxySettings, &ProxyConfig),
-    (new_settings, new_config): (&ProxySettings, &ProxyConfig),
+    old_settings: &ProxySettings,
+    old_config: &ProxyConfig,
+    new_settings: &ProxySettings,
+    new_config: &ProxyConfig,
 ) -> Result<(), UserError> {
-    let (old, new) = (&old_settings.args, &new_settings.args);
+    let old = &old_settings.args;
+    let new = &new_settings.args;
     let changes = [
         ("listen", old_config.listeners != new_config.listeners),
         ("admin", old_config.admin != new_config.admin),
@@ -61,7 +64,7 @@ mod tests {
             ("{id: a, workers: 1, handover: elsewhere}", Some("handover")),
         ] {
             let new = read(text);
-            let refused = check_reload((&old.0, &old.1), (&new.0, &new.1)).err();
+            let refused = check_reload(&old.0, &old.1, &new.0, &new.1).err();
             let refused = refused.map(|error| error.line());
             let named = refused.as_ref().and_then(|error| error.split_once(" cannot change"));
             assert_eq!(named.map(|(name, _)| name), setting, "{text}");

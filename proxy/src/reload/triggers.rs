@@ -108,7 +108,7 @@ impl ConfigReload {
         }
         let NextConfig { settings, built, documents } =
             self.documents.build(&file, TEXTS_WITHIN, &mut self.watched).await?;
-        check_reload((&self.started, &self.reloader.in_force()), (&settings, &built.config))?;
+        check_reload(&self.started, &self.reloader.in_force(), &settings, &built.config)?;
         settings.warnings().iter().for_each(log_warning);
         let (started, services) = self.services.start(&built.plan)?;
         // Jobs with an assignment must not lose it through a reload.

@@ -39,7 +39,9 @@ impl ResponseCache {
         }
         let (sender, has_ended) = watch::channel(false);
         fetches.insert(key.into(), FetchUnderWay { has_ended, began: Instant::now() });
-        let (cache, key, purges) = (self.clone(), key.into(), purges.number());
+        let cache = self.clone();
+        let key = key.into();
+        let purges = purges.number();
         Ok(FetchLead { cache, key, has_ended: sender, purges })
     }
 }
@@ -52,7 +54,8 @@ impl FetchLead {
         let is_current = self.is_under_way(&changes)
             && !changes.purges.has_purged_since(self.purges, &self.key, &response.head);
         if is_current {
-            let (source, newest) = (response.source(), Some(Arc::clone(response)));
+            let source = response.source();
+            let newest = Some(Arc::clone(response));
             self.cache.replace(&changes, &self.key, source, request, newest);
         }
         is_current
@@ -118,7 +121,8 @@ impl Recording {
     /// Adds a piece of the body. Returns false if the response cannot be stored.
     pub(crate) fn add(&mut self, piece: &[u8]) -> bool {
         let Self { lead, request, response, body, recorded } = self;
-        let (cache, bytes) = (&lead.cache, piece.len() as u64);
+        let cache = &lead.cache;
+        let bytes = piece.len() as u64;
         if body.len() + piece.len() > cache.0.limits.response_bytes {
             cache.pass(&lead.key, response.source(), request);
             lead.end();

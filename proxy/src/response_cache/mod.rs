@@ -117,7 +117,8 @@ impl ResponseCache {
             .shards(usize::try_from(shards).unwrap_or(1))
             .build()
             .expect("the number of entries and the memory are set");
-        let (hasher, lifecycle) = (RandomState::new(), DefaultLifecycle::default());
+        let hasher = RandomState::new();
+        let lifecycle = DefaultLifecycle::default();
         Self(Arc::new(CacheState {
             limits,
             responses: Cache::with_options(options, EntryWeight, hasher, lifecycle),
@@ -246,7 +247,8 @@ impl StoredResponse {
 
     /// Returns the response after the task has confirmed it.
     pub(crate) fn confirmed(&self, head: StoredHead) -> Self {
-        let (source, body) = (self.source.clone(), self.body.clone());
+        let source = self.source.clone();
+        let body = self.body.clone();
         let mut encoded = self.encoded().clone();
         encoded.retain(|(_, body)| body.is_some());
         Self { head, source, body, encoded: Mutex::new(encoded) }

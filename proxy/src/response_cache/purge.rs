@@ -157,7 +157,8 @@ fn is_purged<'a>(
 ) -> bool {
     let mut parts = key[1..].splitn(3, |byte| *byte == b' ');
     let mut part = || parts.next().unwrap_or_default();
-    let (hosts, target) = ([part(), part()], part());
+    let hosts = [part(), part()];
+    let target = part();
     let groups = head.groups();
     purges.into_iter().any(|purge| match &purge.what {
         PurgedResponses::Group(group) => {

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_number_lasts_from_its_first_count() {
-        let (counts, start) = (SharedCounts::default(), Instant::now());
+        let counts = SharedCounts::default();
+        let start = Instant::now();
         let add = |name: &str, by, after| {
             counts.add(name.as_bytes(), by, MINUTE, start + Duration::from_secs(after))
         };
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_names_neither_takes_memory_nor_resets_others() {
-        let (counts, start) = (SharedCounts::default(), Instant::now());
+        let counts = SharedCounts::default();
+        let start = Instant::now();
         counts.add(b"known", 7, MINUTE, start);
         for n in 0..NAMES_MAX * 2 {
             counts.add(&n.to_le_bytes(), 1, MINUTE, start);

@@ -73,7 +73,8 @@ impl RouteScript {
             functions: ScriptStage::ALL.map(|stage| sandbox.function(stage.as_str())),
             sandbox: Rc::new(sandbox),
         });
-        let (idle, log_throttle) = (RefCell::default(), LogThrottle::default());
+        let idle = RefCell::default();
+        let log_throttle = LogThrottle::default();
         Self { config: config.clone(), loaded, idle, log_throttle }
     }
 

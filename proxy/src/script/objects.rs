@@ -124,8 +124,9 @@ fn request_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result<
             request.chosen.as_deref().or(job).map(|job| text(lua, job)).transpose()
         }),
     ];
-    let (getters, setters, methods) =
-        (lua.create_table()?, lua.create_table()?, lua.create_table()?);
+    let getters = lua.create_table()?;
+    let setters = lua.create_table()?;
+    let methods = lua.create_table()?;
     for (name, read) in fields {
         let lent = Rc::clone(lent);
         let get = move |lua: &Lua, ()| lent.request(|request| read(lua, request));
@@ -161,7 +162,8 @@ fn request_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result<
 }
 
 fn response_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result<Fields> {
-    let (getters, setters) = (lua.create_table()?, lua.create_table()?);
+    let getters = lua.create_table()?;
+    let setters = lua.create_table()?;
     let headers = headers(lua, lent, Side::Response, map)?;
     getters.set("headers", lua.create_function(move |_, ()| Ok(headers.clone()))?)?;
     let own = Rc::clone(lent);

@@ -256,7 +256,8 @@ impl PlainClient {
                 Err(AuthServiceError::Unavailable(format!("its answer cannot be read: {error}")))
             }
             (status, Ok(body)) => {
-                let (headers, body) = (head.headers, body.to_bytes());
+                let headers = head.headers;
+                let body = body.to_bytes();
                 Ok(AuthVerdict::Denied(Box::new(ReadyAnswer { status, headers, body })))
             }
         }

@@ -150,9 +150,11 @@ async fn serving(
 ) -> Result<(), String> {
     let broke = |error: tonic::transport::Error| format!("{address}: {}", chain(&error));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(broke)?;
-    let (server, tls) = (address.clone(), tls.cloned());
+    let server = address.clone();
+    let tls = tls.cloned();
     let connector = service_fn(move |_: http::Uri| {
-        let (server, tls) = (server.clone(), tls.clone());
+        let server = server.clone();
+        let tls = tls.clone();
         async move { open(&server, tls.as_ref(), HttpVersion::Http2).await.map(TokioIo::new) }
     });
     let channel = endpoint.connect_with_connector(connector).await.map_err(broke)?;

@@ -143,7 +143,8 @@ const OWNERS_PAUSE: Duration = Duration::from_millis(50);
 
 /// Tells the owners of clients which slots are in use.
 async fn renew_slots(tables: Weak<LimitTables>) {
-    let (mut known, mut next) = (None, Instant::now());
+    let mut known = None;
+    let mut next = Instant::now();
     loop {
         sleep(OWNERS_PAUSE).await;
         let Some(tables) = tables.upgrade() else { return };
@@ -195,7 +196,8 @@ async fn ask(
     connector: Connector,
     tables: Weak<LimitTables>,
 ) {
-    let (mut batch, mut client) = (Vec::new(), None);
+    let mut batch = Vec::new();
+    let mut client = None;
     let mut down_until = None;
     let mut backoff = BACKOFF;
     while let Ok(1..) = timeout(IDLE, questions.recv_many(&mut batch, BATCH_MAX)).await {
@@ -224,14 +226,16 @@ async fn ask(
         match timeout(CALL_WITHIN, call).await.ok().flatten() {
             Some(reply) => {
                 backoff.reset();
-                let (mut answers, mut slots) = (reply.answers.iter(), reply.slots.iter());
+                let mut answers = reply.answers.iter();
+                let mut slots = reply.slots.iter();
                 for question in batch.drain(..) {
                     // If an answer comes late, the request has gone on without it.
                     match question.asked {
                         Asked::Requests(_, reply) => {
                             answers.next().map(|answer| {
                                 let pb::LimitAnswer { lent, retry_in_ns, full_in_ns } = *answer;
-                                let (retry_in, full_in) = (retry_in_ns, full_in_ns);
+                                let retry_in = retry_in_ns;
+                                let full_in = full_in_ns;
                                 reply.send(LoanAnswer { lent, retry_in, full_in })
                             });
                         }

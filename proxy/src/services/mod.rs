@@ -141,20 +141,19 @@ fn only<C, S: Clone>(started: &Started<(), C, S>) -> Option<S> {
 impl ProxyServices {
     /// Starts with nothing running. Peers that watch through this proxy are served from `hub`.
     pub fn new(access: AccessConfig, hub: Option<Hub>, id: ProxyId) -> Self {
-        let (started, documents, limits, llm, stop) = Default::default();
         Self {
             connector: connector(&access),
             hub,
             id,
             pauses: None,
-            started,
-            documents,
+            started: Default::default(),
+            documents: Default::default(),
             purged: None,
-            limits,
-            llm,
+            limits: Default::default(),
+            llm: Default::default(),
             peers_at: None,
             sharing: None,
-            stop,
+            stop: Default::default(),
         }
     }
 
@@ -257,7 +256,8 @@ impl ProxyServices {
         if let (Some(listen), Some(sharing), None) =
             (self.peers_at, &self.started.sharing, &self.sharing)
         {
-            let (connector, limits) = (self.connector.clone(), Arc::clone(&self.limits));
+            let connector = self.connector.clone();
+            let limits = Arc::clone(&self.limits);
             let run = sharing.clone().run(listen, connector, limits, self.stop.clone());
             self.sharing = Some(tokio::spawn(run));
         }
@@ -307,8 +307,10 @@ impl ProxyServices {
         if self.purged.as_ref().is_some_and(is_followed) {
             return;
         }
-        let (followed, mut newest) = (cache.clone(), documents.clone());
-        let (assigners, connector) = (config.assigners.clone(), self.connector.clone());
+        let followed = cache.clone();
+        let mut newest = documents.clone();
+        let assigners = config.assigners.clone();
+        let connector = self.connector.clone();
         let reports = tokio::spawn(purge_client::run(cache.own_purges(), assigners, connector));
         let mut following = JoinSet::new();
         following.spawn(async move {

@@ -130,7 +130,9 @@ async fn watch_health(
     let (tell, mut told) = mpsc::channel(desk.servers.servers.len());
     let mut checks = JoinSet::new();
     for (place, server) in servers.enumerate() {
-        let (rounds, tls, tell) = (rounds.clone(), tls.clone(), tell.clone());
+        let rounds = rounds.clone();
+        let tls = tls.clone();
+        let tell = tell.clone();
         checks.spawn(async move {
             let mut tick = interval(rounds.every);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -165,7 +167,8 @@ impl PoolHealth {
         if server.fault.is_none() == fault.is_none() {
             return;
         }
-        let (pool, address) = (&self.pool, &server.address);
+        let pool = &self.pool;
+        let address = &server.address;
         match &fault {
             Some(why) => warn!(%pool, server = %address, why, "A server of a pool is not healthy"),
             None => info!(%pool, server = %address, "A server of a pool is healthy again"),

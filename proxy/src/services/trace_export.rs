@@ -216,7 +216,8 @@ mod tests {
         let mut services = RunningServices::new([clerk]);
         services.traces = Some(TraceConfig { share: Ratio::percent(0), sink: sink.clone() });
         let proxy = Proxy::start(config, services, &CancellationToken::new()).unwrap();
-        let (trace, parent) = ("4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7");
+        let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+        let parent = "00f067aa0ba902b7";
         let stream = tokio::net::TcpStream::connect(proxy.local_addr()).await.unwrap();
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream))

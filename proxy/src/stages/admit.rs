@@ -33,7 +33,7 @@ pub(crate) fn admit<E: Effects>(
     let found = request.setup.route(&request.head, host.as_str());
     request.exchange.explain(|draft| {
         draft.enters("admit");
-        draft.route(&request.setup, (&request.head, &host), found.as_ref().ok().copied());
+        draft.route(&request.setup, &request.head, &host, found.as_ref().ok().copied());
     });
     let route = Rc::clone(found.map_err(refusal)?);
     let request_id = enter_route(request, &route, &host);

@@ -160,8 +160,10 @@ async fn look(
     mut lead: Option<FetchLead>,
     has_credentials: bool,
 ) -> Result<(Arc<StoredResponse>, Option<FetchLead>), Miss> {
-    let (is_refresh, began) = (lead.is_some(), Instant::now());
-    let (is_whole, source) = (is_whole(&request.head), source(&request.head.uri, admitted));
+    let is_refresh = lead.is_some();
+    let began = Instant::now();
+    let is_whole = is_whole(&request.head);
+    let source = source(&request.head.uri, admitted);
     // The response to another client is hardly for one with credentials.
     let mut may_wait = !has_credentials;
     let (stale, is_passed) = loop {
@@ -388,7 +390,8 @@ impl Fetch {
         answer: Answer,
         cookies: Option<&CookieNames>,
     ) -> Fetched {
-        let (status, headers) = (answer.0.status(), answer.0.headers());
+        let status = answer.0.status();
+        let headers = answer.0.headers();
         let arrival = self.cache.arrival(self.sent);
         let head =
             StoredHead::new(&self.request, self.has_credentials, cookies, status, headers, arrival);

@@ -126,10 +126,12 @@ impl ExplanationDraft {
     pub(crate) fn route(
         &self,
         setup: &WorkerSetup,
-        (head, host): (&Parts, &Host),
+        head: &Parts,
+        host: &Host,
         found: Option<&Rc<RouteSetup>>,
     ) {
-        let (routes, table) = (&setup.config.routes, setup.config.table());
+        let routes = &setup.config.routes;
+        let table = setup.config.table();
         if let Some(route) = found.map(|route| route.config()) {
             self.outcome.borrow_mut().route = Some(route.name.clone());
             self.fact("route", &*route.name);
@@ -310,8 +312,10 @@ impl ExplanationDraft {
         self.fact("pauses", json!([]));
         while let Some(pause) = pauses.find_holding(facts, &waited_at) {
             let state = &pause.state;
-            let (scope, left) = (state.order.scope.to_string(), state.time_left());
-            let (id, waiting) = (state.id.to_string(), pause.queue.waiting.borrow().len());
+            let scope = state.order.scope.to_string();
+            let left = state.time_left();
+            let id = state.id.to_string();
+            let waiting = pause.queue.waiting.borrow().len();
             waited_at.push(state.id);
             self.says(format!(
                 "the pause {id} ({scope}) holds it behind {waiting} other requests of this worker, for at most {}",

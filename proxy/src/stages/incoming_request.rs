@@ -204,7 +204,8 @@ impl<E: Effects> IncomingRequest<E> {
     ) -> Box<Self> {
         let setup = worker.setup();
         let (mut head, body) = request.into_parts();
-        let (forwarded, connected) = (&setup.config.forwarded, client.address());
+        let forwarded = &setup.config.forwarded;
+        let connected = client.address();
         let (client, is_sound) = resolve_client(client, &head.headers, forwarded);
         let exchange = Box::new(begin(&worker, &setup, &client, &mut head));
         strip_forwarding_headers(&mut head.headers, connected, forwarded);

@@ -142,7 +142,8 @@ async fn translate<E: Effects>(
         draft.fact("lookup", lookup.name());
         draft.says(format!("the lookup {:?} translates it", lookup.name()));
     });
-    let (mut found, mut since) = (request.look_up(lookup, &looked_up, None).await, None);
+    let mut found = request.look_up(lookup, &looked_up, None).await;
+    let mut since = None;
     if matches!(
         found,
         Err(LookupError::NotFound | LookupError::TwoAnswers | LookupError::BadLength(_))

@@ -50,7 +50,9 @@ impl KeyBody {
             return find(key, &KeyInput { body: Some(&content), ..asked });
         }
         let KeyInput { head, host, client, .. } = asked;
-        let (key, head, host) = (key.clone(), head.clone(), host.map(str::to_owned));
+        let key = key.clone();
+        let head = head.clone();
+        let host = host.map(str::to_owned);
         let found = off_worker(&self.turn, move || {
             find(
                 &key,
@@ -97,10 +99,12 @@ pub(crate) async fn read_body<E: Effects>(
         })?,
     };
     let worker = &request.worker;
-    let (budget, turn) = (Rc::clone(&worker.key_body_budget), Arc::clone(&worker.long_body_turn));
+    let budget = Rc::clone(&worker.key_body_budget);
+    let turn = Arc::clone(&worker.long_body_turn);
     let is_long = most > DECODE_INLINE_BYTES && request.exchange.explanation().is_none();
     let decoded = if headers.contains_key(CONTENT_ENCODING) && is_long {
-        let (headers, body) = (headers.clone(), body.clone());
+        let headers = headers.clone();
+        let body = body.clone();
         let decoded = off_worker(&turn, move || decode(&headers, &body, most)).await;
         decoded.unwrap_or(Err(DecodeError::Damaged))
     } else {

@@ -108,7 +108,8 @@ fn flows(request: &IncomingRequest, admitted: &Admitted, keyed: &Keyed) -> (Flow
     let has_cookie = headers.contains_key(header::COOKIE) && admitted.session.is_none();
     let has_session = has_cookie || headers.contains_key(header::AUTHORIZATION);
     let hash = ClientHash::new(request.worker.limits.secret);
-    let (mut client, mut key) = (hash, hash);
+    let mut client = hash;
+    let mut key = hash;
     // Some auth services do not say who it is.
     match admitted.caller.as_ref().filter(|caller| !caller.subject().is_empty()) {
         Some(caller) => {

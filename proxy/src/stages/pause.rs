@@ -91,7 +91,8 @@ async fn retranslate<E: Effects>(
     translated.answer = answer.map_err(ProxyError::Lookup)?;
     translated.since = translated.since.max(Some(since));
     let key = translated.key();
-    (keyed.key, facts.key) = (Some(key), Some(key));
+    keyed.key = Some(key);
+    facts.key = Some(key);
     if let Some(request) = E::real(request) {
         request.exchange.record.key = Some(key);
     }
@@ -134,7 +135,8 @@ async fn wait_for_pauses(
 }
 
 fn refusal(gate: &ActivePause, why: PauseRefusalReason) -> ProxyError {
-    let (pause, lasts_yet) = (gate.state.id, gate.state.time_left());
+    let pause = gate.state.id;
+    let lasts_yet = gate.state.time_left();
     ProxyError::Paused(PauseRefusal { pause, why, lasts_yet })
 }
 

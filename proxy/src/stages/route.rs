@@ -56,7 +56,8 @@ fn model_server(
     key: SliceKey,
 ) -> Option<RequestTarget> {
     let IncomingRequest { worker, setup, exchange, .. } = request;
-    let (owners, llm) = (&job.owners, exchange.llm.as_ref()?);
+    let owners = &job.owners;
+    let llm = exchange.llm.as_ref()?;
     if setup.config.max_staleness.is_some_and(|most| owners.clerk.check_age(most).is_err()) {
         return None;
     }
@@ -77,7 +78,8 @@ async fn wait_for_owner(
     job: &WorkerJob,
     key: SliceKey,
 ) -> Result<RequestTarget, ProxyError> {
-    let (worker, setup) = (Rc::clone(&request.worker), Rc::clone(&request.setup));
+    let worker = Rc::clone(&request.worker);
+    let setup = Rc::clone(&request.setup);
     debug!(job = %job.name, %key, "Request waits until a task serves its key");
     let (waiter, exchange) = request.held();
     let mut held = OwnerWait::new(&job.owner_queue, key, waiter);

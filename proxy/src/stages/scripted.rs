@@ -106,7 +106,8 @@ fn parse_key(returned: &MultiValue) -> Result<Option<ScriptKey>, String> {
             other.type_name()
         )),
     };
-    let (first, second) = (bytes(returned.front())?, bytes(returned.get(1))?);
+    let first = bytes(returned.front())?;
+    let second = bytes(returned.get(1))?;
     Ok(first.map(|first| match second {
         None => ScriptKey::Whole(first),
         Some(member) => ScriptKey::Grouped(SliceKey::grouped(&first, &member)),
@@ -125,12 +126,14 @@ pub(crate) async fn respond<E: Effects, B>(
         return Ok(());
     }
     let mut call = Call::begin(request, admitted, &script, stage)?;
-    let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
+    let status = response.status();
+    let headers = std::mem::take(response.headers_mut());
     call.run.lent().response.replace(Some(ScriptResponse { status, headers }));
     call.run().await?;
     let lent = call.run.lent().response.take();
     let ScriptResponse { status, headers } = lent.expect("only this function takes it back");
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     Ok(())
 }
 
@@ -194,7 +197,8 @@ impl<'a, E: Effects> Call<'a, E> {
     /// Returns a part of the body. The body stays out of the script's memory, so it may be long.
     async fn find_in_body(&self, part: &KeyFrom) -> Result<ActionResult, ProxyError> {
         let lent = take_request(&self.run);
-        let (host, client) = (lent.host.as_str(), Some(lent.client));
+        let host = lent.host.as_str();
+        let client = Some(lent.client);
         let asked = KeyInput { head: &lent.head, host, client, body: None };
         let found = match read_body(self.request, &lent.head.headers, self.is_llm).await {
             Ok(body) => Ok(body.search(part, asked, KeyFrom::bytes_in).await),
@@ -230,7 +234,8 @@ impl<'a, E: Effects> Call<'a, E> {
             }
             Action::Count { name, by, window } => {
                 // The numbers of a running proxy are not those of a test.
-                let (counts, now) = (&worker.counts, Instant::now());
+                let counts = &worker.counts;
+                let now = Instant::now();
                 ActionResult::Number(match draft.is_some_and(|draft| draft.is_running) {
                     true => counts.peek(&name, now).saturating_add(by),
                     false => counts.add(&name, by, window, now),

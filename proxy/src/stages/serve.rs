@@ -61,11 +61,13 @@ pub(crate) fn serve(
     request: Request<RequestBody>,
     link: ClientLink,
 ) -> impl Future<Output = Response<Download>> {
-    let (ambiguity, may_be_reset) = (link.ambiguity, link.may_be_reset);
-    let (is_http2, is_head) =
-        (request.version() == Version::HTTP_2, request.method() == Method::HEAD);
+    let ambiguity = link.ambiguity;
+    let may_be_reset = link.may_be_reset;
+    let is_http2 = request.version() == Version::HTTP_2;
+    let is_head = request.method() == Method::HEAD;
     let mut request = IncomingRequest::begin(worker, client, request, link, Exchange::begin);
-    let (headers, most) = (&request.head.headers, request.setup.config.limits.headers);
+    let headers = &request.head.headers;
+    let most = request.setup.config.limits.headers;
     // For HTTP/1.1, the parser checks this.
     let is_too_long = is_http2 && headers.len() >= most && fields(headers) > most;
     async move {
@@ -137,7 +139,8 @@ pub(crate) async fn enter<E: Effects>(
             admitted.caller = Box::pin(authenticate(request, &admitted, auth)).await?;
         }
         strip_forged_headers(request);
-        let (route, caller) = (&admitted.route, admitted.caller.as_deref());
+        let route = &admitted.route;
+        let caller = admitted.caller.as_deref();
         request.exchange.explain(|draft| draft.caller(route, caller));
         if let Some(caller) = &admitted.caller {
             caller.set_headers(&request.setup.config.verified, &mut request.head.headers)?;
@@ -233,7 +236,8 @@ async fn by_cache(
     }
     let status = stored.head.status;
     let mut response = Response::new(stored);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     by_script(request, &admitted, ScriptStage::Respond, &mut response).await?;
     Ok((admitted, Passed::Stored(response)))
 }
@@ -258,10 +262,13 @@ fn refresh(request: &IncomingRequest, admitted: &Admitted, lead: FetchLead) {
     *own.headers_mut() = request.head.headers.clone();
     own.headers_mut().remove(header::RANGE);
     own.headers_mut().insert(header::HOST, admitted.host.0.clone());
-    let (worker, client) = (Rc::clone(&request.worker), Rc::clone(&request.client));
-    let (passing, link) = (Rc::clone(&worker), ClientLink::default());
+    let worker = Rc::clone(&request.worker);
+    let client = Rc::clone(&request.client);
+    let passing = Rc::clone(&worker);
+    let link = ClientLink::default();
     let mut own = IncomingRequest::begin(passing, client, own, link, Exchange::begin);
-    let (job, caller) = (Rc::clone(&admitted.job), admitted.caller.clone());
+    let job = Rc::clone(&admitted.job);
+    let caller = admitted.caller.clone();
     own.refresh = Some(Refresh { lead, job, caller });
     // Boxed as a trait object, because this future is a part of itself.
     let renewed: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
@@ -338,7 +345,8 @@ fn pass_on_task(
     recycle(asked.headers);
     let (mut head, body) = response.into_parts();
     if let Some(rules) = &admitted.route.options().response {
-        let (task, generation) = (Some(&checkout.upstream.name), exchange.record.generation);
+        let task = Some(&checkout.upstream.name);
+        let generation = exchange.record.generation;
         let values = RequestValues { task, generation, ..values(&client, &admitted, keyed) };
         rules.apply(&mut head.headers, &values);
     }
@@ -389,7 +397,8 @@ fn open_socket(
     task: &Arc<Task>,
     is_websocket: bool,
 ) -> Option<OpenSocket> {
-    let (route, clerk) = (&admitted.route, &admitted.job.owners.clerk);
+    let route = &admitted.route;
+    let clerk = &admitted.job.owners.clerk;
     let assignment = clerk.assignment()?;
     // There the proxy chooses tasks that do not own the key on purpose.
     let may_spill = route.is_llm || assignment.spill.is_some();

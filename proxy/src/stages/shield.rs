@@ -123,8 +123,10 @@ pub(crate) async fn limit<E: Effects>(
     let Some(shield) = setup.config.shield.as_deref() else { return Ok(()) };
     let IncomingRequest { head, client, exchange, worker, .. } = request;
     let mut input = LimitInput::new(head, admitted.host.as_str(), client.address());
-    (input.caller, input.key) = (admitted.caller.as_deref(), key);
-    let (tables, asker) = ((&*worker.limits, shield), (&*head, client.address()));
+    input.caller = admitted.caller.as_deref();
+    input.key = key;
+    let tables = (&*worker.limits, shield);
+    let asker = (&*head, client.address());
     let refuses = |limit: &ShieldLimit, exchange: &mut Exchange| {
         if limit.is_challenge && has_pass(&shield.challenge, asker) {
             return false;
@@ -166,7 +168,8 @@ fn explain_limits<E: Effects>(
     let shield = setup.config.shield.as_deref().filter(|_| !is_relayed);
     let Some((draft, shield)) = exchange.explanation().zip(shield) else { return Ok(()) };
     let mut input = LimitInput::new(head, admitted.host.as_str(), client.address());
-    (input.caller, input.key) = (admitted.caller.as_deref(), key);
+    input.caller = admitted.caller.as_deref();
+    input.key = key;
     let asker = (head, client.address());
     for limit in draft.limits.matching(shield) {
         let may_go_on = limit.is_challenge && has_pass(&shield.challenge, asker);

@@ -203,7 +203,7 @@ impl TakenLimits {
             };
             match retry_in {
                 Ok(None) => self.limits[nth].1 = LimitState::Taken(id),
-                Ok(Some(retry_in)) => self.pass((tables, shield), nth, retry_in, &mut refuses)?,
+                Ok(Some(retry_in)) => self.pass(tables, shield, nth, retry_in, &mut refuses)?,
                 Err(wants) => {
                     let client = asked.digest(limit);
                     return Ok(Some((nth, OwnerQuestion { client, id, wants })));
@@ -231,7 +231,7 @@ impl TakenLimits {
                 self.limits[*nth].1 = LimitState::Taken(question.id);
                 Ok(())
             }
-            Some(retry_in) => self.pass((tables, shield), *nth, retry_in, &mut refuses),
+            Some(retry_in) => self.pass(tables, shield, *nth, retry_in, &mut refuses),
         }
     }
 
@@ -239,7 +239,8 @@ impl TakenLimits {
     #[cold]
     fn pass<'a>(
         &mut self,
-        (tables, shield): (&LimitTables, &'a ShieldConfig),
+        tables: &LimitTables,
+        shield: &'a ShieldConfig,
         nth: usize,
         retry_in: u64,
         refuses: &mut impl FnMut(&ShieldLimit) -> bool,

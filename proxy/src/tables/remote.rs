@@ -47,14 +47,17 @@ pub(super) async fn serve<R: RemoteTable>(remote: R, most: usize, queue: LookupQ
     let places = Arc::new(Semaphore::new(most));
     // Dropping this set ends all tasks.
     let mut tasks = JoinSet::new();
-    let (watching, answers) = (Rc::clone(&remote), Arc::clone(&cache));
+    let watching = Rc::clone(&remote);
+    let answers = Arc::clone(&cache);
     tasks.spawn_local(async move { watching.watch(&answers).await });
     loop {
         let place =
             Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
         let Some(key) = asked.recv().await else { return };
         while tasks.try_join_next().is_some() {}
-        let (remote, kept, cache) = (Rc::clone(&remote), Rc::clone(&kept), Arc::clone(&cache));
+        let remote = Rc::clone(&remote);
+        let kept = Rc::clone(&kept);
+        let cache = Arc::clone(&cache);
         tasks.spawn_local(async move {
             lock(&cache).mark_asked(&key, Instant::now());
             loop {

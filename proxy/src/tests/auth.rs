@@ -105,7 +105,8 @@ async fn a_task_learns_who_calls_and_can_check_it() {
             );
             assert_eq!(answer.matches("\nx-user-").count(), claims.len(), "{answer}");
             let assertion = answer.split("\nmandoline-assertion: ").nth(1).unwrap();
-            let (issuers, audiences) = (vec!["mandoline".into()], vec!["kv".into()]);
+            let issuers = vec!["mandoline".into()];
+            let audiences = vec!["kv".into()];
             let rules = TokenRules { issuers, audiences, subject: None };
             let assertion = assertion.lines().next().unwrap();
             let checked = rules.check(assertion, &keys_of(&signer(1))).unwrap();
@@ -483,7 +484,8 @@ async fn check(request: Request<Incoming>) -> http::Response<Body> {
         let ok = Some(envoy::Accepted { headers, headers_to_remove });
         envoy::CheckResponse { ok, ..Default::default() }
     } else {
-        let (status, body) = (Some(envoy::Code { code: 401 }), "Log in first.".to_owned());
+        let status = Some(envoy::Code { code: 401 });
+        let body = "Log in first.".to_owned();
         envoy::CheckResponse {
             status: Some(envoy::Code { code: 16 }),
             denied: Some(envoy::Denied { status, body }),
@@ -503,7 +505,8 @@ async fn check(request: Request<Incoming>) -> http::Response<Body> {
 
 #[tokio::test]
 async fn a_service_can_speak_envoys_protocol() {
-    let (service, task) = (Backend::serve_http2(check).await, Backend::echo("t1").await);
+    let service = Backend::serve_http2(check).await;
+    let task = Backend::echo("t1").await;
     let url = format!("grpc://{}", service.address);
     let stage = Stage::with(Owners::all(task.address).await, |config| {
         require(config, [by_service(&url, TIMEOUT_MAX)]);
@@ -516,7 +519,8 @@ async fn a_service_can_speak_envoys_protocol() {
 
 #[tokio::test]
 async fn a_task_does_not_get_the_headers_that_the_service_removes() {
-    let (service, task) = (Backend::serve_http2(check).await, Backend::echo("t1").await);
+    let service = Backend::serve_http2(check).await;
+    let task = Backend::echo("t1").await;
     let url = format!("grpc://{}", service.address);
     let stage = Stage::with(Owners::all(task.address).await, |config| {
         require(config, [by_service(&url, TIMEOUT_MAX)]);

@@ -143,10 +143,13 @@ impl Drop for Dropped {
 
 #[tokio::test]
 async fn a_client_that_leaves_takes_its_request_with_it() {
-    let (began, left) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (begun, gone) = (Arc::clone(&began), Arc::clone(&left));
+    let began = Arc::new(Notify::new());
+    let left = Arc::new(Notify::new());
+    let begun = Arc::clone(&began);
+    let gone = Arc::clone(&left);
     let backend = Backend::serve(move |_| {
-        let (begun, gone) = (Arc::clone(&begun), Dropped(Arc::clone(&gone)));
+        let begun = Arc::clone(&begun);
+        let gone = Dropped(Arc::clone(&gone));
         async move {
             begun.notify_one();
             pending::<()>().await;
@@ -170,7 +173,8 @@ async fn a_client_that_leaves_takes_its_request_with_it() {
 async fn a_request_reaches_its_task_though_the_client_does_not_wait() {
     let (tell, mut heads) = mpsc::unbounded_channel();
     let backend = Backend::raw(move |stream| {
-        let (tell, mut wire) = (tell.clone(), Wire::of(stream));
+        let tell = tell.clone();
+        let mut wire = Wire::of(stream);
         async move {
             wire.head().await;
             wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;

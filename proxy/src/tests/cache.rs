@@ -38,13 +38,16 @@ impl Scene {
         gate: Option<Arc<Semaphore>>,
         change: impl FnOnce(&mut Setup),
     ) -> Self {
-        let (asked, fails) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, failing) = (Arc::clone(&asked), Arc::clone(&fails));
+        let asked = Arc::new(AtomicUsize::new(0));
+        let fails = Arc::new(AtomicBool::new(false));
+        let count = Arc::clone(&asked);
+        let failing = Arc::clone(&fails);
         let changes = Arc::new(Notify::new());
         let told = Arc::clone(&changes);
         let task = Backend::serve(move |request| {
             let number = count.fetch_add(1, Relaxed) + 1;
-            let (gate, is_failing) = (gate.clone(), failing.load(Relaxed));
+            let gate = gate.clone();
+            let is_failing = failing.load(Relaxed);
             let told = Arc::clone(&told);
             async move {
                 match gate {

@@ -172,10 +172,13 @@ async fn an_answer_to_head_has_no_body() {
 
 #[tokio::test]
 async fn a_request_under_way_is_answered_before_the_proxy_ends() {
-    let (asked_for, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (tell, wait) = (Arc::clone(&asked_for), Arc::clone(&go));
+    let asked_for = Arc::new(Notify::new());
+    let go = Arc::new(Notify::new());
+    let tell = Arc::clone(&asked_for);
+    let wait = Arc::clone(&go);
     let backend = Backend::serve(move |_| {
-        let (tell, wait) = (Arc::clone(&tell), Arc::clone(&wait));
+        let tell = Arc::clone(&tell);
+        let wait = Arc::clone(&wait);
         async move {
             tell.notify_one();
             wait.notified().await;
@@ -342,7 +345,8 @@ fn connects(protocol: &'static str) -> Request<Body> {
 
 #[tokio::test]
 async fn a_move_closes_a_websocket_on_a_stream_after_its_frame() {
-    let (backend, owners) = (tunnels::echo().await, Owners::none());
+    let backend = tunnels::echo().await;
+    let owners = Owners::none();
     owners.tell(marked(1, &[(0, 1, backend.address)])).await;
     // The frame has to end within a second of the move.
     let (stage, _clock) = Clock::stage(owners, |_| ()).await;

@@ -115,7 +115,8 @@ async fn the_certificate_is_chosen_by_the_name_that_is_asked_for() {
 async fn a_file_may_begin_with_a_byte_order_mark() {
     let folder = tempfile::tempdir().unwrap();
     let marked = |name: &str| {
-        let (path, text) = (folder.path().join(name), std::fs::read(pem(name)).unwrap());
+        let path = folder.path().join(name);
+        let text = std::fs::read(pem(name)).unwrap();
         std::fs::write(&path, [b"\xef\xbb\xbf", &text[..]].concat()).unwrap();
         path
     };
@@ -163,7 +164,8 @@ async fn changed_files_come_into_force_if_they_work() {
     };
     put("first");
     let stage = Stage::with(Owners::none(), |config| {
-        let (chain, key) = (chain.clone(), key.clone());
+        let chain = chain.clone();
+        let key = key.clone();
         with_tls(config, vec![CertificateFiles { chain, key }]);
     });
     let state = || stage.stats().tls[0].clone();

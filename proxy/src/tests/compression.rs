@@ -73,7 +73,8 @@ fn decoded(coding: &str, body: &[u8]) -> String {
         "br" => Box::new(brotli::Decompressor::new(body, 4096)),
         _ => Box::new(zstd::stream::read::Decoder::new(body).unwrap()),
     };
-    let (mut plain, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut plain = Vec::new();
+    let mut buffer = [0; 4096];
     while let Ok(read @ 1..) = decoder.read(&mut buffer) {
         plain.extend_from_slice(&buffer[..read]);
     }

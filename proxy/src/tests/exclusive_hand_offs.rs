@@ -39,8 +39,10 @@ impl Task {
         let guards = Arc::new(AtomicU64::new(0));
         let own_guards = Arc::clone(&guards);
         let backend = Backend::serve(move |request| {
-            let (belief, guards) = (belief.clone(), Arc::clone(&own_guards));
-            let (all_guards, done) = (Arc::clone(&all_guards), Arc::clone(&done));
+            let belief = belief.clone();
+            let guards = Arc::clone(&own_guards);
+            let all_guards = Arc::clone(&all_guards);
+            let done = Arc::clone(&done);
             async move {
                 let (known, believes) = *belief.borrow();
                 let known = known.to_string();
@@ -49,7 +51,8 @@ impl Task {
                         guards.fetch_add(1, SeqCst);
                         all_guards.fetch_add(1, SeqCst);
                         let seen = show(request).await;
-                        let (own, all) = (guards.load(SeqCst), all_guards.load(SeqCst));
+                        let own = guards.load(SeqCst);
+                        let all = all_guards.load(SeqCst);
                         assert_eq!(own, all, "another task carries out requests too");
                         done.fetch_add(1, SeqCst);
                         all_guards.fetch_sub(1, SeqCst);
@@ -71,7 +74,8 @@ impl Task {
 
 #[tokio::test]
 async fn a_slice_that_is_handed_over_a_thousand_times_under_load_loses_no_request() {
-    let (all_guards, done) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let all_guards = Arc::new(AtomicU64::new(0));
+    let done = Arc::new(AtomicU64::new(0));
     let mut tasks = Vec::new();
     for believes in [Belief::Mine, Belief::Anothers] {
         tasks.push(Task::start(believes, Arc::clone(&all_guards), Arc::clone(&done)).await);
@@ -81,13 +85,16 @@ async fn a_slice_that_is_handed_over_a_thousand_times_under_load_loses_no_reques
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        let (mut wire, stop) = (stage.connect().await, Arc::clone(&stop));
+        let mut wire = stage.connect().await;
+        let stop = Arc::clone(&stop);
         clients.spawn(async move { requests(client, &mut wire, &stop).await });
     }
     let mut prng = SplitMix64::seed_from_u64(19);
     for n in 0..HAND_OVERS {
-        let (old, new) = (n as usize % 2, (n as usize + 1) % 2);
-        let (release, over) = (2 * n + 2, 2 * n + 3);
+        let old = n as usize % 2;
+        let new = (n as usize + 1) % 2;
+        let release = 2 * n + 2;
+        let over = 2 * n + 3;
         // Sometimes the proxy learns of the release first, and sometimes only of the result.
         if prng.random_range(0..2_u64) == 0 {
             stage.owners.hand_over(release, HandOffPhase::Releasing, place(old), place(new)).await;
@@ -128,7 +135,8 @@ async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(SeqCst) {
         let body = format!("{client}-{count}").repeat(count as usize % 3);
-        let (method, length) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
+        let method = if body.is_empty() { "GET" } else { "POST" };
+        let length = body.len();
         let head = format!(
             "{method} /kv/{client} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n"
         );

@@ -149,7 +149,8 @@ async fn the_client_is_whom_a_trusted_proxy_speaks_for() {
         let answer = stage.talk(&request).await;
         answer.lines().find_map(|line| line.strip_prefix("x-client: ")).unwrap().to_owned()
     };
-    let (one, other) = (asked("192.0.2.1").await, asked("192.0.2.2").await);
+    let one = asked("192.0.2.1").await;
+    let other = asked("192.0.2.2").await;
     assert!(one.starts_with("192.0.2.1 ") && other.starts_with("192.0.2.2 "), "{one} {other}");
     // Different clients have different keys.
     assert_ne!(one.split(' ').nth(1), other.split(' ').nth(1));
@@ -168,7 +169,8 @@ async fn an_explanation_believes_whom_requests_believe() {
         let ExplainRequest { head, client } = ExplainRequest::of(&query).unwrap();
         stage.proxy.reloader().explain(head, client).await.unwrap().0
     };
-    let (believed, stranger) = (explained("10.0.0.1").await, explained("6.6.6.6").await);
+    let believed = explained("10.0.0.1").await;
+    let stranger = explained("6.6.6.6").await;
     assert!(believed.to_string().contains("speaks for 192.0.2.1"), "{believed}");
     assert!(!stranger.to_string().contains("192.0.2.1"), "{stranger}");
 }

@@ -240,7 +240,8 @@ async fn half_a_head_survives_the_responses_of_other_connections() {
     })
     .await;
     let stage = Stage::new(Owners::all(backend.address).await);
-    let (mut slow, mut quick) = (stage.connect().await, stage.connect().await);
+    let mut slow = stage.connect().await;
+    let mut quick = stage.connect().await;
     slow.send("GET /kv/slow HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert!(slow.head().await.starts_with("HTTP/1.1 103"));
     for _ in 0..3 {

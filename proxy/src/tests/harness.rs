@@ -163,7 +163,7 @@ impl Owners {
     }
 
     /// Publishes a task without any slices.
-    pub(super) async fn give_nobody(&self, number: u64, (session, address): (u64, SocketAddr)) {
+    pub(super) async fn give_nobody(&self, number: u64, session: u64, address: SocketAddr) {
         let mut assignment = made(number, &[(0, session, address)]);
         assignment.slices = SliceMap::uniform(SliceAssignment::default());
         self.tell(assignment).await;
@@ -211,9 +211,10 @@ pub(super) fn made(number: u64, runs: &[(u64, u64, SocketAddr)]) -> Assignment {
     let mut assignment = Assignment::new(job(), generation(number));
     let mut slices = Vec::new();
     for &(first, session, address) in runs {
-        let (name, address) =
-            (format!("t{session}").parse().unwrap(), address.to_string().parse().unwrap());
-        let (session, info) = (SessionId(session), TaskInfo::new(name, 1, address));
+        let name = format!("t{session}").parse().unwrap();
+        let address = address.to_string().parse().unwrap();
+        let session = SessionId(session);
+        let info = TaskInfo::new(name, 1, address);
         assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
         let replicas = Replicas::One(Replica { session, since: assignment.generation });
         slices.push((SliceKey(first), SliceAssignment { replicas, ..SliceAssignment::default() }));
@@ -327,7 +328,8 @@ impl DerefMut for Setup {
 }
 
 pub(super) fn config(owners: &Owners, change: impl FnOnce(&mut Setup)) -> Setup {
-    let (listen, key) = ("127.0.0.1:0".parse().unwrap(), "path:1".parse().unwrap());
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let key = "path:1".parse().unwrap();
     let router = owners.router();
     let config = ProxyConfig::new(listen, key, router.job().clone());
     let mut config = Setup { config, services: RunningServices::new([router]) };

@@ -46,7 +46,8 @@ async fn heads_are_changed_both_ways_and_nobody_can_forge_what_is_set() {
         let line = answer.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         line.trim().to_owned()
     };
-    let (sent, told) = (id(&answer, "x-request-id:"), id(&answer, "x-id:"));
+    let sent = id(&answer, "x-request-id:");
+    let told = id(&answer, "x-id:");
     assert_eq!(sent, told);
     assert!(sent.len() == 32 && sent.bytes().all(|b| b.is_ascii_hexdigit()), "{sent}");
     let next = stage.talk(&format!("{head}connection: close\r\n\r\n")).await;

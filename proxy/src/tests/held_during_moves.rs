@@ -63,7 +63,8 @@ async fn a_request_that_meets_a_slice_in_transit_goes_to_the_new_owner_once_it_i
         .replace("content-length: 5", "transfer-encoding: chunked")
         .replace("hello", "2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n");
     for request in [GET.to_owned(), post("hello"), chunked] {
-        let ((old, asked), new) = (releasing(2).await, Backend::echo("new").await);
+        let (old, asked) = releasing(2).await;
+        let new = Backend::echo("new").await;
         let stage = Stage::new(Owners::all(old.address).await);
         let moves = async {
             held(&stage, 1).await;
@@ -87,7 +88,8 @@ async fn a_request_that_meets_a_slice_in_transit_goes_to_the_new_owner_once_it_i
 
 #[tokio::test]
 async fn a_request_that_meets_one_after_a_reload_is_held_by_what_it_began_with() {
-    let (go, new) = (Arc::new(Notify::new()), Backend::echo("new").await);
+    let go = Arc::new(Notify::new());
+    let new = Backend::echo("new").await;
     let wait = Arc::clone(&go);
     let old = Backend::serve(move |_| {
         let wait = Arc::clone(&wait);
@@ -113,9 +115,11 @@ async fn a_request_that_meets_one_after_a_reload_is_held_by_what_it_began_with()
 
 #[tokio::test]
 async fn where_the_assignment_says_so_the_old_owner_is_not_asked() {
-    let ((old, asked), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, asked) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.address).await);
-    let (from, to) = ((1, old.address), (2, new.address));
+    let from = (1, old.address);
+    let to = (2, new.address);
     stage.owners.hand_over(2, HandOffPhase::Releasing, from, to).await;
     let moves = async {
         held(&stage, 1).await;
@@ -133,7 +137,8 @@ async fn where_the_assignment_says_so_the_old_owner_is_not_asked() {
 
 #[tokio::test]
 async fn while_the_next_owner_prepares_the_old_one_serves() {
-    let (old, new) = (Backend::echo("old").await, Backend::echo("new").await);
+    let old = Backend::echo("old").await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.address).await);
     stage.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
     assert!(stage.talk(GET).await.contains("old "));
@@ -142,7 +147,8 @@ async fn while_the_next_owner_prepares_the_old_one_serves() {
 
 #[tokio::test]
 async fn an_owner_that_stops_while_it_lets_go_leaves_its_requests_held() {
-    let (old, new) = (Backend::raw(|_| async {}).await, Backend::echo("new").await);
+    let old = Backend::raw(|_| async {}).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.address).await);
     stage.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
     let moves = async {
@@ -162,12 +168,16 @@ async fn an_owner_that_stops_while_it_lets_go_leaves_its_requests_held() {
 
 #[tokio::test]
 async fn a_slice_that_has_settled_meanwhile_holds_nobody_up() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     // The old owner answers by generation 1.2, although everyone else knows 1.3.
-    let (go, wait) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (tell, met) = (Arc::clone(&go), Arc::clone(&wait));
+    let go = Arc::new(Notify::new());
+    let wait = Arc::new(Notify::new());
+    let tell = Arc::clone(&go);
+    let met = Arc::clone(&wait);
     let slow = Backend::serve(move |_| {
-        let (tell, met) = (Arc::clone(&tell), Arc::clone(&met));
+        let tell = Arc::clone(&tell);
+        let met = Arc::clone(&met);
         async move {
             tell.notify_one();
             met.notified().await;
@@ -263,7 +273,8 @@ async fn requests_go_on_in_the_order_in_which_they_came() {
     let (tell, mut arrived) = mpsc::unbounded_channel();
     let nth = AtomicUsize::new(0);
     let new = Backend::raw(move |stream| {
-        let (tell, nth) = (tell.clone(), nth.fetch_add(1, SeqCst));
+        let tell = tell.clone();
+        let nth = nth.fetch_add(1, SeqCst);
         async move {
             let mut wire = Wire::of(stream);
             tell.send((nth, wire.head().await)).unwrap();
@@ -351,11 +362,13 @@ async fn a_client_that_leaves_is_forgotten() {
 
 #[tokio::test]
 async fn past_its_number_a_queue_takes_nobody_more() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::with(Owners::all(old.address).await, |config| {
         config.limits.held_requests = 2;
     });
-    let (mut one, mut two) = (stage.connect().await, stage.connect().await);
+    let mut one = stage.connect().await;
+    let mut two = stage.connect().await;
     one.send(GET).await;
     held(&stage, 1).await;
     two.send(GET).await;
@@ -389,7 +402,8 @@ async fn with_no_room_at_all_nobody_is_held() {
 
 #[tokio::test]
 async fn past_its_bytes_a_queue_takes_nobody_more() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::with(Owners::all(old.address).await, |config| {
         config.limits.held_bytes = 20_000;
     });
@@ -425,7 +439,8 @@ async fn holding_a_request_has_an_end() {
 
 #[tokio::test]
 async fn the_time_in_which_a_request_is_held_is_not_the_tasks() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let owners = Owners::all(old.address).await;
     let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
     let mut wire = stage.connect().await;
@@ -448,9 +463,11 @@ async fn a_body_that_cannot_be_sent_again_is_not_held() {
 
 #[tokio::test]
 async fn a_body_that_has_not_been_sent_yet_is_held_however_long() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.address).await);
-    let (mut one, mut two) = (stage.connect().await, stage.connect().await);
+    let mut one = stage.connect().await;
+    let mut two = stage.connect().await;
     one.send(GET).await;
     held(&stage, 1).await;
     let body = "x".repeat(1_000_000);
@@ -473,7 +490,8 @@ async fn a_body_that_has_not_been_sent_yet_is_held_however_long() {
 async fn tasks_that_give_a_slice_away_for_ever_do_not_keep_a_request_for_ever() {
     let now = Arc::new(Mutex::new(2));
     let asked = Arc::new(AtomicUsize::new(0));
-    let (told, count) = (Arc::clone(&now), Arc::clone(&asked));
+    let told = Arc::clone(&now);
+    let count = Arc::clone(&asked);
     let backend = Backend::serve(move |_| {
         count.fetch_add(1, SeqCst);
         let number = *told.lock().unwrap();
@@ -518,7 +536,8 @@ async fn a_503_that_names_no_hand_off_is_passed_on() {
 
 #[tokio::test]
 async fn a_proxy_that_stops_lets_those_it_holds_go_on() {
-    let ((old, _), new) = (releasing(2).await, Backend::echo("new").await);
+    let (old, _) = releasing(2).await;
+    let new = Backend::echo("new").await;
     let Stage { proxy, owners } = Stage::new(Owners::all(old.address).await);
     let mut wire = Wire::connect(proxy.local_addr()).await;
     wire.send(GET).await;

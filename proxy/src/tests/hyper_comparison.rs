@@ -66,7 +66,8 @@ fn requests(prng: &mut SplitMix64) -> Vec<u8> {
     let mut below = |most: usize| prng.next_u64() as usize % most;
     let mut text = String::new();
     for _ in 0..=below(3) {
-        let (method, minor) = (["GET", "POST"][below(2)], usize::from(below(5) > 0));
+        let method = ["GET", "POST"][below(2)];
+        let minor = usize::from(below(5) > 0);
         text += &format!("{method} /a?b=c HTTP/1.{minor}\r\n");
         for _ in 0..below(4) {
             text += LINES[below(LINES.len() - 1)];
@@ -77,7 +78,8 @@ fn requests(prng: &mut SplitMix64) -> Vec<u8> {
     }
     let mut text = text.into_bytes();
     for _ in 0..below(3) {
-        let (at, piece) = (below(text.len()), PIECES[below(PIECES.len())]);
+        let at = below(text.len());
+        let piece = PIECES[below(PIECES.len())];
         let end = text.len().min(at + below(3));
         text.splice(at..end, piece.bytes());
     }
@@ -98,12 +100,15 @@ struct Reading {
 
 /// Returns the requests that the proxy reads, with each in the words for a task, and whether an ambiguous one follows.
 fn read_here(text: &[u8]) -> (Vec<(Reading, BytesMut)>, bool) {
-    let (mut heads, mut buffer, mut requests) =
-        (HeadReader::default(), BytesMut::from(text), Vec::new());
+    let mut heads = HeadReader::default();
+    let mut buffer = BytesMut::from(text);
+    let mut requests = Vec::new();
     while let Ok(Some(head)) = heads.request(&mut buffer, &LIMITS) {
         let mut sent = BytesMut::new();
         request_head(&head.method, &head.target, &head.headers, &mut sent);
-        let (mut body, mut data, mut trailers) = (BodyReader::new(head.length), Vec::new(), None);
+        let mut body = BodyReader::new(head.length);
+        let mut data = Vec::new();
+        let mut trailers = None;
         let before = buffer.clone();
         while let Ok(Some(part)) = body.read(&mut buffer) {
             match part.into_data() {
@@ -120,7 +125,9 @@ fn read_here(text: &[u8]) -> (Vec<(Reading, BytesMut)>, bool) {
         sent.extend_from_slice(&before[..before.len() - buffer.len()]);
         let mut headers = head.headers;
         headers.remove(header::CONTENT_LENGTH);
-        let (method, target, version) = (head.method, head.target, head.version);
+        let method = head.method;
+        let target = head.target;
+        let version = head.version;
         requests.push((Reading { method, target, version, headers, body: data, trailers }, sent));
         if !head.keeps_alive {
             break;
@@ -174,11 +181,13 @@ fn has_odd_target(text: &[u8]) -> bool {
 async fn hyper_reads_the_same_requests() {
     let seed = std::env::var("MANDOLINE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut prng = SplitMix64::seed_from_u64(seed);
-    let (mut same, mut refused) = (0, 0);
+    let mut same = 0;
+    let mut refused = 0;
     for _ in 0..20_000 {
         let text = requests(&mut prng);
         let shown = String::from_utf8_lossy(&text);
-        let ((here, is_ambiguous), by_hyper) = (read_here(&text), read_by_hyper(&text).await);
+        let (here, is_ambiguous) = read_here(&text);
+        let by_hyper = read_by_hyper(&text).await;
         for ((request, _), by_hyper) in here.iter().zip(&by_hyper) {
             assert_eq!(request, by_hyper, "{shown:?}");
         }

@@ -195,7 +195,8 @@ async fn a_shard_is_looked_up_in_a_database() {
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{host}: {answer}");
     }
     // A broken database affects only the requests without a cached answer.
-    let (file, query) = (folder.path().join("none.db"), "select 1".to_owned());
+    let file = folder.path().join("none.db");
+    let query = "select 1".to_owned();
     let table = LookupTable::Sqlite(SqliteTable { file, query });
     let lookup = table.start("shops", LookupLimits::default()).unwrap();
     let (owners, _tasks) = halves().await;

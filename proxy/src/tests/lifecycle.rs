@@ -16,10 +16,13 @@ const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 
 /// A task that answers when the test tells it to.
 async fn waiting() -> (Backend, Arc<Notify>, Arc<Notify>) {
-    let (asked, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (tell, wait) = (Arc::clone(&asked), Arc::clone(&go));
+    let asked = Arc::new(Notify::new());
+    let go = Arc::new(Notify::new());
+    let tell = Arc::clone(&asked);
+    let wait = Arc::clone(&go);
     let backend = Backend::serve(move |_| {
-        let (tell, wait) = (Arc::clone(&tell), Arc::clone(&wait));
+        let tell = Arc::clone(&tell);
+        let wait = Arc::clone(&wait);
         async move {
             tell.notify_one();
             wait.notified().await;

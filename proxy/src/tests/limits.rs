@@ -269,7 +269,8 @@ async fn a_task_that_does_not_accept_is_given_up() {
         fill.push(stream);
     }
     let stage = Stage::with(Owners::all(address).await, |config| {
-        (config.timeouts.connect, config.timeouts.hold) = (SHORT, SHORT);
+        config.timeouts.connect = SHORT;
+        config.timeouts.hold = SHORT;
     });
     let answer = stage.talk(GET).await;
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("cannot be reached"), "{answer}");
@@ -280,7 +281,8 @@ async fn one_connection_too_many_is_told_so() {
     let backend = Backend::echo("task").await;
     let stage =
         Stage::with(Owners::all(backend.address).await, |config| config.limits.connections = 2);
-    let (mut one, two) = (stage.connect().await, stage.connect().await);
+    let mut one = stage.connect().await;
+    let two = stage.connect().await;
     until("both to be accepted", || stage.stats().connections == 2).await;
     let answer = talk(stage.proxy.local_addr(), b"").await;
     assert!(
@@ -521,7 +523,8 @@ async fn without_room_for_a_body_that_holds_the_key_there_is_a_503() {
         key_at(config, "json(/user)");
         config.limits.key_bytes = 64 << 10;
     });
-    let (mut first, body) = (stage.connect().await, json_of(60_000));
+    let mut first = stage.connect().await;
+    let body = json_of(60_000);
     let request = holds_key(&body);
     let (begin, end) = request.split_at(request.len() - 10);
     first.send(begin).await;

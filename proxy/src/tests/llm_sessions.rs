@@ -140,7 +140,9 @@ async fn a_body_ends_at_its_declared_length() {
 
 #[tokio::test]
 async fn a_thousand_sessions_that_begin_alike_are_spread() {
-    let (one, other, owners) = (model("one").await, model("other").await, Owners::none());
+    let one = model("one").await;
+    let other = model("other").await;
+    let owners = Owners::none();
     owners.give_with_spill(1, &[(0, 1, one.address), (1 << 63, 2, other.address)]).await;
     let stage = stage(owners, |_| {});
     let same = "Be brief. ".repeat(500);
@@ -158,7 +160,8 @@ async fn a_thousand_sessions_that_begin_alike_are_spread() {
 async fn a_body_is_held_only_without_a_header_and_only_up_to_the_limits() {
     let (server, mut waiting) = queueing().await;
     let stage = stage(Owners::all(server.address).await, |config| {
-        (config.limits.llm_body_bytes, config.limits.key_bytes) = (3 << 20, 4 << 20);
+        config.limits.llm_body_bytes = 3 << 20;
+        config.limits.key_bytes = 4 << 20;
         config.workers = std::num::NonZeroUsize::MIN;
     });
     let mut client = stage.connect().await;
@@ -173,7 +176,8 @@ async fn a_body_is_held_only_without_a_header_and_only_up_to_the_limits() {
 
     // Of two bodies that are nearly there, one has no room.
     let image = format!(r#"{{"input": "{}"#, "A".repeat(5 << 19));
-    let (mut one, mut two) = (stage.connect().await, stage.connect().await);
+    let mut one = stage.connect().await;
+    let mut two = stage.connect().await;
     for client in [&mut one, &mut two] {
         client.send(head("/v1/responses", "", image.len() + 5) + &image[..2 << 20]).await;
     }
@@ -192,7 +196,8 @@ async fn a_body_is_held_only_without_a_header_and_only_up_to_the_limits() {
 async fn requests_that_wait_for_their_server_leave_room_for_new_ones() {
     let (server, mut waiting) = queueing().await;
     let stage = stage(Owners::all(server.address).await, |config| {
-        (config.limits.key_bytes, config.limits.replay_bytes) = (256 << 10, 256 << 10);
+        config.limits.key_bytes = 256 << 10;
+        config.limits.replay_bytes = 256 << 10;
         config.workers = std::num::NonZeroUsize::MIN;
     });
     let mut queue = Vec::new();
@@ -206,7 +211,8 @@ async fn requests_that_wait_for_their_server_leave_room_for_new_ones() {
 
 #[tokio::test]
 async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_stays() {
-    let ((dying, mut waiting), next) = (queueing().await, model("next").await);
+    let (dying, mut waiting) = queueing().await;
+    let next = model("next").await;
     let owners = Owners::none();
     owners.give(1, &[(0, 1, dying.address)]).await;
     let (stage, clock) = Clock::stage(owners, |config| {
@@ -243,7 +249,8 @@ async fn a_request_without_a_first_token_goes_to_the_next_owner_and_a_stream_sta
 
 #[tokio::test]
 async fn a_long_queue_in_tokens_sends_a_session_to_another_server() {
-    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let (owner, mut waiting) = queueing().await;
+    let other = model("other").await;
     let owners = Owners::none();
     owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
     let stage = stage(owners, |_| {});
@@ -290,7 +297,8 @@ async fn a_server_whose_answers_fail_gets_no_sessions_of_others_and_no_requests_
 
 #[tokio::test]
 async fn turns_of_the_responses_api_wait_for_their_owner_and_requests_without_a_session_do_not() {
-    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let (owner, mut waiting) = queueing().await;
+    let other = model("other").await;
     let owners = Owners::none();
     owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
     let stage = stage(owners, |_| {});
@@ -318,7 +326,8 @@ async fn the_json_page_of_tensorrt_llm_is_read_only_once() {
         sender.send(path.clone()).unwrap();
         async move { text(if path == "/metrics" { "[]" } else { "trtllm_num_requests_waiting 3" }) }
     });
-    let (server, mut page) = (server.await, MetricsPage::default());
+    let server = server.await;
+    let mut page = MetricsPage::default();
     for _ in 0..2 {
         let load = page.read(&server.address.to_string().parse().unwrap(), None).await;
         assert_eq!(load.unwrap().waiting, Some(3));
@@ -329,7 +338,8 @@ async fn the_json_page_of_tensorrt_llm_is_read_only_once() {
 
 #[tokio::test]
 async fn a_prompt_is_no_load_until_it_has_arrived() {
-    let ((owner, mut waiting), other) = (queueing().await, model("other").await);
+    let (owner, mut waiting) = queueing().await;
+    let other = model("other").await;
     let owners = Owners::none();
     owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
     let stage = stage(owners, |_| {});
@@ -358,7 +368,9 @@ async fn the_reports_of_a_server_count_unless_they_are_absurd() {
             }
         });
         let other = Backend::serve(|_| async { text("llamacpp:requests_deferred 0") });
-        let (owner, other, owners) = (owner.await, other.await, Owners::none());
+        let owner = owner.await;
+        let other = other.await;
+        let owners = Owners::none();
         owners.give_with_spill(1, &[(0, 1, owner.address), (u64::MAX, 2, other.address)]).await;
         let stage = stage(owners, |_| {});
         let ask = async || stage.talk(&post("x-session-id: a\r\n", &"x".repeat(400))).await;

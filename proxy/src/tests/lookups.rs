@@ -47,11 +47,13 @@ impl Service {
         let rows = rows.iter().map(|(name, row)| ((*name).to_owned(), (*row).to_owned()));
         let rows = Arc::new(Mutex::new(rows.collect::<BTreeMap<_, _>>()));
         let go_on = Arc::new(Notify::new());
-        let (table, gate) = (Arc::clone(&rows), Arc::clone(&go_on));
+        let table = Arc::clone(&rows);
+        let gate = Arc::clone(&go_on);
         let backend = Backend::serve(move |request| {
             let name = request.uri().query().and_then(|query| query.strip_prefix("of="));
             let name = name.unwrap_or_default().to_owned();
-            let (row, gate) = (table.lock().unwrap().get(&name).cloned(), Arc::clone(&gate));
+            let row = table.lock().unwrap().get(&name).cloned();
+            let gate = Arc::clone(&gate);
             async move {
                 match row.as_deref().filter(|row| *row == "broken").unwrap_or(&name) {
                     "hang" => gate.notified().await,
@@ -126,7 +128,8 @@ async fn tasks_are_told_what_stands_for_a_key() {
         let set = [("x-shard".parse().unwrap(), "{translation}".parse().unwrap())].into();
         let rules = HeaderRules { set, ..HeaderRules::default() };
         let options = &mut config.routes[0].options;
-        (options.request, options.response) = (Some(rules.clone()), Some(rules));
+        options.request = Some(rules.clone());
+        options.response = Some(rules);
     });
     let answer = stage.talk(&ask("a.org").replace("\r\n\r\n", "\r\nx-shard: forged\r\n\r\n")).await;
     // Both the client and the task receive it.
@@ -457,7 +460,8 @@ async fn a_service_is_asked_by_tls_if_it_is_the_right_one() {
     })
     .await;
     let by = |name: &str| {
-        let (authorities, name) = (pem("authority.pem"), Some(name.to_owned()));
+        let authorities = pem("authority.pem");
+        let name = Some(name.to_owned());
         let tls =
             UpstreamTls::load(UpstreamTlsFiles { authorities, identity: None, name }).unwrap();
         let url = format!("https://{}/{{key}}", service.address).parse().unwrap();

@@ -23,9 +23,11 @@ struct Hanging {
 impl Hanging {
     async fn new(answer: &'static str) -> Self {
         let [asked, go] = [(); 2].map(|()| Arc::new(Notify::new()));
-        let (tell, wait) = (Arc::clone(&asked), Arc::clone(&go));
+        let tell = Arc::clone(&asked);
+        let wait = Arc::clone(&go);
         let backend = Backend::raw(move |stream| {
-            let (tell, wait) = (Arc::clone(&tell), Arc::clone(&wait));
+            let tell = Arc::clone(&tell);
+            let wait = Arc::clone(&wait);
             async move {
                 let mut wire = Wire::of(stream);
                 wire.head().await;
@@ -48,7 +50,8 @@ impl Hanging {
 #[tokio::test]
 async fn a_repeatable_request_without_an_answer_also_goes_to_the_next_owner() {
     for request in [GET, PUT] {
-        let (old, new) = (Hanging::new("old").await, Backend::echo("new").await);
+        let old = Hanging::new("old").await;
+        let new = Backend::echo("new").await;
         let stage = Stage::new(Owners::all(old.backend.address).await);
         let loss = async {
             old.is_asked().await;
@@ -62,7 +65,8 @@ async fn a_repeatable_request_without_an_answer_also_goes_to_the_next_owner() {
 
 #[tokio::test]
 async fn the_first_answer_counts_also_if_it_is_the_lost_owners() {
-    let (old, new) = (Hanging::new("old").await, Hanging::new("new").await);
+    let old = Hanging::new("old").await;
+    let new = Hanging::new("new").await;
     let owners = Owners::all(old.backend.address).await;
     let stage = Stage::with(owners, |config| config.debug = debug("127.0.0.0/8"));
     let loss = async {
@@ -91,7 +95,8 @@ async fn a_lost_task_without_a_successor_may_still_answer() {
 
 #[tokio::test]
 async fn a_request_that_may_have_had_an_effect_stays_with_its_task() {
-    let (old, new) = (Hanging::new("old").await, Backend::echo("new").await);
+    let old = Hanging::new("old").await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.backend.address).await);
     let loss = async {
         old.is_asked().await;
@@ -106,7 +111,8 @@ async fn a_request_that_may_have_had_an_effect_stays_with_its_task() {
 
 #[tokio::test]
 async fn in_an_exclusive_job_such_a_request_ends_with_its_owners_lease() {
-    let (old, new) = (Hanging::new("old").await, Backend::echo("new").await);
+    let old = Hanging::new("old").await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::none());
     stage.owners.give_exclusively(1, 1, old.backend.address).await;
     let loss = async {
@@ -128,7 +134,8 @@ async fn in_an_exclusive_job_a_begun_answer_ends_with_its_owners_lease() {
         wire.rest().await;
     })
     .await;
-    let (stage, new) = (Stage::new(Owners::none()), Backend::echo("new").await);
+    let stage = Stage::new(Owners::none());
+    let new = Backend::echo("new").await;
     stage.owners.give_exclusively(1, 1, old.address).await;
     let mut wire = stage.connect().await;
     wire.send(GET).await;
@@ -141,7 +148,8 @@ async fn in_an_exclusive_job_a_begun_answer_ends_with_its_owners_lease() {
 
 #[tokio::test]
 async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
-    let (gone, new) = (Backend::nobody().await, Backend::echo("new").await);
+    let gone = Backend::nobody().await;
+    let new = Backend::echo("new").await;
     for request in [GET, POST] {
         let stage = Stage::new(Owners::all(gone).await);
         let loss = async {
@@ -149,7 +157,7 @@ async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
             // Another slice has moved, and this one still has the same owner.
             stage.owners.give(2, &[(0, 1, gone)]).await;
             // The leader ends the session, and then assigns the slice to another task.
-            stage.owners.give_nobody(3, (2, new.address)).await;
+            stage.owners.give_nobody(3, 2, new.address).await;
             assert_eq!(stage.stats().held, 1);
             stage.owners.give(4, &[(0, 2, new.address)]).await;
         };
@@ -164,7 +172,7 @@ async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
 async fn requests_for_a_key_without_an_owner_wait_for_one_while_there_are_tasks() {
     let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::none());
-    stage.owners.give_nobody(1, (2, new.address)).await;
+    stage.owners.give_nobody(1, 2, new.address).await;
     let found = async {
         until("the request to be held", || stage.stats().held == 1).await;
         stage.owners.give(2, &[(0, 2, new.address)]).await;

@@ -41,7 +41,9 @@ async fn assert_open(wire: &mut Wire) {
 
 #[tokio::test]
 async fn the_mark_and_the_route_decide_whether_a_move_closes_a_websocket() {
-    let (close, keep, spill) = (Some(OnMove::Close), Some(OnMove::Keep), Some(Ratio::percent(115)));
+    let close = Some(OnMove::Close);
+    let keep = Some(OnMove::Keep);
+    let spill = Some(Ratio::percent(115));
     let cases = [
         ("a marked task", true, None, None, false, true),
         ("another task", false, None, None, false, false),
@@ -53,7 +55,9 @@ async fn the_mark_and_the_route_decide_whether_a_move_closes_a_websocket() {
         ("an llm route that closes", false, close, None, true, true),
     ];
     for (case, is_marked, on_move, spill, is_llm, is_closed) in cases {
-        let (old, new, owners) = (echo().await, Backend::nobody().await, Owners::none());
+        let old = echo().await;
+        let new = Backend::nobody().await;
+        let owners = Owners::none();
         let make = if is_marked { marked } else { made };
         owners.tell(Assignment { spill, ..make(1, &[(0, 1, old.address)]) }).await;
         let stage = Stage::with(owners, |config| {
@@ -74,8 +78,11 @@ async fn the_mark_and_the_route_decide_whether_a_move_closes_a_websocket() {
 
 #[tokio::test]
 async fn only_the_loss_of_its_own_key_closes_a_websocket() {
-    let (server, other, owners) = (echo().await, Backend::nobody().await, Owners::none());
-    let (at, key) = (server.address, SliceKey::of(b"a").0);
+    let server = echo().await;
+    let other = Backend::nobody().await;
+    let owners = Owners::none();
+    let at = server.address;
+    let key = SliceKey::of(b"a").0;
     owners.tell(marked(1, &[(0, 1, at)])).await;
     let stage = Stage::new(owners);
     let mut wires = [open(&stage).await, open(&stage).await];
@@ -102,7 +109,8 @@ async fn only_the_loss_of_its_own_key_closes_a_websocket() {
 
 #[tokio::test]
 async fn a_key_that_moves_during_the_handshake_closes_the_new_websocket() {
-    let ((server, mut accept), owners) = (Backend::played().await, Owners::none());
+    let (server, mut accept) = Backend::played().await;
+    let owners = Owners::none();
     owners.tell(marked(1, &[(0, 1, server.address)])).await;
     let stage = Stage::new(owners);
     let mut client = stage.connect().await;

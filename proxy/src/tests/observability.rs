@@ -130,7 +130,8 @@ fn with_admin(config: &mut Setup) {
 
 #[tokio::test]
 async fn an_explanation_says_what_then_happens() {
-    let (low, high) = (Backend::echo("low").await, Backend::echo("high").await);
+    let low = Backend::echo("low").await;
+    let high = Backend::echo("high").await;
     let owners = Owners::none();
     owners.give(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
     let stage = Stage::with(owners, |config| {

@@ -28,8 +28,10 @@ struct BusyTask {
 
 impl BusyTask {
     async fn start(overload: OverloadConfig) -> Self {
-        let (gate, seen) = (Arc::new(Semaphore::new(0)), Arc::new(Mutex::new(Vec::new())));
-        let (opened, log) = (Arc::clone(&gate), Arc::clone(&seen));
+        let gate = Arc::new(Semaphore::new(0));
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let opened = Arc::clone(&gate);
+        let log = Arc::clone(&seen);
         let task = Backend::serve(move |request| {
             let gate = Arc::clone(&opened);
             log.lock().unwrap().push(request.uri().path().to_owned());
@@ -155,7 +157,8 @@ async fn a_dry_run_lets_all_pass() {
     let head = "GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n\r\n";
     assert!(busy.stage.talk(head).await.ends_with("done"));
     assert_eq!(decisions(&busy.stage), Vec::<String>::new());
-    let (mut first, mut second) = (busy.stage.connect().await, busy.stage.connect().await);
+    let mut first = busy.stage.connect().await;
+    let mut second = busy.stage.connect().await;
     first.send(head).await;
     second.send(head).await;
     until("both are there", || busy.seen.lock().unwrap().len() == 3).await;

@@ -42,7 +42,8 @@ fn scope(text: &str) -> PauseScope {
 }
 
 pub(super) fn order(text: &str, lasts: Duration) -> PauseOrder {
-    let (why, release_over) = ("maintenance".into(), Duration::ZERO);
+    let why = "maintenance".into();
+    let release_over = Duration::ZERO;
     PauseOrder { scope: scope(text), why, lasts, at_end: AtEnd::GoOn, release_over }
 }
 
@@ -66,7 +67,8 @@ impl Operator {
     }
 
     pub(super) fn add(&self, id: u64, order: PauseOrder) {
-        let (id, phase) = (PauseId(id), PausePhase::Holding);
+        let id = PauseId(id);
+        let phase = PausePhase::Holding;
         self.change(|flags| drop(flags.pauses.insert(id, Pause { id, order, phase })));
     }
 
@@ -341,7 +343,8 @@ async fn a_release_may_be_made_faster_while_it_goes_on() {
 
 #[tokio::test]
 async fn those_held_go_to_whoever_serves_them_then() {
-    let (old, new) = (Backend::raw(|_| async {}).await, Backend::echo("new").await);
+    let old = Backend::raw(|_| async {}).await;
+    let new = Backend::echo("new").await;
     let (stage, operator) = paused_stage(Owners::all(old.address).await, |_| {}).await;
     operator.add(1, order("job=kv", LONG));
     in_force(&stage, 1).await;
@@ -378,7 +381,8 @@ async fn a_request_that_two_pauses_hold_waits_for_both() {
 async fn past_its_bounds_a_pause_holds_nobody_more_and_says_for_how_long() {
     let backend = Backend::echo("task").await;
     let bounds = |config: &mut Setup| {
-        (config.limits.paused_requests, config.limits.held_requests) = (2, 3);
+        config.limits.paused_requests = 2;
+        config.limits.held_requests = 3;
     };
     let (stage, operator) = paused_stage(Owners::all(backend.address).await, bounds).await;
     let lasts = Duration::from_secs(100);
@@ -477,7 +481,8 @@ async fn a_client_that_leaves_is_forgotten_also_behind_its_body() {
     };
     let chunked = "POST /kv/a HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n";
     let open = GET.replace("connection: close\r\n", "");
-    let (million, mebi) = ("x".repeat(1_000_000), "x".repeat(1 << 20));
+    let million = "x".repeat(1_000_000);
+    let mebi = "x".repeat(1 << 20);
     let requests = [
         ("without a body", GET.to_owned()),
         ("with another request behind it", open.repeat(2)),
@@ -685,7 +690,8 @@ async fn several_workers_hold_and_let_go_as_one() {
     held(&stage, 60).await;
     // All workers share the limit.
     assert!(stage.talk(GET).await.starts_with("HTTP/1.1 503"));
-    let (over, began) = (Duration::from_secs(1), Instant::now());
+    let over = Duration::from_secs(1);
+    let began = Instant::now();
     operator.end(1, over);
     while let Some(answer) = within("an answer", clients.join_next()).await {
         assert!(answer.unwrap().starts_with("HTTP/1.1 200"));
@@ -809,7 +815,8 @@ async fn a_proxy_that_stops_tells_those_whose_pause_does_not_end_in_time() {
 #[tokio::test]
 async fn a_hand_off_in_a_pause_keeps_the_order_of_both() {
     // If the slice is moving when the pause releases its requests, they wait for that too.
-    let (old, (new, asked)) = (Backend::raw(|_| async {}).await, recorder().await);
+    let old = Backend::raw(|_| async {}).await;
+    let (new, asked) = recorder().await;
     let (stage, operator) = paused_stage(Owners::all(old.address).await, |_| {}).await;
     operator.add(1, order("job=kv", LONG));
     in_force(&stage, 1).await;
@@ -820,7 +827,8 @@ async fn a_hand_off_in_a_pause_keeps_the_order_of_both() {
         wires.push(wire);
         held(&stage, n).await;
     }
-    let (from, to) = ((1, old.address), (2, new.address));
+    let from = (1, old.address);
+    let to = (2, new.address);
     stage.owners.hand_over(2, mandoline_core::hand_off::HandOffPhase::Releasing, from, to).await;
     operator.end(1, Duration::ZERO);
     until("all to wait for their slice", || {

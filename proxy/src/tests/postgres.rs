@@ -497,7 +497,8 @@ async fn a_server_that_does_not_show_that_it_knows_the_password_is_not_believed(
 
 /// Returns TLS settings for a server with this name and authority.
 fn tls(name: &str, authority: &str) -> Option<Arc<UpstreamTls>> {
-    let (authorities, name) = (pem(authority), Some(name.to_owned()));
+    let authorities = pem(authority);
+    let name = Some(name.to_owned());
     Some(Arc::new(
         UpstreamTls::load(UpstreamTlsFiles { authorities, identity: None, name }).unwrap(),
     ))

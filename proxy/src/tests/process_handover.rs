@@ -23,7 +23,8 @@ fn anywhere() -> ListenerConfig {
 
 /// Creates an offer with its own file.
 fn offered(folder: &Path) -> (PathBuf, HandoverOffer, CancellationToken) {
-    let (path, stop) = (folder.join("handover"), CancellationToken::new());
+    let path = folder.join("handover");
+    let stop = CancellationToken::new();
     let sockets = Sockets::bind(&checked(|_| {})).unwrap();
     let offer =
         prepare(&path).unwrap().offer(sockets, CancellationToken::new(), stop.clone()).unwrap();

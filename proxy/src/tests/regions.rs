@@ -36,7 +36,8 @@ async fn stage(
 
 #[tokio::test]
 async fn what_lives_beyond_goes_by_its_gateway_and_from_there_to_its_task() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let far = stage(1, (eu.address, us.address), |config| {
         config.id = "us".parse().unwrap();
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
@@ -70,7 +71,8 @@ async fn what_lives_beyond_goes_by_its_gateway_and_from_there_to_its_task() {
 
 #[tokio::test]
 async fn a_region_without_a_gateway_is_reached_straight() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let stage = stage(1, (eu.address, us.address), |config| {
         config.services.gateways = gateways("eu", &[("ap", "127.0.0.1:1".parse().unwrap())]);
     })
@@ -83,7 +85,8 @@ async fn a_region_without_a_gateway_is_reached_straight() {
 
 #[tokio::test]
 async fn of_several_gateways_one_that_answers_is_found() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let nobody = Backend::nobody().await;
     let stage = stage(1, (eu.address, us.address), |config| {
         config.services.gateways = gateways("eu", &[("us", nobody), ("us", us.address)]);
@@ -172,7 +175,8 @@ async fn where_packets_vanish_one_request_finds_out_and_the_others_are_told() {
 
 #[tokio::test]
 async fn of_several_replicas_one_at_home_serves_and_one_far_away_if_that_is_gone() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let stage = Stage::with(Owners::none(), |config| {
         config.services.gateways = gateways("eu", &[("us", us.address)]);
     });
@@ -191,7 +195,8 @@ async fn of_several_replicas_one_at_home_serves_and_one_far_away_if_that_is_gone
 
 #[tokio::test]
 async fn what_crossed_once_is_not_sent_across_again() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let stage = stage(7, (eu.address, us.address), |config| {
         config.services.gateways = gateways("eu", &[("us", us.address)]);
     })
@@ -207,7 +212,8 @@ async fn what_crossed_once_is_not_sent_across_again() {
 
 #[tokio::test]
 async fn a_gateway_that_leads_back_is_named() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     // The gateway is another proxy of the same region, which would use a gateway too.
     let tasks = (eu.address, us.address);
     let other = stage(1, tasks, |config| {
@@ -240,7 +246,8 @@ async fn a_gateway_that_leads_back_is_named() {
 
 #[tokio::test]
 async fn who_lags_or_is_ahead_is_asked_again_once_both_know_the_same() {
-    let (eu, us) = (Backend::echo("eu").await, Backend::echo("us").await);
+    let eu = Backend::echo("eu").await;
+    let us = Backend::echo("us").await;
     let tasks = (eu.address, us.address);
     let far = stage(1, tasks, |config| {
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
@@ -269,7 +276,8 @@ async fn who_lags_or_is_ahead_is_asked_again_once_both_know_the_same() {
 
 #[tokio::test]
 async fn a_group_of_keys_lies_together() {
-    let (low, high) = (Backend::echo("low").await, Backend::echo("high").await);
+    let low = Backend::echo("low").await;
+    let high = Backend::echo("high").await;
     let stage = Stage::with(Owners::none(), |config| key_at(config, "path:0/path:1"));
     let group = SliceKey::grouped(b"eu", b"").0 & !0xFFFF_FFFF;
     let runs = [(0, 1, low.address), (group, 2, high.address), (group + (1 << 32), 1, low.address)];
@@ -283,7 +291,8 @@ async fn a_group_of_keys_lies_together() {
 
 #[tokio::test]
 async fn a_tunnel_goes_by_a_gateway_and_the_client_is_known_beyond() {
-    let (eu, us) = (Backend::echo("eu").await, tunnels::echo().await);
+    let eu = Backend::echo("eu").await;
+    let us = tunnels::echo().await;
     let far = stage(1, (eu.address, us.address), |config| {
         config.id = "us".parse().unwrap();
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);

@@ -22,8 +22,10 @@ pub(super) fn with_route(config: &mut Setup, host: &str, owners: &Owners) {
 
 #[tokio::test]
 async fn requests_go_by_host_path_method_and_header_to_the_jobs_of_their_routes() {
-    let (one, two) = (Backend::echo("one").await, Backend::echo("two").await);
-    let (first, second) = (Owners::all(one.address).await, Owners::none_of("carts"));
+    let one = Backend::echo("one").await;
+    let two = Backend::echo("two").await;
+    let first = Owners::all(one.address).await;
+    let second = Owners::none_of("carts");
     second.give(1, &[(0, 2, two.address)]).await;
     let stage = Stage::with(first, |config| with_route(config, "shop.org", &second));
     let answer = stage.talk(GET).await;
@@ -55,8 +57,10 @@ async fn a_request_that_no_route_takes_is_told_so() {
 
 #[tokio::test]
 async fn a_hundred_reloads_under_load_cost_no_request() {
-    let (one, two) = (Backend::echo("one").await, Backend::echo("two").await);
-    let (first, second) = (Owners::all(one.address).await, Owners::none_of("carts"));
+    let one = Backend::echo("one").await;
+    let two = Backend::echo("two").await;
+    let first = Owners::all(one.address).await;
+    let second = Owners::none_of("carts");
     second.give(1, &[(0, 2, two.address)]).await;
     let stage = Stage::new(first);
     let plain = config(&stage.owners, |_| {});
@@ -65,11 +69,13 @@ async fn a_hundred_reloads_under_load_cost_no_request() {
     let RouteDestination::Job { job, .. } = &mut other.routes[0].to else { unreachable!() };
     *job = second.router().job().clone();
 
-    let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let done = Arc::new(AtomicBool::new(false));
+    let served = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     for _ in 0..8 {
         let mut wire = stage.connect().await;
-        let (done, served) = (Arc::clone(&done), Arc::clone(&served));
+        let done = Arc::clone(&done);
+        let served = Arc::clone(&served);
         clients.spawn(async move {
             while !done.load(Relaxed) {
                 wire.send("GET /kv/a HTTP/1.1\r\nhost: h\r\n\r\n").await;

@@ -38,10 +38,13 @@ async fn ahead(task: &Backend) -> Owners {
 
 /// A task that rejects all keys, with a generation, and the number of its requests.
 async fn misdirecting(number: u64) -> (Backend, Arc<AtomicUsize>, Arc<Notify>) {
-    let (asked, told) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-    let (count, tell) = (Arc::clone(&asked), Arc::clone(&told));
+    let asked = Arc::new(AtomicUsize::new(0));
+    let told = Arc::new(Notify::new());
+    let count = Arc::clone(&asked);
+    let tell = Arc::clone(&told);
     let backend = Backend::serve(move |request| {
-        let (count, tell) = (Arc::clone(&count), Arc::clone(&tell));
+        let count = Arc::clone(&count);
+        let tell = Arc::clone(&tell);
         async move {
             drop(show(request).await);
             count.fetch_add(1, SeqCst);
@@ -183,7 +186,8 @@ async fn a_fresh_owner_that_lags_behind_is_asked_again() {
 
 #[tokio::test]
 async fn two_tasks_that_both_refuse_end_in_a_503_and_not_in_a_loop() {
-    let ((old, old_asked, _), (new, new_asked, _)) = (misdirecting(2).await, misdirecting(2).await);
+    let (old, old_asked, _) = misdirecting(2).await;
+    let (new, new_asked, _) = misdirecting(2).await;
     let (stage, clock) = Clock::stage(Owners::all(old.address).await, wait_short).await;
     let mut wire = stage.connect().await;
     wire.send(GET).await;
@@ -230,7 +234,8 @@ async fn a_body_for_which_there_is_no_room_is_not_sent_twice() {
 
 #[tokio::test]
 async fn a_task_that_cannot_be_reached_is_replaced_by_the_fresh_owner() {
-    let (gone, new) = (Backend::nobody().await, Backend::echo("new").await);
+    let gone = Backend::nobody().await;
+    let new = Backend::echo("new").await;
     for request in [GET.to_owned(), post("hello")] {
         let stage = Stage::new(Owners::all(gone).await);
         let moves = async {
@@ -272,7 +277,8 @@ async fn a_task_whose_address_does_not_resolve_gets_a_503() {
 
 #[tokio::test]
 async fn a_request_whose_task_left_without_a_successor_waits_for_one() {
-    let ((old, _, told), new) = (misdirecting(2).await, Backend::echo("new").await);
+    let (old, _, told) = misdirecting(2).await;
+    let new = Backend::echo("new").await;
     let stage = Stage::new(Owners::all(old.address).await);
     let moves = async {
         within("the old owner to be asked", told.notified()).await;
@@ -385,7 +391,8 @@ async fn a_kept_connection_that_breaks_when_used_costs_a_repeatable_request_noth
 
 #[tokio::test]
 async fn a_session_that_comes_back_elsewhere_gets_no_old_connection() {
-    let (one, two) = (Backend::echo("one").await, Backend::echo("two").await);
+    let one = Backend::echo("one").await;
+    let two = Backend::echo("two").await;
     let stage = Stage::new(Owners::all(one.address).await);
     assert!(stage.talk(GET).await.contains("one "));
     stage.owners.give(2, &[(0, 1, two.address)]).await;

@@ -8,7 +8,8 @@ const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: shop.example\r\nconnection: close
 
 #[tokio::test]
 async fn each_key_goes_to_its_owner() {
-    let (low, high) = (Backend::echo("low").await, Backend::echo("high").await);
+    let low = Backend::echo("low").await;
+    let high = Backend::echo("high").await;
     let owners = Owners::none();
     owners.give(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
     let stage = Stage::new(owners);

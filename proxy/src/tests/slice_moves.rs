@@ -29,7 +29,8 @@ type Belief = (Generation, BTreeMap<u64, bool>);
 /// A task that serves its own parts by its current knowledge, and counts the requests it carried out.
 async fn task(belief: watch::Receiver<Belief>, done: Arc<AtomicU64>) -> Backend {
     Backend::serve(move |request| {
-        let (belief, done) = (belief.clone(), Arc::clone(&done));
+        let belief = belief.clone();
+        let done = Arc::clone(&done);
         async move {
             let headers: &[(&str, &str)] = &[];
             let path = request.uri().path().to_owned();
@@ -78,7 +79,8 @@ async fn keys_that_move_under_load_fail_no_request() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        let (mut wire, stop) = (stage.connect().await, Arc::clone(&stop));
+        let mut wire = stage.connect().await;
+        let stop = Arc::clone(&stop);
         clients.spawn(async move { requests(client, &mut wire, &stop).await });
     }
     let mut prng = SplitMix64::seed_from_u64(17);
@@ -125,7 +127,8 @@ async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(SeqCst) {
         let body = format!("{client}-{count}").repeat(count as usize % 3 * 100);
-        let (method, length) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
+        let method = if body.is_empty() { "GET" } else { "POST" };
+        let length = body.len();
         let head = format!(
             "{method} /kv/{client}-{count} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n"
         );

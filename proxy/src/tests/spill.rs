@@ -30,11 +30,13 @@ async fn loaded(name: &'static str) -> Backend {
 
 #[tokio::test]
 async fn what_is_above_the_cap_goes_elsewhere_marked_and_loads_stay_between_tasks_and_proxy() {
-    let (owner, other) = (loaded("owner").await, loaded("other").await);
+    let owner = loaded("owner").await;
+    let other = loaded("other").await;
     let stage = Stage::new(Owners::none());
     let runs = [(0, 1, owner.address), (u64::MAX, 2, other.address)];
     stage.owners.give_with_spill(3, &runs).await;
-    let (mut by_owner, mut by_other) = (0, 0);
+    let mut by_owner = 0;
+    let mut by_other = 0;
     for _ in 0..200 {
         let answer = stage.talk(GET).await;
         assert!(!answer.contains("mandoline-load"), "{answer}");

@@ -296,7 +296,8 @@ async fn a_proxy_that_stops_lets_tunnels_end_and_cuts_those_that_do_not() {
     let backend = echo().await;
     let owners = Owners::all(backend.address).await;
     let (stage, clock) = Clock::stage(owners, |config| config.timeouts.grace = LIMIT).await;
-    let (mut ends, mut stays) = (open(&stage).await, open(&stage).await);
+    let mut ends = open(&stage).await;
+    let mut stays = open(&stage).await;
     let tally = stage.proxy.totals();
     let address = stage.proxy.local_addr();
     let stopping = tokio::spawn(stage.proxy.stop());
@@ -362,7 +363,8 @@ async fn a_connection_that_has_switched_is_used_for_nothing_else() {
 async fn there_are_as_many_tunnels_as_there_may_be() {
     let backend = echo().await;
     let stage = Stage::with(Owners::all(backend.address).await, |config| config.limits.tunnels = 2);
-    let (first, mut second) = (open(&stage).await, open(&stage).await);
+    let first = open(&stage).await;
+    let mut second = open(&stage).await;
     let refused = stage.talk(&ASK.replace("connection: ", "connection: close, ")).await;
     assert!(refused.starts_with("HTTP/1.1 503 ") && refused.contains("retry-after"), "{refused}");
     assert_eq!(stage.stats().tunnels_refused, 1);

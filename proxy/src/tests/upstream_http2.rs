@@ -58,10 +58,13 @@ async fn a_request_of_http_1_is_said_in_http_2() {
 
 #[tokio::test]
 async fn many_requests_at_a_time_share_a_connection() {
-    let (arrived, go) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-    let (all, start) = (Arc::clone(&arrived), Arc::clone(&go));
+    let arrived = Arc::new(AtomicUsize::new(0));
+    let go = Arc::new(Notify::new());
+    let all = Arc::clone(&arrived);
+    let start = Arc::clone(&go);
     let task = Backend::serve_http2(move |_| {
-        let (all, start) = (Arc::clone(&all), Arc::clone(&start));
+        let all = Arc::clone(&all);
+        let start = Arc::clone(&start);
         async move {
             let started = start.notified();
             if all.fetch_add(1, Relaxed) + 1 == 50 {
@@ -86,9 +89,11 @@ async fn by_hand<F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let (serve, count) = (Arc::new(serve), Arc::new(AtomicUsize::new(0)));
+    let serve = Arc::new(serve);
+    let count = Arc::new(AtomicUsize::new(0));
     Backend::raw(move |stream| {
-        let (serve, n) = (Arc::clone(&serve), count.fetch_add(1, Relaxed));
+        let serve = Arc::clone(&serve);
+        let n = count.fetch_add(1, Relaxed);
         async move {
             let connection = h2::server::handshake(stream).await.unwrap();
             serve(n, connection).await;
@@ -167,7 +172,9 @@ async fn a_stream_that_is_reset_is_not_repeated_unless_that_does_no_harm() {
 /// A server that answers its second request with a malformed head, and then the first one.
 async fn answer_badly(mut stream: TcpStream) {
     stream.read_exact(&mut [0; frame::PREFACE.len()]).await.unwrap();
-    let (mut received, mut requests, mut answers) = (BytesMut::new(), 0, BytesMut::new());
+    let mut received = BytesMut::new();
+    let mut requests = 0;
+    let mut answers = BytesMut::new();
     frame::settings(&[], &mut answers);
     loop {
         while let Some(head) = FrameHead::read(&received)

@@ -129,7 +129,8 @@ async fn a_task_that_asks_who_calls_is_told_and_turns_strangers_away() {
 
 #[tokio::test]
 async fn an_own_certificate_that_has_expired_costs_only_those_who_ask_for_it() {
-    let (asks, other) = (task("first", &["http/1.1"], true).await, Backend::echo("other").await);
+    let asks = task("first", &["http/1.1"], true).await;
+    let other = Backend::echo("other").await;
     let silent = task("first", &["http/1.1"], false).await;
     let carts = Owners::none_of("carts");
     carts.give(1, &[(0, 2, other.address)]).await;
@@ -206,7 +207,8 @@ fn files_that_are_of_no_use_are_named() {
         identity,
         name: None,
     };
-    let (good, key) = (pem("authority.pem"), pem("first.key"));
+    let good = pem("authority.pem");
+    let key = pem("first.key");
     for (files, says) in [
         (files(folder.path().join("none.pem"), None), "cannot be read"),
         (files(half.clone(), None), "half.pem"),

@@ -88,7 +88,8 @@ impl FlowDirection {
             // After a move, the other side still needs its close frame.
             Err(CopyError::Read(error)) if self.goodbye.is_none() => Poll::Ready(Err(error)),
             Ok(()) | Err(_) => {
-                (self.state, self.left) = (FlowState::Over, Bytes::new());
+                self.state = FlowState::Over;
+                self.left = Bytes::new();
                 Poll::Ready(Ok(()))
             }
         }
@@ -121,7 +122,8 @@ impl FlowDirection {
                 }
                 FlowState::Flowing | FlowState::Unflushed => {
                     if let Some(goodbye) = self.due_goodbye() {
-                        (self.state, self.left) = (FlowState::Closing, Bytes::from_static(goodbye));
+                        self.state = FlowState::Closing;
+                        self.left = Bytes::from_static(goodbye);
                         continue;
                     }
                 }

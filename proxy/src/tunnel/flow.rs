@@ -78,7 +78,8 @@ impl TunnelFlow {
         moved: impl Future<Output = ()>,
         mut took: impl FnMut(TunnelTraffic),
     ) -> TunnelEnd {
-        let (mut moved, mut has_moved) = (pin!(moved), false);
+        let mut moved = pin!(moved);
+        let mut has_moved = false;
         let mut active = Instant::now();
         let mut timer = pin!(sleep_until(active + limit));
         poll_fn(|context| {
@@ -137,7 +138,8 @@ impl TunnelFlow {
     }
 
     fn take_traffic(&mut self) -> TunnelTraffic {
-        let ((up, sent), (down, received)) = (self.up.take_traffic(), self.down.take_traffic());
+        let (up, sent) = self.up.take_traffic();
+        let (down, received) = self.down.take_traffic();
         TunnelTraffic { up, down, messages: sent + received }
     }
 }

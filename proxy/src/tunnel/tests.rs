@@ -20,12 +20,15 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 /// Returns the far ends of a tunnel with small buffers, and its result.
 fn tunnel() -> (DuplexStream, DuplexStream, JoinHandle<(TunnelEnd, u64, u64)>) {
-    let ((client, mut near_client), (task, mut near_task)) = (duplex(8), duplex(8));
+    let (client, mut near_client) = duplex(8);
+    let (task, mut near_task) = duplex(8);
     let carrying = tokio::spawn(async move {
-        let (mut up, mut down) = (0, 0);
+        let mut up = 0;
+        let mut down = 0;
         let flow = TunnelFlow::new(Bytes::from_static(b"ahead "), Bytes::new(), false);
         let end = flow.carry(&mut near_client, &mut near_task, LIMIT, pending(), |traffic| {
-            (up, down) = (up + traffic.up, down + traffic.down);
+            up += traffic.up;
+            down += traffic.down;
         });
         let end = end.await;
         (end, up, down)
@@ -88,7 +91,8 @@ async fn what_a_side_said_before_it_left_arrives() {
 fn websocket(
     buffer: usize,
 ) -> (DuplexStream, DuplexStream, CancellationToken, JoinHandle<TunnelEnd>) {
-    let ((client, mut near_client), (task, mut near_task)) = (duplex(buffer), duplex(buffer));
+    let (client, mut near_client) = duplex(buffer);
+    let (task, mut near_task) = duplex(buffer);
     let moved = CancellationToken::new();
     let signal = moved.clone().cancelled_owned();
     let carrying = tokio::spawn(async move {
@@ -133,10 +137,12 @@ async fn the_close_frame_never_falls_inside_a_frame() {
         };
         let frames = frames(&mut prng, is_up);
         // Half of the moves fall into a header.
-        let (frame, in_header) = (prng.random_range(0..frames.len()), prng.random());
+        let frame = prng.random_range(0..frames.len());
+        let in_header = prng.random();
         let length = frames[frame].len();
         let within = prng.random_range(0..if in_header { length.min(14) } else { length });
-        let (bytes, cut) = (frames.concat(), frames[..frame].concat().len() + within);
+        let bytes = frames.concat();
+        let cut = frames[..frame].concat().len() + within;
         let expected = [&frames[..frame + usize::from(within > 0)].concat(), close].concat();
         let mut received = vec![0; cut];
         let (sent, read) =
@@ -175,8 +181,8 @@ async fn after_a_move_a_tunnel_ends_within_a_second_whatever_its_sides_do() {
 
 #[test]
 fn a_message_counts_once_however_many_frames_it_has() {
-    let (mut cursor, mut bytes) =
-        (FrameCursor::default(), &b"\x01\x01a\x89\x00\x80\x01b\x82\x00"[..]);
+    let mut cursor = FrameCursor::default();
+    let mut bytes = &b"\x01\x01a\x89\x00\x80\x01b\x82\x00"[..];
     while !bytes.is_empty() {
         bytes = &bytes[cursor.pass_frame(bytes)..];
     }

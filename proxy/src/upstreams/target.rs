@@ -75,7 +75,8 @@ impl OwnerLookup {
         gateways: Option<Gateways>,
         transport: UpstreamTransport,
     ) -> Self {
-        let (router, transport) = (RefCell::new(clerk.router()), Rc::new(transport));
+        let router = RefCell::new(clerk.router());
+        let transport = Rc::new(transport);
         Self { clerk: clerk.clone(), router, gateways, transport }
     }
 
@@ -125,7 +126,8 @@ impl OwnerLookup {
             return owner;
         }
         let to = NextHop::Task(pool.upstream(task, &self.transport));
-        let (session, call) = (task.session, RefCell::default());
+        let session = task.session;
+        let call = RefCell::default();
         RequestTarget { session, to, call, is_spilled: *is_spilled, ..owner }
     }
 

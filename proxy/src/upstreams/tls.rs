@@ -53,10 +53,12 @@ pub(crate) fn now() -> i64 {
 /// Loads the files of a listener.
 pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCertificates, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let (mut by_name, mut valid_until) = (CertificatesByName::default(), Vec::new());
+    let mut by_name = CertificatesByName::default();
+    let mut valid_until = Vec::new();
     for files in &tls.certificates {
         let (key, certificate) = certified(files, &provider)?;
-        let (file, until) = (files.chain.display(), certificate.not_after);
+        let file = files.chain.display();
+        let until = certificate.not_after;
         if until < now {
             let since = now - until;
             return Err(format!("the certificate in {file} expired {since} s ago: renew it"));
@@ -187,7 +189,8 @@ impl Terminator {
     /// Loads the files of a listener. Returns `None` if the listener has no TLS.
     pub(crate) fn new(listener: &ListenerConfig) -> Result<Option<Self>, ListenerTlsError> {
         let Some(tls) = listener.tls.clone() else { return Ok(None) };
-        let (http2, address) = (listener.http2.is_some(), listener.address.clone());
+        let http2 = listener.http2.is_some();
+        let address = listener.address.clone();
         // Take the stamps before reading the files, so that a change in between is noticed later.
         let looks = file_stamps(&tls);
         let loaded = load(&tls, http2, now()).map_err(ListenerTlsError)?;

@@ -105,7 +105,8 @@ impl Builder {
         let parsed = |given: &[String]| given.iter().map(|text| text.parse()).collect();
         let sources: Result<Vec<Address>, AddressError> = parsed(&self.sources);
         let peers: Result<Vec<Address>, AddressError> = parsed(&self.peers);
-        let (connector, watcher) = (self.connector, self.name);
+        let connector = self.connector;
+        let watcher = self.name;
         let upstream = WatchUpstreams { sources: sources?, peers: peers?, connector, watcher };
         let known = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
         if let (Some(hub), Some(known)) = (&self.hub, &known) {
@@ -120,7 +121,8 @@ impl Builder {
             let offered = Arc::new(OfferCounters::new(snapshot, inner.sockets.clone()));
             publisher.offered = Some(Arc::clone(&offered));
             inner.offered = Some(Arc::clone(&offered));
-            let (sources, connector) = (upstream.sources.clone(), upstream.connector.clone());
+            let sources = upstream.sources.clone();
+            let connector = upstream.connector.clone();
             let reporter = OfferReporter::new(job.clone(), random_seed(), sources, connector);
             reporter.run(offered, inner.stop.clone())
         });

@@ -87,8 +87,8 @@ impl OfferCounters {
     pub(crate) fn install(&self, snapshot: Arc<Snapshot>) {
         let new = Arc::new(OfferView::new(snapshot));
         let old = self.view.swap(Arc::clone(&new));
-        let (before, after) =
-            (&old.snapshot.assignment().slices, &new.snapshot.assignment().slices);
+        let before = &old.snapshot.assignment().slices;
+        let after = &new.snapshot.assignment().slices;
         // Read only if a slice was split, mostly around a hot key.
         let hot = LazyCell::new(|| self.hot.so_far());
         for (from, to) in [(&old.offered, &new.offered), (&old.failed, &new.failed)] {
@@ -233,7 +233,8 @@ mod tests {
         offered.fail(SliceKey(100), 2_000);
         let offer = offered.take(CallerId(1), SECOND * 2);
         assert_eq!(offer.check(), Ok(()));
-        let (low, high) = (slice(0, 99), slice(100, u64::MAX));
+        let low = slice(0, 99);
+        let high = slice(100, u64::MAX);
         assert_eq!(offer.slices, [part(low, 3_000, 500), part(high, 250, 250)]);
         assert_eq!(offer.hot, [HotKey::new(SliceKey(7), Load::from_milli(3_000))]);
         assert!(offered.take(CallerId(1), SECOND).slices.is_empty());

@@ -56,7 +56,8 @@ impl fmt::Display for State {
 }
 
 pub(super) fn initial_state(known: bool) -> WatchState {
-    let (since, why) = (Time::ZERO, "no source was asked yet".into());
+    let since = Time::ZERO;
+    let why = "no source was asked yet".into();
     if known { WatchState::Stale { since, why } } else { WatchState::Empty { since, why } }
 }
 

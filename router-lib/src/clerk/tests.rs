@@ -354,8 +354,10 @@ async fn a_file_that_is_no_use_is_ignored_and_only_ours_is_written_over() {
 
 #[tokio::test]
 async fn what_was_seen_elsewhere_sends_a_clerk_to_another_source() {
-    let (lagging, ahead) = (hub_at(1), hub_at(5));
-    let (behind, peer) = (Node::serve(&lagging), Node::serve(&ahead));
+    let lagging = hub_at(1);
+    let ahead = hub_at(5);
+    let behind = Node::serve(&lagging);
+    let peer = Node::serve(&ahead);
     let clerk = Clerk::builder(job()).sources([behind.address.clone()]);
     let clerk = clerk.peers([peer.address.clone()]).start().unwrap();
     soon("an assignment", clerk.ready()).await;
@@ -402,7 +404,8 @@ fn a_routed_caller_finds_the_same_assignment_or_a_newer_one() {
                 publisher.publish(installed);
             }
         });
-        let (mut router, mut routed) = (clerk.router(), Generation::ZERO);
+        let mut router = clerk.router();
+        let mut routed = Generation::ZERO;
         while routed < generation(last) {
             let by_router = router.route(b"a").unwrap().generation();
             assert!(by_router >= routed, "{by_router} after {routed}");
@@ -422,7 +425,8 @@ async fn a_clerk_waits_until_a_slice_has_moved() {
     // The old owner judged by 1.2, and 1.3 still shows the release.
     advance(&hub);
     let released = delta(3).apply_to(&hub.get(&job()).unwrap()).unwrap();
-    let (from, to) = (SessionId(2), SessionId(4));
+    let from = SessionId(2);
+    let to = SessionId(4);
     let id = HandOffId { began: generation(2), first: SliceKey(0) };
     let transit =
         Some(Arc::new(Transit { id, from: Some(from), to, step: HandOffPhase::Releasing }));

@@ -36,7 +36,8 @@ fn assignment(
 ) -> Arc<Assignment> {
     let mut made = Assignment::exclusive("kv".parse().unwrap(), number(generation));
     for session in [A, B] {
-        let (name, address) = (format!("t{}", session.0), format!("h:{}", session.0));
+        let name = format!("t{}", session.0);
+        let address = format!("h:{}", session.0);
         let info = TaskInfo::new(name.parse().unwrap(), session.0, address.parse().unwrap());
         let task = Task { lease: Some(LEASE), ..Task::new(session, info) };
         made.tasks.insert(session, Arc::new(task));
@@ -121,7 +122,8 @@ impl Scene {
 
     fn grant(&mut self, generation: u64) {
         self.holder.heartbeat(self.lease_end.now(), &mut Vec::new());
-        let (request, generation) = (self.holder.last_request(), number(generation));
+        let request = self.holder.last_request();
+        let generation = number(generation);
         self.happen(LeaseEvent::Granted { session: A, request, generation });
     }
 
@@ -167,7 +169,8 @@ fn a_guard_survives_a_split_and_a_merge_that_move_nothing() {
 #[test]
 fn a_guard_ends_where_its_slice_goes_and_does_not_come_back_with_it() {
     let mut scene = Scene::serving();
-    let (stays, goes) = (scene.take(7).unwrap(), scene.take(700).unwrap());
+    let stays = scene.take(7).unwrap();
+    let goes = scene.take(700).unwrap();
     scene.know(assignment(3, &[(0, A, 2, None), (500, B, 3, None)]));
     assert!(stays.still_owned() && !goes.still_owned());
     let owner = Some("h:2".parse().unwrap());
@@ -185,7 +188,8 @@ fn a_guard_ends_where_its_slice_goes_and_does_not_come_back_with_it() {
 #[test]
 fn a_release_refuses_newcomers_and_waits_for_those_inside() {
     let mut scene = Scene::serving();
-    let (before, elsewhere) = (scene.take(700).unwrap(), scene.take(7).unwrap());
+    let before = scene.take(700).unwrap();
+    let elsewhere = scene.take(7).unwrap();
     // Split first: the guard from before may belong to either half.
     scene.know(assignment(3, &[(0, A, 2, None), (500, A, 2, None)]));
     let inside = scene.take(800).unwrap();
@@ -243,7 +247,8 @@ async fn lost_fires_when_the_slice_goes() {
 #[test]
 fn a_guard_hears_of_the_release_of_its_own_half_and_does_not_delay_the_other() {
     let mut scene = Scene::serving();
-    let (stays, goes) = (scene.take(7).unwrap(), scene.take(700).unwrap());
+    let stays = scene.take(7).unwrap();
+    let goes = scene.take(700).unwrap();
     let mut staying = Box::pin(stays.leaving());
     let mut going = Box::pin(goes.leaving());
     assert_eq!((staying.as_mut().now_or_never(), going.as_mut().now_or_never()), (None, None));

@@ -299,7 +299,8 @@ fn relay_upgraded(client: OnUpgrade, task: OnUpgrade) {
     tokio::spawn(async move {
         match tokio::try_join!(client, task) {
             Ok((client, task)) => {
-                let (mut client, mut task) = (TokioIo::new(client), TokioIo::new(task));
+                let mut client = TokioIo::new(client);
+                let mut task = TokioIo::new(task);
                 let carried = tokio::io::copy_bidirectional(&mut client, &mut task).await;
                 debug!(?carried, "Upgraded connection is over");
             }

@@ -99,7 +99,8 @@ impl Builder {
     /// Makes the channel.
     pub fn build(self) -> Channel {
         let Self { clerk, key, patience, max_staleness, tls, configure } = self;
-        let (channels, closing) = (Mutex::default(), Mutex::default());
+        let channels = Mutex::default();
+        let closing = Mutex::default();
         let open = Arc::new(OpenChannels { channels, tls, configure, closing });
         let tasks = TaskChannels { open: Arc::clone(&open), clerk: clerk.clone() };
         let mut routing = Routing::with_timeout(clerk, key, patience);

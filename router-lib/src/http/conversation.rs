@@ -49,7 +49,8 @@ impl<'de> Visitor<'de> for RequestVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
-        let (mut digests, mut has_duplicate) = ([None; PROMPT_FIELDS.len()], false);
+        let mut digests = [None; PROMPT_FIELDS.len()];
+        let mut has_duplicate = false;
         while let Some(name) = fields.next_key::<Cow<'de, str>>()? {
             let Some(place) = PROMPT_FIELDS.iter().position(|(known, _)| *known == name) else {
                 fields.next_value::<IgnoredAny>()?;

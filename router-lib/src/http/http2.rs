@@ -103,7 +103,8 @@ where
         }
         // Requests in progress keep their connection open by themselves.
         tasks.retain(|_, place| now < *lock(&place.used) + IDLE_TIMEOUT);
-        let (open, used) = (tokio::sync::Mutex::default(), Mutex::new(now));
+        let open = tokio::sync::Mutex::default();
+        let used = Mutex::new(now);
         let place = Arc::new(TaskConnection { open, used });
         tasks.insert(to.clone(), Arc::clone(&place));
         place

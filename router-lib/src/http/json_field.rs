@@ -56,7 +56,8 @@ impl<'de> Visitor<'de> for FieldSeed<'_> {
         let Some((name, rest)) = self.0.split_first() else {
             return Err(A::Error::invalid_type(Unexpected::Map, &self));
         };
-        let (mut found, mut seen) = (None, false);
+        let mut found = None;
+        let mut seen = false;
         while let Some(key) = map.next_key::<std::borrow::Cow<'de, str>>()? {
             if *key != **name {
                 let _: IgnoredAny = map.next_value()?;

@@ -166,7 +166,8 @@ impl From<&Rejection> for Status {
                 value: info.encode_to_vec().into(),
             }],
         };
-        let (details, fields) = (details.encode_to_vec(), MetadataMap::from_headers(fields));
+        let details = details.encode_to_vec();
+        let fields = MetadataMap::from_headers(fields);
         let message = refused.to_string();
         let mut status = Self::with_details_and_metadata(code, message, details.into(), fields);
         status.set_source(Arc::new(LocalRejection));

@@ -99,7 +99,9 @@ impl Routing {
 
     /// Does the same with another timeout for the search for a task.
     pub fn with_timeout(clerk: Clerk, key: KeyFrom, patience: Duration) -> Self {
-        let (max_staleness, budget, gateways) = (None, Arc::new(RetryBudget::new()), None);
+        let max_staleness = None;
+        let budget = Arc::new(RetryBudget::new());
+        let gateways = None;
         Self(Arc::new(RoutingConfig { clerk, key, patience, max_staleness, budget, gateways }))
     }
 
@@ -154,7 +156,8 @@ impl Routing {
             RoutedRequest { routing: &self, client, key, body: BodyBuffer::new(body), head };
         let mut tries = Attempts::new(clerk, key, *patience);
         budget.deposit();
-        let (mut failure, mut failed) = (None, None);
+        let mut failure = None;
+        let mut failed = None;
         loop {
             let target = match tries.next().await {
                 Ok(target) => target,
@@ -180,13 +183,15 @@ impl Routing {
                 Err(SendError::Final(error)) => return Err(error),
                 Err(SendError::NotTaken(refusal)) => tries.refused(refusal),
                 Err(SendError::Lost(error)) => {
-                    (failure, failed) = (Some(error), asked);
+                    failure = Some(error);
+                    failed = asked;
                     // A task had accepted it, so the search for a task starts anew.
                     tries = Attempts::new(clerk, key, *patience);
                 }
                 Err(SendError::BrokeOff(error)) if !budget.withdraw() => return Err(error),
                 Err(SendError::Unreached(error) | SendError::BrokeOff(error)) => {
-                    (failure, failed) = (Some(error), asked);
+                    failure = Some(error);
+                    failed = asked;
                     tries.unreached();
                 }
             }
@@ -206,7 +211,8 @@ impl Routing {
                 RegionRoute::Gateway(region) => return Destination::Region(region.clone()),
             },
         };
-        let (session, address) = (task.session, task.info.address.clone());
+        let session = task.session;
+        let address = task.info.address.clone();
         let is_it = session == target.session();
         Destination::Task(NextTask {
             to: ToTask { session, address, generation: target.generation() },

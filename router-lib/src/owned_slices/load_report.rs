@@ -35,7 +35,8 @@ pub(crate) struct ReportPeriod {
 impl ReportPeriod {
     /// Starts the first period.
     pub(crate) fn begin(owned: &OwnedSlices, now: Instant) -> Self {
-        let (generation, every) = (owned.view().assignment().generation, FIRST_REPORT_EVERY);
+        let generation = owned.view().assignment().generation;
+        let every = FIRST_REPORT_EVERY;
         Self { began: now, generation, every, ends: now + every }
     }
 
@@ -47,7 +48,8 @@ impl ReportPeriod {
     /// Takes the interval from the job's spec.
     pub(crate) fn set_interval(&mut self, every: Duration, now: Instant) {
         if every != self.every {
-            (self.every, self.ends) = (every, now + every);
+            self.ends = now + every;
+            self.every = every;
         }
     }
 

@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn only_a_caller_that_does_not_catch_up_is_named() {
-        let (began, caller) = (Instant::now(), IpAddr::from([10, 0, 0, 7]));
+        let began = Instant::now();
+        let caller = IpAddr::from([10, 0, 0, 7]);
         let cases = [
             ("another place for the key", 30, 100, 0, true),
             ("a burst after a move", 1_000, 1, 0, false),
@@ -72,7 +73,8 @@ mod tests {
             ("a few requests by hand", 5, 1_000, 0, false),
         ];
         for (case, refusals, millis, moves, is_named) in cases {
-            let (mut misrouting, mut now) = (Misrouting::default(), began);
+            let mut misrouting = Misrouting::default();
+            let mut now = began;
             for nth in 0..refusals {
                 now += Duration::from_millis(millis);
                 misrouting.note(now, caller, Generation { incarnation: 1, number: nth * moves });

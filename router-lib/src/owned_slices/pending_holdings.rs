@@ -94,7 +94,9 @@ impl PendingHoldings {
             // They came to an ended session. The next session may start with lower generations.
             self.arrived.iter_mut().for_each(|arrival| arrival.known = Generation::ZERO);
         }
-        (self.lease_end, self.held, self.ready) = (lease_end, held, Some(ready));
+        self.lease_end = lease_end;
+        self.held = held;
+        self.ready = Some(ready);
     }
 
     /// Returns the holdings that are ready, with the guards of the view before.
@@ -103,7 +105,8 @@ impl PendingHoldings {
         old: &OwnershipView,
         assignment: &Assignment,
     ) -> Option<Holdings> {
-        let (lease_end, ready) = (self.lease_end.as_ref()?, self.ready.as_ref()?);
+        let lease_end = self.lease_end.as_ref()?;
+        let ready = self.ready.as_ref()?;
         let before = old.holdings().map(|holdings| (holdings, old.assignment().as_ref()));
         Some(Holdings::carry_over(lease_end, before, assignment, &self.held, ready))
     }
@@ -147,7 +150,8 @@ impl PendingHoldings {
     pub(super) fn take_announcement(&mut self, known: Generation) -> Option<Announcement> {
         let gone = std::mem::take(&mut self.gone);
         let held: Vec<_> = self.held.iter().map(|held| (held.slice, held.since)).collect();
-        let (staged, coming) = (self.settle_arrived(known, &held), self.unannounced());
+        let staged = self.settle_arrived(known, &held);
+        let coming = self.unannounced();
         // From here on these count as new slices.
         if let Some(retained) = &mut self.retained {
             coming.iter().for_each(|held| retained.set(held.slice, None));

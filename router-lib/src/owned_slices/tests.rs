@@ -113,7 +113,8 @@ fn a_lost_slice_takes_no_work_before_its_changes_are_sent_and_is_released_afterw
     let (owned, heard) = owned();
     owned.install(Some(SessionId(1)), assignment(2, &[(0, 1, 2), (100, 2, 2)]), |_| ());
     heard.lock().unwrap().clear();
-    let (lost, came) = (SliceKey(7), SliceKey(100));
+    let lost = SliceKey(7);
+    let came = SliceKey(100);
     owned.install(Some(SessionId(1)), assignment(3, &[(0, 2, 3), (100, 1, 3)]), |step| {
         heard.lock().unwrap().push(match step {
             TransferStep::Export(view) if !view.owns(came) => {
@@ -150,7 +151,8 @@ fn state_that_came_is_used_after_what_was_lost_is_gone_and_before_what_came_is_s
     owned.install(Some(SessionId(1)), assignment(3, &[(0, 1, 2), (100, 2, 2)]), settle(&heard));
     assert!(heard.lock().unwrap().is_empty(), "an older assignment does not show it");
     owned.install(Some(SessionId(1)), newest, settle(&heard));
-    let (range, id) = (slice(0, 99), hand_off(5, 0));
+    let range = slice(0, 99);
+    let id = hand_off(5, 0);
     let all = heard.lock().unwrap().join("; ");
     assert_eq!(all, format!("removed {range}; keep {id}; added {range}"));
 }
@@ -183,7 +185,8 @@ fn an_owner_that_lapses_before_it_was_told_of_a_slice_keeps_nothing_of_it() {
         // An older assignment is still being announced.
         owned.announce_changes(settle(&heard));
         assert!(heard.lock().unwrap().is_empty());
-        let (slice, since) = (slice(0, 99), number(5));
+        let slice = slice(0, 99);
+        let since = number(5);
         let held = HeldSlice { slice, since, token: since, release: None };
         owned.hold(Arc::clone(&came), vec![held]);
         if lapses {
@@ -207,7 +210,8 @@ fn what_an_owner_holds_stays_over_a_lapse_unless_another_may_have_owned_it() {
         owned.begin(Arc::new(LeaseEnd::leased(SessionId(session))), Arc::new(start));
     };
     let hold = |by: Arc<Assignment>, held: &[(Slice, u64)]| {
-        let (token, release) = (by.generation, None);
+        let token = by.generation;
+        let release = None;
         let held = held.iter();
         let held = held.map(|(slice, since)| HeldSlice {
             slice: *slice,
@@ -235,7 +239,8 @@ fn what_an_owner_holds_stays_over_a_lapse_unless_another_may_have_owned_it() {
     }
     // One slice came back, one did so after another owner, and one did not.
     hold(assignment(11, &[(0, 2, 5), (100, 2, 10), (200, 1, 9)]), &[(low, 5), (middle, 10)]);
-    let (lost, has) = (slice(100, u64::MAX), slice(0, 199));
+    let lost = slice(100, u64::MAX);
+    let has = slice(0, 199);
     assert_eq!(told(), format!("removed {lost}; added {has}"));
     owned.end_lease(assignment(11, &runs), AfterSession::Retain);
     assert!(owned.release_retained());

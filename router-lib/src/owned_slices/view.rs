@@ -34,7 +34,8 @@ impl OwnershipView {
     /// Makes the first view, without a session.
     pub(super) fn new(assignment: Arc<Assignment>) -> Self {
         let mine = vec![false; assignment.slices.count()].into();
-        let (slices, hot) = (CountedSlices::new(&assignment), Arc::new(HotKeyFinder::new()));
+        let slices = CountedSlices::new(&assignment);
+        let hot = Arc::new(HotKeyFinder::new());
         Self { session: None, lapsed: None, assignment, mine, holdings: None, slices, hot }
     }
 
@@ -44,7 +45,8 @@ impl OwnershipView {
         let mine =
             |index| session.is_some_and(|own| slices.value_at(index).replicas.of(own).is_some());
         let mine = (0..slices.count()).map(mine).collect();
-        let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
+        let slices = self.slices.next(&assignment);
+        let hot = Arc::clone(&self.hot);
         let lapsed = self.holdings.as_ref().map(|it| it.lease_end.session).or(self.lapsed);
         Self { session, lapsed, assignment, mine, holdings: None, slices, hot }
     }
@@ -60,8 +62,10 @@ impl OwnershipView {
 
     /// Makes the next view of an owner. It owns only its holdings, whatever the assignment says.
     pub(super) fn next_of_owner(&self, holdings: Holdings, assignment: Arc<Assignment>) -> Self {
-        let (session, mine) = (Some(holdings.lease_end.session), holdings.are_held());
-        let (slices, hot) = (self.slices.next(&assignment), Arc::clone(&self.hot));
+        let session = Some(holdings.lease_end.session);
+        let mine = holdings.are_held();
+        let slices = self.slices.next(&assignment);
+        let hot = Arc::clone(&self.hot);
         Self { session, lapsed: None, assignment, mine, holdings: Some(holdings), slices, hot }
     }
 
@@ -192,7 +196,9 @@ pub(super) fn slice_changes(old: &OwnershipView, new: &OwnershipView) -> SliceCh
     let known = old.assignment().generation;
     let is_fresh = |since: Generation| !same_life || since > known;
     let keys = |held: Vec<(Slice, Generation)>| union(held.into_iter().map(|(slice, _)| slice));
-    let (had, has, mut fresh) = (keys(old.held()), keys(new.held()), new.held());
+    let had = keys(old.held());
+    let has = keys(new.held());
+    let mut fresh = new.held();
     fresh.retain(|(_, since)| is_fresh(*since));
     let broken = intersection(&had, &keys(fresh));
     let added = difference(&has, &had).into_iter().chain(broken.iter().copied());

@@ -27,7 +27,8 @@ pub(super) struct AssignmentFeed {
 
 impl AssignmentFeed {
     pub(super) fn new(start: Arc<Assignment>) -> Self {
-        let (known, assembler) = (Arc::clone(&start), Assembler::default());
+        let known = Arc::clone(&start);
+        let assembler = Assembler::default();
         Self { start, known, assembler, fallback: None }
     }
 

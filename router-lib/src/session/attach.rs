@@ -151,7 +151,8 @@ impl Session {
             return;
         }
         let Some(assignment) = self.registration.stand_in() else { return };
-        let (job, task) = (&self.setup.job, &self.setup.info.name);
+        let job = &self.setup.job;
+        let task = &self.setup.info.name;
         tracing::warn!(%job, %task, "No assigner answers: serving the slices from before the restart");
         self.setup.control.serves_for_predecessor.store(true, Ordering::Relaxed);
         self.take_assignment(assignment, None);
@@ -187,7 +188,8 @@ impl Session {
             return;
         }
         self.refusal_warned_at = Some(Instant::now());
-        let (job, task) = (&self.setup.job, &self.setup.info.name);
+        let job = &self.setup.job;
+        let task = &self.setup.info.name;
         tracing::warn!(
             %job, %task, %assigner, why,
             "The assigner refuses this task's token, certificate or rights: the task tries again until it is admitted"
@@ -197,13 +199,15 @@ impl Session {
     fn attached(&mut self, connection: Box<LeaderConnection>, attached: &pb::Attached) {
         let session = SessionId(attached.session);
         let leader = connection.leader.clone();
-        let (job, task) = (&self.setup.job, &self.setup.info.name);
+        let job = &self.setup.job;
+        let task = &self.setup.info.name;
         if attached.relay == 0 {
             tracing::info!(%job, %task, %session, %leader, "Attached");
             let node = (attached.leader != 0).then_some(NodeId(attached.leader));
             self.dialer.reached(node, leader.clone());
         } else {
-            let (leader, relay) = (NodeId(attached.leader), &leader);
+            let relay = &leader;
+            let leader = NodeId(attached.leader);
             tracing::warn!(%job, %task, %session, %leader, %relay, "Attached through another node, because the leader is out of reach");
         }
         let before = std::mem::replace(&mut self.registration, Registration::Registered(session));

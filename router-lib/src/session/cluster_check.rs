@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_conflict_outlasts_an_election_and_ends_with_another_answer_or_a_long_silence() {
-        let (start, mut check) = (Instant::now(), ClusterCheck::default());
+        let start = Instant::now();
+        let mut check = ClusterCheck::default();
         for (seconds, clusters, conflicts) in [
             (0, &["x", "y"][..], true),
             (5, &["x"], true),

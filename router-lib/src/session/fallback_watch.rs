@@ -34,7 +34,8 @@ pub(crate) struct FallbackWatch {
 impl FallbackWatch {
     /// Starts the watch, if there are other sources.
     pub(crate) fn begin(config: &SessionConfig, known: &Arc<Assignment>) -> Option<Self> {
-        let (task, connector) = (&config.info.name, config.transport.connector()?);
+        let task = &config.info.name;
+        let connector = config.transport.connector()?;
         // The fallbacks while no assigner answers. The callers' newest assignment has mostly reached other tasks too.
         let others = known.tasks.values().filter(|other| other.info.name != *task);
         let upstream = WatchUpstreams {

@@ -126,7 +126,8 @@ impl HandOffSteps {
 
     /// Runs the release callback for a slice without guards, and sends the last pass of its state.
     fn release(&mut self, owned: &Arc<OwnedSlices>, going: DepartingSlice) {
-        let (moving, owned) = (self.transfers.clone(), Arc::clone(owned));
+        let moving = self.transfers.clone();
+        let owned = Arc::clone(owned);
         let call = run_callback(self.calls.release.clone(), going.slice);
         let returned = CancellationToken::new();
         self.releases.insert(going.id, returned.clone());
@@ -209,7 +210,8 @@ mod tests {
     async fn a_slice_that_stays_is_told_of_once_the_application_has_returned_from_releasing_it() {
         let (go, may_return) = std_mpsc::channel::<()>();
         let (note, mut noted) = mpsc::unbounded_channel();
-        let (released, resumed) = (note.clone(), note);
+        let released = note.clone();
+        let resumed = note;
         let may_return = Mutex::new(may_return);
         let calls = HandOffCallbacks {
             release: Some(Arc::new(move |_| {
@@ -381,9 +383,11 @@ mod tests {
         let app = Arc::<Counter>::default();
         let state: Arc<dyn State> = Arc::<Counter>::clone(&app);
         let driver = || driver(&state);
-        let (source, target) = (driver(), driver());
+        let source = driver();
+        let target = driver();
         let address = serve(&source).await;
-        let (mut old, mut new) = (TestTask::new(OLD, source), TestTask::new(NEW, target));
+        let mut old = TestTask::new(OLD, source);
+        let mut new = TestTask::new(NEW, target);
         move_all(&mut old, &mut new, &address).await;
         assert_eq!(app.0.load(Ordering::Relaxed), SLICES - 1);
     }
@@ -418,10 +422,12 @@ mod tests {
         let app = Arc::new(Witness { owned: OnceLock::new(), last_passes: last_passes.into() });
         let state: Arc<dyn State> = Arc::<Witness>::clone(&app);
         let driver = || driver(&state);
-        let (source, target) = (driver(), driver());
+        let source = driver();
+        let target = driver();
         let address = serve(&source).await;
         // The application takes its time with the slice that it gets, until others have left.
-        let (sent, back) = (Mutex::new(sent), coming(SLICES - 1).slice);
+        let sent = Mutex::new(sent);
+        let back = coming(SLICES - 1).slice;
         let serves = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&serves);
         let mut old = TestTask::with(OLD, source, move |added| {

@@ -93,7 +93,8 @@ impl HeartbeatTimer {
 
     /// Takes the interval from the job's spec, and starts it anew.
     pub(crate) fn set_interval(&mut self, interval: Duration, now: Instant) {
-        (self.interval, self.next) = (interval, now + interval);
+        self.next = now + interval;
+        self.interval = interval;
     }
 
     /// Makes the next heartbeat due at once.

@@ -33,7 +33,9 @@ pub(crate) enum InstallTask {
 impl Installer {
     /// Makes an idle installer.
     pub(crate) fn new(transfers: Option<TransferDriver>) -> Self {
-        let (running, newest, waits_since) = (None, None, None);
+        let running = None;
+        let newest = None;
+        let waits_since = None;
         Self { running, newest, transfers, hurry: CancellationToken::new(), waits_since }
     }
 
@@ -73,8 +75,9 @@ impl Installer {
         }
         self.waits_since.get_or_insert_with(Instant::now);
         self.hurry = CancellationToken::new();
-        let (owned, transfers, hurry) =
-            (Arc::clone(owned), self.transfers.clone(), self.hurry.clone());
+        let owned = Arc::clone(owned);
+        let transfers = self.transfers.clone();
+        let hurry = self.hurry.clone();
         self.running = Some(tokio::task::spawn_blocking(move || {
             run(&owned, work, transfers.as_ref(), &hurry);
         }));
@@ -125,7 +128,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_announcement_takes_a_thread_only_if_it_may_have_work() {
-        let ((owned, heard), me) = (owned(), Some(SessionId(1)));
+        let (owned, heard) = owned();
+        let me = Some(SessionId(1));
         let mut installer = Installer::new(None);
         installer.announce(&owned);
         assert!(installer.is_idle());

@@ -199,7 +199,8 @@ impl From<Status> for AttachError {
         match status.code() {
             // A retry would not help.
             Code::InvalidArgument => {
-                let (code, message) = (pb::RefusedCode::Invalid, status.message().to_owned());
+                let code = pb::RefusedCode::Invalid;
+                let message = status.message().to_owned();
                 Self::Refused(pb::Refused { code: code.into(), message })
             }
             _ if is_access_refusal(&status) => Self::Denied(status.message().to_owned()),
@@ -310,7 +311,8 @@ mod tests {
     #[tokio::test]
     async fn notices_wait_for_room_and_leave_some_for_heartbeats() {
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
-        let (leader, replies) = ("a:1".parse().unwrap(), Box::pin(stream::pending()));
+        let leader = "a:1".parse().unwrap();
+        let replies = Box::pin(stream::pending());
         let mut link = LeaderConnection {
             leader,
             requests,

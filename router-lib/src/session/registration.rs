@@ -68,7 +68,8 @@ impl Registration {
     /// Starts to serve the slices of the process before this one, if there are any. Returns its last assignment.
     pub(super) fn stand_in(&mut self) -> Option<Arc<Assignment>> {
         let Self::Restarted { predecessor, assignment } = self else { return None };
-        let (predecessor, assignment) = (*predecessor, Arc::clone(assignment));
+        let predecessor = *predecessor;
+        let assignment = Arc::clone(assignment);
         *self = Self::StandsIn(predecessor);
         Some(assignment)
     }
@@ -87,12 +88,14 @@ impl Registration {
         (info, secret): (&TaskInfo, &TaskSecret),
         known: Generation,
     ) -> Request {
-        let (job, secret) = (job.to_string(), Bytes::copy_from_slice(secret.expose()));
+        let job = job.to_string();
+        let secret = Bytes::copy_from_slice(secret.expose());
         let known = (known > Generation::ZERO && !self.stands_in()).then(|| known.into());
         let takes_callers = true;
         let stopped = match self {
             Self::Registered(SessionId(session)) => {
-                let (session, incarnation) = (*session, info.incarnation);
+                let session = *session;
+                let incarnation = info.incarnation;
                 return Request::Attach(pb::Attach {
                     job,
                     session,

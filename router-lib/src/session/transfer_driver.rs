@@ -208,7 +208,8 @@ impl TransferDriver {
         is_exclusive: bool,
         ready: R,
     ) -> impl Future<Output = ()> + Send + use<R> {
-        let (id, slice) = (coming.id, coming.slice);
+        let id = coming.id;
+        let slice = coming.slice;
         let mut import = self.0.puller.begin(self.party(me), from, HandOff { id, slice });
         let (goal, mut wanted) = watch::channel(PullGoal::Bulk);
         let (told, prepared) = tokio::sync::oneshot::channel();
@@ -367,7 +368,8 @@ mod tests {
     fn assignment(generation: u64, is_leaving: bool) -> Arc<Assignment> {
         let mut made = Assignment::new("kv".parse().unwrap(), number(generation));
         for session in [A, B] {
-            let (name, address) = (format!("t{}", session.0), format!("h:{}", session.0));
+            let name = format!("t{}", session.0);
+            let address = format!("h:{}", session.0);
             let info = TaskInfo::new(name.parse().unwrap(), 1, address.parse().unwrap());
             made.tasks.insert(session, Arc::new(Task::new(session, info)));
         }

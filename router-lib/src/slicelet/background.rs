@@ -41,8 +41,10 @@ impl BackgroundWork {
 fn startup_problem(
     session: &SessionConfig,
 ) -> impl Fn() -> Option<(Discriminant<SessionProblem>, String)> + use<> {
-    let (job, task) = (session.job.clone(), session.info.name.clone());
-    let (state, control) = (session.state.subscribe(), Arc::clone(&session.control));
+    let job = session.job.clone();
+    let task = session.info.name.clone();
+    let state = session.state.subscribe();
+    let control = Arc::clone(&session.control);
     move || {
         let State::Alone { why, .. } = state.borrow().clone() else { return None };
         let next = why.next_step();

@@ -250,7 +250,8 @@ impl Builder {
         clock: LeaseClock,
     ) -> Result<(Slicelet, impl Future<Output = ()> + Send), StartError> {
         let (slicelet, mut work) = self.prepare()?;
-        (work.session.transport, work.session.clock) = (transport, clock);
+        work.session.transport = transport;
+        work.session.clock = clock;
         Ok((slicelet, work.run()))
     }
 
@@ -283,7 +284,8 @@ impl Builder {
         let cached = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
         let hub = Hub::new();
         let transfers = self.movable.as_ref().map(|state| {
-            let (connector, key) = (self.connector.clone(), secret.pull_key_pair());
+            let connector = self.connector.clone();
+            let key = secret.pull_key_pair();
             TransferDriver::new(&job, info.incarnation, state, connector, key, SWITCH_TIMEOUT)
         });
         let control = Arc::<TaskControl>::default();

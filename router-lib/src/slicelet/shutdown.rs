@@ -43,7 +43,8 @@ impl Slicelet {
     /// the session. The task still owns the slices that no other task has taken, so `last` can store
     /// their state.
     pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
-        let (control, deadline) = (&self.control, self.deadline());
+        let control = &self.control;
+        let deadline = self.deadline();
         control.outlasts_drain.store(true, Ordering::Relaxed);
         control.drain.notify_one();
         self.within_grace(deadline, control.drained.run_until_cancelled(self.stopped())).await;

@@ -84,7 +84,7 @@ impl TaskPort {
                     let asking = client_authority.map(|authority| {
                         tls.clone().client_ca_root(authority).client_auth_optional(true)
                     });
-                    ports.serve_both(listener, (tls, asking), accepts_plain, &stop).await
+                    ports.serve_both(listener, tls, asking, accepts_plain, &stop).await
                 }
             }
         };
@@ -125,7 +125,8 @@ impl PortServices {
     async fn serve_both(
         &self,
         listener: tokio::net::TcpListener,
-        (tls, asking): (ServerTlsConfig, Option<ServerTlsConfig>),
+        tls: ServerTlsConfig,
+        asking: Option<ServerTlsConfig>,
         plain: bool,
         stop: &CancellationToken,
     ) -> io::Result<()> {
@@ -162,7 +163,8 @@ impl PortServices {
     }
 
     fn add_to(&self, mut server: Server, is_secured: bool) -> tonic::transport::server::Router {
-        let (hub, guard) = (self.hub.clone(), self.guard.clone());
+        let hub = self.hub.clone();
+        let guard = self.guard.clone();
         let exports = self.exports.as_ref().map(Exports::service);
         server.add_service(GuardedWatch { hub, guard, is_secured }).add_optional_service(exports)
     }
@@ -302,7 +304,8 @@ mod tests {
     #[tokio::test]
     async fn the_port_obeys_the_callers_that_the_leader_tells() {
         let (port, listener) = listen("127.0.0.1:0", None).unwrap();
-        let (hub, stop) = (Hub::new(), CancellationToken::new());
+        let hub = Hub::new();
+        let stop = CancellationToken::new();
         let job: JobName = "kv".parse().unwrap();
         hub.publish(
             Assignment::new(job.clone(), Generation { incarnation: 1, number: 1 }).into(),

@@ -93,7 +93,8 @@ impl TestConnection {
     }
 
     fn take(&mut self, request: Request) -> Result<Option<Reply>, Box<dyn Error>> {
-        let (job, session) = (self.plane.job.clone(), self.session);
+        let job = self.plane.job.clone();
+        let session = self.session;
         let event = match request {
             Request::Heartbeat(pb::Heartbeat { request }) if self.is_owner() => {
                 LeaderEvent::RenewalRequested { job, session, request }
@@ -130,7 +131,9 @@ impl TestConnection {
     }
 
     fn end(&self) {
-        let (job, session, reason) = (self.plane.job.clone(), self.session, EndReason::Left);
+        let job = self.plane.job.clone();
+        let session = self.session;
+        let reason = EndReason::Left;
         // The session may have ended already.
         drop(self.plane.propose([Command::EndSession { job, session, reason }]));
     }
@@ -141,7 +144,8 @@ impl TestConnection {
     }
 
     fn attached(&self) -> Option<Reply> {
-        let (spec, assignment) = (self.plane.spec(), self.plane.assignment());
+        let spec = self.plane.spec();
+        let assignment = self.plane.assignment();
         let lease = assignment.tasks.get(&self.session)?.lease;
         Some(Reply::Attached(pb::Attached {
             session: self.session.0,

@@ -50,11 +50,14 @@ struct LeaderState {
 impl ControlPlane {
     /// Creates the job and starts to lead.
     pub(super) fn new(spec: JobSpec) -> Result<Self, CommandError> {
-        let (job, hub, mut state) = (spec.name.clone(), Hub::new(), ClusterState::default());
+        let job = spec.name.clone();
+        let hub = Hub::new();
+        let mut state = ClusterState::default();
         state.apply(Command::ApplyJob { spec, if_version: None })?;
         hub.publish(Arc::clone(&state.job(&job)?.assignment), None);
         let leader = Leader::new(Time::from_nanos(START_NANOS), &state);
-        let (reports, connections) = (BTreeMap::new(), BTreeMap::new());
+        let reports = BTreeMap::new();
+        let connections = BTreeMap::new();
         let inner = Mutex::new(LeaderState { state, leader, reports, connections });
         Ok(Self { job, hub, nanos: Arc::new(AtomicU64::new(START_NANOS)), inner })
     }
@@ -91,7 +94,8 @@ impl ControlPlane {
 
     /// Lets the leader check its timers.
     pub(super) fn tick(&self) {
-        let (inner, mut out) = (&mut *lock(&self.inner), Vec::new());
+        let inner = &mut *lock(&self.inner);
+        let mut out = Vec::new();
         inner.leader.tick(self.now(), &inner.state, &mut out);
         let events = out.into_iter().filter_map(|action| self.act(inner, action)).collect();
         self.settle(inner, events);

@@ -185,7 +185,8 @@ impl Builder {
         let runtime = TestRuntime::start(Arc::clone(&control_plane)).map_err(Error::Thread)?;
         let (sessions, callers) = mpsc::channel(CALLERS_MAX);
         drop(runtime.run(connection::listen(Arc::clone(&control_plane), callers)));
-        let (tasks, clerks) = (Mutex::default(), Mutex::default());
+        let tasks = Mutex::default();
+        let clerks = Mutex::default();
         let service = TestService { control_plane, runtime, sessions, tasks, clerks };
         for number in 0..self.tasks {
             service.add_task(&format!("{}-{number}", self.job)).await?;
@@ -222,7 +223,8 @@ impl TestService {
         let clock = LeaseClock::manual(Arc::clone(&self.control_plane.nanos));
         let started = builder.start_by(way, clock);
         let (slicelet, session) = started.map_err(|why| Error::Task(name.to_owned(), why))?;
-        let (slicelet, switch) = (Arc::new(slicelet), Arc::<PauseSwitch>::default());
+        let slicelet = Arc::new(slicelet);
+        let switch = Arc::<PauseSwitch>::default();
         let process = self.runtime.run(Arc::clone(&switch).run(session));
         let member = TestTask { slicelet: Arc::clone(&slicelet), switch, process, is_dead: false };
         lock(&self.tasks).insert(name.to_owned(), member);

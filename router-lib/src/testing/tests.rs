@@ -40,7 +40,8 @@ async fn a_paused_owner_loses_its_lease_before_anyone_gets_its_keys() {
     let service = TestService::builder("kv").tasks(2).exclusive().start().await.unwrap();
     let (low, high) = halves();
     service.set_and_freeze([(low, "kv-0"), (high, "kv-1")]).await.unwrap();
-    let (old, new) = (service.slicelet("kv-0").unwrap(), service.slicelet("kv-1").unwrap());
+    let old = service.slicelet("kv-0").unwrap();
+    let new = service.slicelet("kv-1").unwrap();
     let guard = old.acquire_at(SliceKey(7), 1.0).unwrap();
     service.pause("kv-0").unwrap();
     let mut moved = false;

@@ -160,7 +160,8 @@ pub struct Import {
 impl Import {
     /// Pulls the whole state while the other side still serves. It may be repeated from the start.
     pub async fn bulk(&mut self, until: Instant) -> Result<PassStats, PullError> {
-        (self.bulk, self.is_complete) = (None, false);
+        self.bulk = None;
+        self.is_complete = false;
         let moved = self.pass(PassRequest::Bulk, until).await?;
         self.bulk = Some(self.attempt);
         Ok(moved)
@@ -171,7 +172,8 @@ impl Import {
     pub async fn last(&mut self, until: Instant) -> Result<PassStats, PullError> {
         let after = self.bulk.take().ok_or(PullError::NoBulk)?;
         let moved = self.pass(PassRequest::Last { after }, until).await?;
-        (self.bulk, self.is_complete) = (Some(after), true);
+        self.bulk = Some(after);
+        self.is_complete = true;
         Ok(moved)
     }
 
@@ -198,7 +200,8 @@ impl Import {
         let mut problem = "no connection was opened".to_owned();
         let pulled = timeout_at(until, Box::pin(self.connections(wanted, &mut problem))).await;
         let pulled = pulled.unwrap_or(Err(PullError::TimedOut(problem)));
-        let (hand_off, pass) = (self.hand_off, wanted.pass());
+        let hand_off = self.hand_off;
+        let pass = wanted.pass();
         let mut stats = lock(&self.shared.stats);
         match &pulled {
             Ok(moved) => {
@@ -234,7 +237,8 @@ impl Import {
         let _place = line.acquire().await.expect("the semaphore is never closed");
         let mut failures = 0;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        let (mut inflow, mut resumed) = (self.start_pass(wanted), 0);
+        let mut inflow = self.start_pass(wanted);
+        let mut resumed = 0;
         loop {
             let before = inflow.offset;
             let (broke, is_gone) = match self.connection(wanted, &mut inflow).await {
@@ -257,7 +261,8 @@ impl Import {
             if is_gone {
                 // The import must end before it starts again.
                 inflow.break_off().await;
-                (inflow, resumed) = (self.start_pass(wanted), 0);
+                inflow = self.start_pass(wanted);
+                resumed = 0;
             } else {
                 resumed += u32::from(inflow.offset > 0);
             }
@@ -386,7 +391,8 @@ fn is_loopback(address: &Address) -> bool {
 
 fn check_begun(origin: &Origin, at: u64, found: Party, offset: u64) -> Result<(), PullError> {
     if found != origin.party {
-        let (address, meant) = (origin.address.clone(), origin.party);
+        let address = origin.address.clone();
+        let meant = origin.party;
         return Err(PullError::Impostor { address, meant, found });
     }
     if offset != at {

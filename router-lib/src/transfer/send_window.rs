@@ -67,7 +67,8 @@ pub(crate) struct WindowReader {
 impl SendWindow {
     pub(crate) fn new(limits: Limits) -> Arc<Self> {
         let inner = WindowState { unread_since: Some(Instant::now()), ..WindowState::default() };
-        let (room, news) = (Condvar::new(), Notify::new());
+        let room = Condvar::new();
+        let news = Notify::new();
         Arc::new(Self { limits, inner: Mutex::new(inner), room, news })
     }
 
@@ -198,7 +199,8 @@ impl WindowReader {
                     return Ok(ExportPart::Chunk(bytes));
                 }
                 if matches!(inner.outcome, ExportOutcome::Whole) {
-                    let (length, checksum) = (inner.end, inner.checksum.digest());
+                    let length = inner.end;
+                    let checksum = inner.checksum.digest();
                     return Ok(ExportPart::End { length, checksum });
                 }
                 inner.held() + CHUNK_MAX_BYTES <= WINDOW_BYTES
@@ -351,7 +353,8 @@ mod tests {
         assert_eq!(second.next().await, Ok(ExportPart::Chunk(chunk(2)[3..].to_vec().into())));
         assert_eq!(second.next().await, Ok(ExportPart::Chunk(Bytes::from_static(b"end"))));
         let all = [chunk(1), chunk(2), b"end".to_vec()].concat();
-        let (length, checksum) = (all.len() as u64, xxhash_rust::xxh3::xxh3_64(&all));
+        let length = all.len() as u64;
+        let checksum = xxhash_rust::xxh3::xxh3_64(&all);
         assert_eq!(second.next().await, Ok(ExportPart::End { length, checksum }));
         assert!(window.read_from(0).is_none() && window.read_from(length + 1).is_none());
         assert!(window.read_from(length).is_some());

@@ -85,7 +85,8 @@ impl Exports {
         outgoing: watch::Receiver<PendingExports>,
         limits: Limits,
     ) -> Self {
-        let (slots, progress) = (Mutex::default(), Notify::new());
+        let slots = Mutex::default();
+        let progress = Notify::new();
         let [bulk, last] = [BULK_MAX, LAST_MAX].map(|max| Arc::new(Semaphore::new(max)));
         let shared = ExportsInner { job, state, outgoing, limits, slots, progress, bulk, last };
         Self { shared: Arc::new(shared), token: TokenVerifier::default() }
@@ -301,7 +302,8 @@ impl ExportsInner {
         // The hand-off may have changed during the wait.
         let slot = self.slot(&mut slots, pull, hand_off)?;
         let window = SendWindow::new(self.limits);
-        let (wanted, attempt) = (pull.wanted, pull.attempt);
+        let wanted = pull.wanted;
+        let attempt = pull.attempt;
         slot.running =
             Some(RunningExport { wanted, attempt, resumed: 0, window: Arc::clone(&window) });
         match wanted {

@@ -58,7 +58,8 @@ impl Columns {
         header: Option<&str>,
     ) -> Result<LoggedRequest<'a>, LogProblem> {
         let mut request = LoggedRequest::default();
-        let (mut date, mut clock) = (None, None);
+        let mut date = None;
+        let mut clock = None;
         // CloudFront separates values by tabs and may leave them empty. Other servers use spaces.
         let mut tabbed = line.contains('\t').then(|| line.split('\t'));
         let mut rest = line;

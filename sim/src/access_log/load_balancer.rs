@@ -52,7 +52,8 @@ pub(super) fn haproxy<'a>(line: &'a str, _: Option<&str>) -> Result<LoggedReques
     let at = time::haproxy(text).ok_or_else(|| LogProblem::Time(text.to_owned()))?;
     let client = head.rsplit(' ').next().unwrap_or_default();
     // The frontend, backend and server, the times, the status and the bytes.
-    let (mut rest, mut words) = (rest, [""; 5]);
+    let mut rest = rest;
+    let mut words = [""; 5];
     for place in &mut words {
         (*place, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
     }
@@ -105,7 +106,10 @@ pub(super) fn envoy<'a>(
         quotes = rest;
         Some(text)
     };
-    let (forwarded, agent, _id, authority) = (next(), next(), next(), next());
+    let forwarded = next();
+    let agent = next();
+    let _id = next();
+    let authority = next();
     // The first address of the list is the client; proxies add theirs after it.
     let client = forwarded.and_then(|list| list.split(',').next()).unwrap_or_default();
     let agent = agent.filter(|_| header == Some("user-agent"));

@@ -36,7 +36,8 @@ pub enum LogTemplateError {
 impl LogTemplate {
     /// Reads a template.
     pub(super) fn of(text: &str) -> Result<Self, LogTemplateError> {
-        let (mut before, mut fields) = (String::new(), Vec::<(Box<str>, String)>::new());
+        let mut before = String::new();
+        let mut fields = Vec::<(Box<str>, String)>::new();
         let mut rest = text;
         while let Some(first) = rest.chars().next() {
             let after = &rest[first.len_utf8()..];

@@ -96,7 +96,8 @@ impl LogReplay {
     ) -> ReplayOutcome {
         let mut service = CacheService::new(balancer, cache_keys);
         (0..self.tasks).for_each(|task| service.start_task(task));
-        let (mut now, mut tallies) = (0, Vec::new());
+        let mut now = 0;
+        let mut tallies = Vec::new();
         for requests in self.requests.chunk_by(|a, b| a.second / interval == b.second / interval) {
             for request in requests {
                 while now < request.second {
@@ -132,7 +133,8 @@ mod tests {
     #[test]
     fn a_skewed_log_is_more_even_than_on_a_ring_and_hits_more_than_on_a_bounded_one() {
         let zipf = "zipf:0.99,keys=3000".parse::<Workload>().unwrap().sampler();
-        let (mut log, mut prng) = (LogReplay::new(8).unwrap(), SplitMix64::seed_from_u64(1));
+        let mut log = LogReplay::new(8).unwrap();
+        let mut prng = SplitMix64::seed_from_u64(1);
         for nth in 0..60_000 {
             log.take(&request(Duration::from_millis(10 * nth), zipf.draw(&mut prng)));
         }

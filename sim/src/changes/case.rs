@@ -113,7 +113,8 @@ impl ChangeCase {
 
     /// After the change, the caches have room for all keys and a fifth more.
     fn uniform(name: &'static str, before: u32, after: u32) -> Self {
-        let (keys, cache_keys) = (KeyPopularity::Uniform(3_000), 3_600 / u64::from(after));
+        let keys = KeyPopularity::Uniform(3_000);
+        let cache_keys = 3_600 / u64::from(after);
         Self { name, keys, tasks: (before, after), cache_keys, event: None }
     }
 

@@ -64,7 +64,8 @@ impl CaseRun<'_> {
         (0..self.case.tasks.0).for_each(|task| self.service.start_task(self.first_task + task));
         self.serve_seconds(before);
         self.service.take_tally();
-        let (mut layout, mut steps) = (self.service.layout(), 0);
+        let mut layout = self.service.layout();
+        let mut steps = 0;
         let mut minutes = Vec::new();
         for minute in after.chunks(60) {
             let mut moved = 0.0;

@@ -50,7 +50,8 @@ pub(in crate::chaos) fn measure(
 ) -> Measures<f64> {
     let mut tasks: BTreeMap<SessionId, u64> =
         after.tasks.keys().map(|session| (*session, 0)).collect();
-    let (mut total, mut moved) = (0, 0);
+    let mut total = 0;
+    let mut moved = 0;
     for (run, load) in loads.iter() {
         total += load.milli();
         for (slice, now) in after.slices.touching(run) {
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_new_counts_its_share_of_the_load() {
-        let (one, two) = (assignment(&[1], &[2]), assignment(&[1, 3], &[2]));
+        let one = assignment(&[1], &[2]);
+        let two = assignment(&[1, 3], &[2]);
         let found = weigh(&one, &two);
         // Each of the three tasks has 300. Half of the lower half's 600 is on a new task.
         let expected = Measures { over: 0.0, under: 0.0, churn: 300.0 / 900.0, ms: 0.0 };

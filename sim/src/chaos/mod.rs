@@ -119,7 +119,8 @@ impl ReplayedJob {
         let assignment = self.assignment()?;
         let known = |name: &TaskName| assignment.tasks.values().any(|task| task.info.name == *name);
         for task in assignment.tasks.values().filter(|task| !tasks.contains(&task.info.name)) {
-            let (session, reason) = (task.session, EndReason::Lost);
+            let session = task.session;
+            let reason = EndReason::Lost;
             self.state.apply(Command::EndSession { job: job(), session, reason })?;
         }
         for name in tasks.iter().filter(|name| !known(name)) {

@@ -175,7 +175,8 @@ impl SimulatedAssigner {
             }
             ProcessInput::Event(ProcessEvent::PlanReady { term, plan }) => {
                 if self.leading.as_ref().is_some_and(|leading| leading.term == term) {
-                    let (job, plan) = (self.job(), *plan);
+                    let job = self.job();
+                    let plan = *plan;
                     self.tell_leader(ground, LeaderEvent::Planned { job, plan });
                 }
             }
@@ -361,7 +362,8 @@ impl SimulatedAssigner {
         ask: impl FnOnce(&mut Leader, Time, &ClusterState, &mut Vec<LeaderAction>),
     ) {
         let Some(leading) = &mut self.leading else { return };
-        let (now, term) = (ground.clock(), leading.term);
+        let now = ground.clock();
+        let term = leading.term;
         let mut out = Vec::new();
         ask(&mut leading.leader, now, &self.applied.state, &mut out);
         for action in out {
@@ -479,10 +481,11 @@ impl SimulatedAssigner {
                 {
                     return self.attach(ground, id, session, None);
                 }
-                let (job, told) = (self.job(), Box::clone(&info));
+                let job = self.job();
+                let told = Box::clone(&info);
                 let mut replaced = stopped;
                 self.lead(ground, |leader, now, state, out| {
-                    replaced = leader.replaced_session(now, state, &job, (&told, stopped), out);
+                    replaced = leader.replaced_session(now, state, &job, &told, stopped, out);
                 });
                 let stopped = replaced;
                 let command = Command::Register { job, info: *told, stopped };
@@ -603,7 +606,9 @@ impl SimulatedAssigner {
     ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Some(leading) = &mut self.leading else { return };
-        (stream.session, stream.known, stream.listens) = (Some(session), known, true);
+        stream.session = Some(session);
+        stream.known = known;
+        stream.listens = true;
         let is_relayed = stream.is_relayed;
         if let Some(before) = leading.session_streams.insert(session, id) {
             self.streams.remove(&before);
@@ -658,7 +663,8 @@ impl SimulatedAssigner {
 
     /// Ends the watches that have to look for a node with a leader.
     fn send_watchers_away(&mut self, ground: &mut Environment) {
-        let (now, is_leaderless) = (ground.clock(), self.is_leaderless(ground));
+        let now = ground.clock();
+        let is_leaderless = self.is_leaderless(ground);
         let watches = self.streams.iter().filter(|(_, it)| it.listens && it.session.is_none());
         let due = watches.filter(|(_, it)| it.ends_at.map_or(is_leaderless, |at| at <= now));
         for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {

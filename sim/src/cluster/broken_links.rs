@@ -19,7 +19,8 @@ pub(crate) fn draw(
     let prng = &mut ground.prng;
     let nodes = (1_u32 << setup.assigners) - 1;
     let tasks = ((1 << (setup.tasks + setup.twins)) - 1) << setup.assigners;
-    let (leader, node) = (1 << leader, one_of(setup.assigners, prng));
+    let leader = 1 << leader;
+    let node = one_of(setup.assigners, prng);
     match prng.random_range(0..7_u64) {
         0 => vec![(leader, tasks)],
         1 => vec![(leader | node, tasks & prng.next_u64() as u32)],

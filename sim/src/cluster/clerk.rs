@@ -106,7 +106,8 @@ impl SimulatedClerk {
                 WatchAction::Ask { stream: ask, source, known } => {
                     self.hang_up(ground);
                     let id = ground.open(source);
-                    (self.stream, self.pinged) = (Some((ask, id)), now);
+                    self.stream = Some((ask, id));
+                    self.pinged = now;
                     ground.send(id, 0, StreamMessage::Watch(known));
                 }
                 WatchAction::Close => self.hang_up(ground),

@@ -205,7 +205,8 @@ impl Environment {
 
     /// Schedules an event within the running process. It is dropped if the process ends first.
     pub(crate) fn schedule_in_process(&mut self, delay: Duration, own: ProcessEvent) {
-        let (place, life) = (self.place, self.machines[self.place].life);
+        let place = self.place;
+        let life = self.machines[self.place].life;
         self.schedule(delay, ClusterEvent::InProcess { place, life, own });
     }
 
@@ -216,7 +217,8 @@ impl Environment {
         let at = machine.clock.true_time_at(shown).max(self.now);
         if machine.wake.is_none_or(|wake| at < wake) {
             machine.wake = Some(at);
-            let (life, own) = (machine.life, ProcessEvent::Wake);
+            let life = machine.life;
+            let own = ProcessEvent::Wake;
             self.schedule_at(at, ClusterEvent::InProcess { place, life, own });
         }
     }
@@ -316,7 +318,8 @@ impl Environment {
         slice: Option<Slice>,
         text: impl FnOnce() -> String,
     ) {
-        let (at, machine) = (self.now, &self.machines[place]);
+        let at = self.now;
+        let machine = &self.machines[place];
         self.trace.record(|| TraceLine { at, who: machine.name.clone(), slice, text: text() });
     }
 
@@ -336,7 +339,8 @@ impl Environment {
 
     /// Sends a datagram to storage. It may come very late, as a write that waits in a queue.
     pub(crate) fn send_write(&mut self, letter: Datagram) {
-        let (from, to) = (self.place, self.store());
+        let from = self.place;
+        let to = self.store();
         if self.prng.random_range(0..25_u64) == 0 {
             let late = Duration::from_millis(self.prng.random_range(0..LATE_MILLIS));
             self.schedule(late, ClusterEvent::DatagramArrives { from, to, letter });
@@ -361,7 +365,8 @@ impl Environment {
 impl SimulatedMachine {
     /// Makes a machine with a running process.
     pub(crate) fn new(name: String, clock: DriftingClock) -> Self {
-        let (health, waiting) = (ProcessHealth::Up, VecDeque::new());
+        let health = ProcessHealth::Up;
+        let waiting = VecDeque::new();
         Self { name, clock, life: 0, disk: DISK, health, deferred: waiting, wake: None }
     }
 
@@ -392,8 +397,8 @@ mod tests {
 
     #[test]
     fn what_happens_at_one_time_happens_in_the_order_in_which_it_was_put_in() {
-        let (network, prng) =
-            (SimulatedNetwork::new(0, NetworkConditions::FAIR), SplitMix64::seed_from_u64(1));
+        let network = SimulatedNetwork::new(0, NetworkConditions::FAIR);
+        let prng = SplitMix64::seed_from_u64(1);
         let mut ground =
             Environment::new(vec![], network, prng, Trace::new(false), None, Checks::default());
         for (millis, place) in [(2, 3), (1, 1), (2, 4), (1, 2), (0, 0)] {

@@ -163,13 +163,17 @@ impl FaultSchedule {
     fn weather(&self, ground: &mut Environment) {
         let mut weather = NetworkConditions::FAIR;
         if self.setup.every.len() > 2 {
-            (weather.lost, weather.twice, weather.late) = (2, 5, 5);
+            weather.lost = 2;
+            weather.twice = 5;
+            weather.late = 5;
         }
         if self.spells[FaultKind::Loss as usize] > 0 {
-            (weather.lost, weather.twice) = (200, 100);
+            weather.lost = 200;
+            weather.twice = 100;
         }
         if self.spells[FaultKind::Slow as usize] > 0 {
-            (weather.delay, weather.late) = (Duration::from_millis(60), 50);
+            weather.delay = Duration::from_millis(60);
+            weather.late = 50;
         }
         ground.network.set_conditions(weather);
     }

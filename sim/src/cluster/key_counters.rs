@@ -77,7 +77,8 @@ mod tests {
         let mut prng = SplitMix64::seed_from_u64(1);
         (0..100).for_each(|_| data.count(key(&mut prng)));
         let (low, high) = Slice::FULL.split_at(SliceKey(1 << 63)).unwrap();
-        let (mut half, whole) = (data.of(low), data.checksum());
+        let mut half = data.of(low);
+        let whole = data.checksum();
         let other = data.of(high);
         half.replace(high, other);
         assert_eq!((half.checksum(), half.len()), (whole, data.len()));

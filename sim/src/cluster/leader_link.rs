@@ -128,7 +128,8 @@ impl LeaderLink {
 
     /// Closes all streams.
     pub(crate) fn hang_up(&mut self, ground: &mut Environment) {
-        let (connection, attempt) = (self.connection.take(), self.attempt.take());
+        let connection = self.connection.take();
+        let attempt = self.attempt.take();
         let streams = connection.map(|it| it.stream).into_iter().chain(attempt.map(|it| it.stream));
         streams.for_each(|stream| ground.close(stream, HERE));
     }
@@ -193,7 +194,8 @@ impl LeaderLink {
         self.dialer.attached(ground.heartbeat);
         let now = ground.clock();
         let return_at = is_relayed.then_some(now + RETURN_EVERY);
-        let (is_waiting, is_doubted) = (false, false);
+        let is_waiting = false;
+        let is_doubted = false;
         self.connection =
             Some(Connection { stream, to, heard: now, is_waiting, is_doubted, return_at });
         self.next_heartbeat = now;
@@ -222,14 +224,16 @@ impl LeaderLink {
     /// Notes a grant.
     pub(crate) const fn answered(&mut self, now: Time, is_newest: bool) {
         if let Some(connection) = &mut self.connection {
-            (connection.heard, connection.is_waiting) = (now, !is_newest);
+            connection.heard = now;
+            connection.is_waiting = !is_newest;
         }
     }
 
     /// Returns true if a heartbeat is due, and schedules the next one. If the last ones have no answer, it doubts the
     /// connection or closes it.
     pub(crate) fn take_heartbeat(&mut self, ground: &mut Environment) -> bool {
-        let (now, every) = (ground.clock(), ground.heartbeat);
+        let now = ground.clock();
+        let every = ground.heartbeat;
         let Some(connection) = self.connection.as_mut().filter(|_| self.next_heartbeat <= now)
         else {
             return false;

@@ -41,7 +41,8 @@ impl LoadProfile {
     /// Returns the load of a slice, in requests a second.
     pub(crate) fn of(&self, slice: Slice) -> Load {
         let width = (u64::MAX / PARTS as u64) + 1;
-        let (first, last) = (slice.first().0 / width, slice.last().0 / width);
+        let first = slice.first().0 / width;
+        let last = slice.last().0 / width;
         let part = |part: u64| {
             let whole = Slice::new(SliceKey(part * width), SliceKey(part * width + (width - 1)))
                 .expect("a part is not empty");
@@ -62,7 +63,8 @@ mod tests {
     fn parts_carry_what_the_whole_does() {
         let field = LoadProfile::draw(&mut SplitMix64::seed_from_u64(1));
         let (low, high) = Slice::FULL.split_at(SliceKey(0x1234_5678_9ABC_DEF0)).unwrap();
-        let (whole, parts) = (field.of(Slice::FULL), field.of(low) + field.of(high));
+        let whole = field.of(Slice::FULL);
+        let parts = field.of(low) + field.of(high);
         assert_eq!(whole.milli(), field.0.iter().sum::<u64>() * 1_000);
         assert!(whole.milli() - parts.milli() <= 2);
     }

@@ -199,7 +199,8 @@ impl<S> SimulatedNetwork<S> {
         prng: &mut SplitMix64,
     ) -> ReceiveResult<S> {
         let Some(stream) = self.streams.get(&id) else { return Ok((None, None)) };
-        let (from, to) = (stream.ends[1 - side].place, stream.ends[side].place);
+        let from = stream.ends[1 - side].place;
+        let to = stream.ends[side].place;
         let cut = self.is_cut(from, to);
         let stream = self.streams.get_mut(&id).expect("it was just there");
         let end = &mut stream.ends[side];

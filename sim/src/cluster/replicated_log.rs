@@ -170,7 +170,9 @@ impl<Q> SimulatedLog<Q> {
     /// Restarts after a crash, from the disk. `agreed` is the number of entries in the snapshot on that disk.
     pub(crate) fn restart(&mut self, now: Time, agreed: usize, prng: &mut SplitMix64) {
         self.memory = self.disk.clone();
-        (self.dirty, self.agreed, self.leader) = (None, agreed, None);
+        self.dirty = None;
+        self.agreed = agreed;
+        self.leader = None;
         self.role = LogRole::Follower;
         self.out.clear();
         self.held.clear();
@@ -228,8 +230,10 @@ impl<Q> SimulatedLog<Q> {
     /// Records that the disk is up to date, and releases the messages that waited for it.
     pub(crate) fn synced(&mut self) {
         let Some(from) = self.dirty.take() else { return };
-        let (disk, memory) = (&mut self.disk, &self.memory);
-        (disk.term, disk.voted) = (memory.term, memory.voted);
+        let disk = &mut self.disk;
+        let memory = &self.memory;
+        disk.term = memory.term;
+        disk.voted = memory.voted;
         if from < memory.entries.len() || from < disk.entries.len() {
             disk.entries.truncate(from);
             disk.entries.extend_from_slice(&memory.entries[from..]);
@@ -253,7 +257,8 @@ impl<Q> SimulatedLog<Q> {
     /// Starts to confirm that this node leads. The question is dropped when the node stops leading.
     pub(crate) fn confirm_leadership(&mut self, now: Time, question: Q) {
         let LogRole::Leader(leading) = &mut self.role else { return };
-        let (round, agreed) = (leading.round + 1, self.agreed.max(leading.began + 1));
+        let round = leading.round + 1;
+        let agreed = self.agreed.max(leading.began + 1);
         leading.reads.push(PendingConfirmation { question, round, agreed });
         self.broadcast(now);
     }
@@ -261,7 +266,8 @@ impl<Q> SimulatedLog<Q> {
     /// Takes the questions for which leadership is confirmed, given the number of applied entries. `alone` is the flaw
     /// `ConfirmsAlone`: without a majority.
     pub(crate) fn take_confirmed(&mut self, applied: usize, alone: bool) -> Vec<Q> {
-        let (me, nodes) = (self.me, self.nodes);
+        let me = self.me;
+        let nodes = self.nodes;
         let LogRole::Leader(leading) = &mut self.role else { return Vec::new() };
         if leading.reads.is_empty() {
             return Vec::new();
@@ -358,7 +364,8 @@ impl<Q> SimulatedLog<Q> {
             }
             LogMessage::Append { term, after, entries, agreed, round } => {
                 let (held, round) = if term == self.memory.term {
-                    (self.leader, self.leader_heard) = (Some(from), now);
+                    self.leader = Some(from);
+                    self.leader_heard = now;
                     self.role = LogRole::Follower;
                     self.reset_election_timeout(now, prng);
                     (self.append(after, entries, agreed), round)
@@ -391,7 +398,8 @@ impl<Q> SimulatedLog<Q> {
 
     fn follow(&mut self, now: Time, term: u64, prng: &mut SplitMix64) {
         if term > self.memory.term {
-            (self.memory.term, self.memory.voted) = (term, None);
+            self.memory.term = term;
+            self.memory.voted = None;
             self.mark_dirty(self.memory.entries.len());
         }
         self.role = LogRole::Follower;
@@ -400,7 +408,8 @@ impl<Q> SimulatedLog<Q> {
 
     fn ask_for_pre_votes(&mut self, now: Time, prng: &mut SplitMix64) {
         self.reset_election_timeout(now, prng);
-        (self.leader, self.role) = (None, LogRole::PreCandidate { votes: 1 << self.me });
+        self.leader = None;
+        self.role = LogRole::PreCandidate { votes: 1 << self.me };
         let ask = LogMessage::RequestPreVote { term: self.memory.term, last: self.memory.last() };
         let me = self.me;
         for to in (0..self.nodes).filter(|to| *to != me) {
@@ -410,7 +419,8 @@ impl<Q> SimulatedLog<Q> {
 
     fn start_election(&mut self, now: Time, prng: &mut SplitMix64) {
         self.follow(now, self.memory.term + 1, prng);
-        (self.leader, self.memory.voted) = (None, Some(self.me));
+        self.leader = None;
+        self.memory.voted = Some(self.me);
         self.role = LogRole::Candidate { votes: 1 << self.me };
         let ask = LogMessage::RequestVote { term: self.memory.term, last: self.memory.last() };
         for to in (0..self.nodes).filter(|to| *to != self.me) {
@@ -419,7 +429,8 @@ impl<Q> SimulatedLog<Q> {
     }
 
     fn lead(&mut self, now: Time, prng: &mut SplitMix64) {
-        (self.leader, self.leader_heard) = (Some(self.me), now);
+        self.leader = Some(self.me);
+        self.leader_heard = now;
         let began = self.memory.entries.len();
         self.role = LogRole::Leader(LeaderProgress {
             began,
@@ -496,7 +507,8 @@ impl<Q> SimulatedLog<Q> {
     fn appended(&mut self, now: Time, from: usize, held: Result<usize, usize>, round: u64) {
         let LogRole::Leader(leading) = &mut self.role else { return };
         let (newest, heard) = &mut leading.answered[from];
-        (*newest, *heard) = ((*newest).max(round), now);
+        *newest = (*newest).max(round);
+        *heard = now;
         match held {
             Ok(held) => {
                 leading.held[from] = leading.held[from].max(held);

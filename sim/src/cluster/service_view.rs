@@ -72,9 +72,11 @@ impl Processes<'_> {
     /// Returns the slices that need not be served. Returns `None` if none need to be: after a restore, and while the
     /// brake holds an exclusive job.
     fn exempt_slices(&self, leader: usize) -> Option<Vec<Slice>> {
-        let (node, job) = (&self.assigners[leader], &self.job);
+        let node = &self.assigners[leader];
+        let job = &self.job;
         let known = node.state().job(job).ok().filter(|_| !node.state().hold_off)?;
-        let (assignment, hold) = (&known.assignment, node.leader()?.brake_hold(job));
+        let assignment = &known.assignment;
+        let hold = node.leader()?.brake_hold(job);
         if hold.is_some() && assignment.is_exclusive() {
             return None;
         }

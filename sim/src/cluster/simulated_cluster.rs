@@ -151,7 +151,8 @@ impl SimulatedCluster {
     }
 
     fn start(&mut self, place: usize) {
-        let (tasks, clerks) = (self.first_task(), self.first_clerk());
+        let tasks = self.first_task();
+        let clerks = self.first_clerk();
         let ground = &mut self.environment;
         ground.place = place;
         match place {
@@ -164,7 +165,8 @@ impl SimulatedCluster {
     }
 
     fn handle(&mut self, place: usize, heard: ProcessInput) {
-        let (tasks, clerks) = (self.first_task(), self.first_clerk());
+        let tasks = self.first_task();
+        let clerks = self.first_clerk();
         let ground = &mut self.environment;
         ground.place = place;
         match place {
@@ -172,7 +174,8 @@ impl SimulatedCluster {
             _ if place < clerks => {
                 let task = &mut self.tasks[place - tasks];
                 task.handle(ground, &self.load, heard);
-                let (gained, gone) = (task.take_gained(), task.is_gone());
+                let gained = task.take_gained();
+                let gone = task.is_gone();
                 if gained {
                     self.check_beliefs(place);
                 }
@@ -462,8 +465,8 @@ impl SimulatedCluster {
             let Some(n) = place.checked_sub(first_task).filter(|n| *n < self.tasks.len()) else {
                 return true;
             };
-            let (task, is_twin) =
-                (&self.tasks[n], twins > 0 && (n == 0 || n + 1 == self.tasks.len()));
+            let task = &self.tasks[n];
+            let is_twin = twins > 0 && (n == 0 || n + 1 == self.tasks.len());
             !task.is_gone() && (task.has_session() || !is_twin)
         });
         let tasks = (first_task..).zip(&self.tasks).filter(|(place, _)| is_up(*place));
@@ -488,7 +491,8 @@ fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<A
         ..JobSpec::new(job.clone())
     };
     if let Some(lease) = lease {
-        (spec.consistency, spec.lease) = (Consistency::Exclusive, lease);
+        spec.consistency = Consistency::Exclusive;
+        spec.lease = lease;
         spec.heartbeat = heartbeat(Some(lease));
     }
     if flaw == Some(Flaw::EndsLastTasks) {

@@ -55,7 +55,8 @@ impl SliceImports {
     /// Begins an import from the machine `from`, or without state.
     pub(crate) fn begin(&mut self, now: Time, coming: IncomingSlice, from: Option<usize>) {
         let from = from.zip(coming.from);
-        let (slice, state) = (coming.slice, ImportStage::Asked);
+        let slice = coming.slice;
+        let state = ImportStage::Asked;
         let import = SliceImport { slice, from, asked: now, again: now, state, last: None };
         self.running.insert(coming.id, import);
     }
@@ -118,7 +119,8 @@ impl SliceImports {
 
     /// Asks for the bulk state where that is due. Returns the hand-offs for which the task is ready.
     pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<HandOffId> {
-        let (now, mut ready) = (ground.clock(), Vec::new());
+        let now = ground.clock();
+        let mut ready = Vec::new();
         let untold =
             |(_, import): &(&HandOffId, &mut SliceImport)| import.state != ImportStage::Told;
         for (id, import) in self.running.iter_mut().filter(untold) {

@@ -187,7 +187,8 @@ impl SliceWorker {
         let mut memory = std::mem::take(&mut self.memory);
         memory.extend(self.held.iter().map(|held| (held.slice, held.since)));
         self.end(ground);
-        (self.data, self.memory) = (data, memory);
+        self.data = data;
+        self.memory = memory;
     }
 
     /// Drops everything because the session has ended.
@@ -206,7 +207,8 @@ impl SliceWorker {
     /// Begins to release a slice.
     pub(crate) fn release(&mut self, going: DepartingSlice, to: usize, by: SessionId) {
         self.guards.ignores_release = false;
-        let (slice, state) = (going.slice, ExportStage::Draining);
+        let slice = going.slice;
+        let state = ExportStage::Draining;
         self.going.insert(going.id, SliceExport { slice, to, by, state });
     }
 
@@ -285,7 +287,8 @@ impl SliceWorker {
             if *again <= now {
                 *again = now + RESEND_AFTER;
                 let mut data = self.data.of(leave.slice);
-                let (length, checksum) = (data.len(), data.checksum());
+                let length = data.len();
+                let checksum = data.checksum();
                 if ground.prng.random_range(0..50_u64) == 0 {
                     data.truncate();
                 }
@@ -340,12 +343,13 @@ mod tests {
     fn a_slice_that_came_back_and_leaves_again_before_the_lease_begins_is_never_served() {
         let machine =
             |n| SimulatedMachine::new(format!("task-{n}"), DriftingClock::new(Time::ZERO, 0));
-        let (network, prng) =
-            (SimulatedNetwork::new(2, NetworkConditions::FAIR), SplitMix64::seed_from_u64(1));
+        let network = SimulatedNetwork::new(2, NetworkConditions::FAIR);
+        let prng = SplitMix64::seed_from_u64(1);
         let machines = (0..2).map(machine).collect();
         let checks = Checks::new(false);
         let mut ground = Environment::new(machines, network, prng, Trace::new(false), None, checks);
-        let (since, slice) = (generation(2), Slice::FULL);
+        let since = generation(2);
+        let slice = Slice::FULL;
         let id = HandOffId { began: generation(5), first: SliceKey::MIN };
         let held = HeldSlice { slice, since, token: since, release: None };
         let mut task = SliceWorker::default();

@@ -91,7 +91,8 @@ impl SimulatedTask {
     pub(crate) fn start(&mut self, ground: &mut Environment) {
         let now = ground.clock();
         let link = LeaderLink::new(self.assigners, ground.prng.next_u64());
-        let (name, job) = (self.info.name.clone(), self.job.clone());
+        let name = self.info.name.clone();
+        let job = self.job.clone();
         *self = Self { link, ..Self::new(ground.place, name, job, self.assigners) };
         if ground.flaw == Some(Flaw::NoMargin) {
             self.holder = LeaseHolder::new(Margin::NONE);
@@ -311,8 +312,10 @@ impl SimulatedTask {
 
     /// Looks for the leader if need be, with the session if there is one.
     fn search(&mut self, ground: &mut Environment) {
-        let (info, stopped) = (&self.info, self.stopped);
-        let (session, known) = (self.holder.session(), Some(self.known.generation));
+        let info = &self.info;
+        let stopped = self.stopped;
+        let session = self.holder.session();
+        let known = Some(self.known.generation);
         self.link.search(ground, || match session {
             Some(session) => {
                 StreamMessage::Attach { session, incarnation: info.incarnation, known }

@@ -38,7 +38,8 @@ impl Routing for CacheAware {
     fn send(&mut self, call: Call<'_>) -> usize {
         let views = &mut self.routers[call.router];
         let loads = views.iter().map(|view| view.in_flight);
-        let (least, most) = (loads.clone().min().unwrap_or(0), loads.max().unwrap_or(0));
+        let least = loads.clone().min().unwrap_or(0);
+        let most = loads.max().unwrap_or(0);
         let is_balanced =
             most - least <= BALANCE_REQUESTS || most as f64 <= BALANCE_RATIO * least as f64;
         let threshold = CACHE_THRESHOLD * call.request.prompt_tokens as f64;

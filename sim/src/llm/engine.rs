@@ -102,7 +102,8 @@ impl<'a> Engine<'a> {
 
     fn start_prefill(&mut self, now: Time) {
         let Some(call) = self.queue.pop_front() else { return };
-        let (prompt, output) = (call.request.prompt_tokens, call.request.output_tokens);
+        let prompt = call.request.prompt_tokens;
+        let output = call.request.output_tokens;
         let cached = self.cache.cached_tokens(call.request);
         self.cache.fill(call.request);
         self.computed_tokens += prompt - cached;

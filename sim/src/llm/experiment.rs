@@ -119,7 +119,8 @@ impl LlmExperiment<'_> {
     fn measure(&self, policy: LlmPolicy, routers: u32, replay: Replay<'_>) -> LlmOutcome {
         let prompts: u64 = self.trace.requests.iter().map(|request| request.prompt_tokens).sum();
         let computed = replay.engines.iter().map(|engine| engine.computed_tokens);
-        let (total, most) = (computed.clone().sum::<u64>(), computed.max().unwrap_or(0));
+        let total = computed.clone().sum::<u64>();
+        let most = computed.max().unwrap_or(0);
         let mean = total as f64 / replay.engines.len() as f64;
         let seconds = self.trace.span().clamp(SPAN_MIN, WINDOW).as_secs_f64();
         let peak = replay.computed_by_window.into_values().max().unwrap_or(0) as f64;

@@ -16,7 +16,8 @@ use crate::llm::trace::{LlmTrace, TraceRequest, TraceSize, combine};
 /// Reads a trace. Its rows may be in any order.
 pub fn read(path: &Path) -> Result<LlmTrace, InputError> {
     let mut lines = InputLines::open(path)?.with_line_limit(LINE_MAX_BYTES);
-    let (mut reader, mut line) = (RowReader::default(), InputLine::default());
+    let mut reader = RowReader::default();
+    let mut line = InputLine::default();
     while lines.next_into(&mut line)? {
         reader.take(&line).map_err(|error| lines.error(Some(line.number), problem(error)))?;
     }
@@ -160,8 +161,8 @@ impl JsonRow {
 
     /// Chains the ids of the blocks, since those of Bailian do not depend on the blocks before them.
     fn request(&self, seconds: f64, block_tokens: u64) -> Result<TraceRequest, RowError> {
-        let (given, prompt_tokens) =
-            (self.hash_ids.len(), tokens("input_length", self.input_length)?);
+        let given = self.hash_ids.len();
+        let prompt_tokens = tokens("input_length", self.input_length)?;
         if prompt_tokens.div_ceil(block_tokens).abs_diff(given as u64) > 1 {
             let hint = format!("give one for each {block_tokens} tokens");
             return Err(
@@ -222,7 +223,8 @@ impl CsvColumns {
     fn row(&self, text: &str, index: u64) -> Result<Option<Row>, RowError> {
         let cells = cells(text, self.separator);
         if cells.len() != self.count {
-            let (given, count) = (cells.len(), self.count);
+            let given = cells.len();
+            let count = self.count;
             return Err(format!("the row has {given} columns: give {count}, as the header").into());
         }
         // The checks of the ranges refuse a cell that is no number.

@@ -46,8 +46,8 @@ impl MandolineRouting {
 
 impl Routing for MandolineRouting {
     fn send(&mut self, call: Call<'_>) -> usize {
-        let (router, assignment) =
-            (&mut self.routers[call.router], self.assigner.planner.assignment());
+        let router = &mut self.routers[call.router];
+        let assignment = self.assigner.planner.assignment();
         let prompt =
             Prompt { key: call.key, tokens: call.request.prompt_tokens, affinity: Affinity::Cache };
         let choice = router.choose(call.request.at, assignment, prompt, None, |_| true);
@@ -131,7 +131,8 @@ impl Assigner {
     }
 
     fn balance(&mut self, seen: Option<&Interval>) {
-        let (members, next) = (&self.members[..], &Interval::default());
+        let members = &self.members[..];
+        let next = &Interval::default();
         let round = PolicyRound { members, seen, silent: &[], next, interval: 0 };
         self.planner.observe(&round);
         self.planner.plan(&round);

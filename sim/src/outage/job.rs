@@ -111,7 +111,8 @@ impl SimulatedJob {
     }
 
     fn run_second(&mut self, second: u64, cost: &mut PhaseCost) {
-        let (end, moved_before) = (self.now + Duration::from_secs(1), self.job().churn.load);
+        let end = self.now + Duration::from_secs(1);
+        let moved_before = self.job().churn.load;
         self.start_processes(second);
         self.send_heartbeats();
         if self.now.as_nanos().is_multiple_of(self.job().spec.report_every.as_nanos() as u64) {
@@ -139,7 +140,8 @@ impl SimulatedJob {
                     JobEvent::Leader(event) => self.handle(event, second),
                 }
             } else if tick < end {
-                (self.now, earliest_tick) = (tick, tick + TICKS_APART);
+                self.now = tick;
+                earliest_tick = tick + TICKS_APART;
                 let mut out = Vec::new();
                 self.leader.tick(self.now, &self.state, &mut out);
                 self.act(out, second);
@@ -152,9 +154,10 @@ impl SimulatedJob {
     fn start_processes(&mut self, second: u64) {
         for info in self.processes.start_due(second) {
             let mut out = Vec::new();
-            let (now, state) = (self.now, &self.state);
+            let now = self.now;
+            let state = &self.state;
             let stopped =
-                self.leader.replaced_session(now, state, &self.name, (&info, None), &mut out);
+                self.leader.replaced_session(now, state, &self.name, &info, None, &mut out);
             self.act(out, second);
             self.propose(Command::Register { job: self.name.clone(), info, stopped });
         }
@@ -178,7 +181,8 @@ impl SimulatedJob {
             let each = self.load.share(slice) * self.total_milli / living.clone().count() as f64;
             living.for_each(|it| slices[it].push((slice, Load::from_milli(each as u64))));
         }
-        let (generation, window) = (assignment.generation, spec.report_every);
+        let generation = assignment.generation;
+        let window = spec.report_every;
         let mut most = Load::ZERO;
         for (session, slices) in (0..).zip(slices).filter(|(_, slices)| !slices.is_empty()) {
             most = most.max(slices.iter().map(|(_, load)| *load).sum());

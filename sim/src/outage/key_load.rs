@@ -15,7 +15,8 @@ impl KeyLoad {
     /// Draws the loads of the cells from an exponential distribution.
     pub(super) fn new(tasks: u32, seed: u64) -> Self {
         let mut prng = SplitMix64::seed_from_u64(seed);
-        let (mut below, mut sum) = (vec![0.0], 0.0);
+        let mut below = vec![0.0];
+        let mut sum = 0.0;
         for _ in 0..tasks * CELLS_EACH {
             sum -= (1.0 - prng.random::<f64>()).ln();
             below.push(sum);
@@ -31,7 +32,8 @@ impl KeyLoad {
 
     fn share_below(&self, key: u64) -> f64 {
         let position = u128::from(key) * (self.below.len() as u128 - 1);
-        let (cell, within) = ((position >> 64) as usize, position as u64 as f64 / u64::MAX as f64);
+        let cell = (position >> 64) as usize;
+        let within = position as u64 as f64 / u64::MAX as f64;
         self.below[cell] + (self.below[cell + 1] - self.below[cell]) * within
     }
 }

@@ -43,7 +43,8 @@ impl Processes {
 
     /// Records the session of a registration, unless its process has ended since.
     pub(super) fn attach(&mut self, info: &TaskInfo, session: SessionId) -> bool {
-        let (index, starts) = (info.incarnation as u32 as usize, info.incarnation >> 32);
+        let index = info.incarnation as u32 as usize;
+        let starts = info.incarnation >> 32;
         let process = &mut self.all[index];
         let is_running = process.starts == starts && process.starts_at.is_none();
         if is_running {
@@ -64,7 +65,8 @@ impl Processes {
     /// Ends the process of a session until a second. Returns false if it has ended already.
     pub(super) fn stop(&mut self, session: SessionId, until: u64) -> bool {
         let Some(index) = self.living.remove(&session) else { return false };
-        (self.all[index].session, self.all[index].starts_at) = (None, Some(until));
+        self.all[index].session = None;
+        self.all[index].starts_at = Some(until);
         true
     }
 

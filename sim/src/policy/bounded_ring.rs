@@ -45,7 +45,8 @@ impl BoundedRing {
     /// Makes the policy. `virtual_nodes` are for a task of capacity 1. `bound` is at least 1, and 1.15 in most
     /// comparisons. `seed` decides on the order of requests.
     pub fn new(virtual_nodes: u32, bound: f64, seed: u64) -> Self {
-        let (ring, prng) = (HashRing::new(virtual_nodes), SplitMix64::seed_from_u64(seed));
+        let ring = HashRing::new(virtual_nodes);
+        let prng = SplitMix64::seed_from_u64(seed);
         Self { ring, before: None, bound: bound.max(1.0), prng }
     }
 }
@@ -187,7 +188,8 @@ mod tests {
     #[test]
     fn churn_is_load_on_a_task_that_did_not_serve_the_key_before() {
         let tasks = members(2);
-        let (a, b) = (Interval::new(vec![(SliceKey(1), 6)]), Interval::new(vec![(SliceKey(2), 6)]));
+        let a = Interval::new(vec![(SliceKey(1), 6)]);
+        let b = Interval::new(vec![(SliceKey(2), 6)]);
         let mut ring = BoundedRing::new(1, 1e9, 7);
         assert_eq!(ring.serve(&tasks, &a).churn.load, 0.0, "nothing was before");
         assert_eq!(ring.serve(&tasks, &b).churn.load, 0.0, "its own task would have served it");

@@ -97,7 +97,9 @@ pub struct Dicer {
 impl Dicer {
     /// Makes the planner with its settings.
     pub fn new(config: DicerConfig) -> Self {
-        let (loads, tops, known) = (Vec::new(), Vec::new(), Vec::new());
+        let loads = Vec::new();
+        let tops = Vec::new();
+        let known = Vec::new();
         Self { config, layout: None, loads, tops, known }
     }
 }
@@ -121,12 +123,14 @@ impl Planner for Dicer {
         for (seat, member) in draft.new.iter_mut().zip(round.members) {
             *seat = self.known.binary_search(&member.id).is_err();
         }
-        let (least, most) = (draft.replicas_min(), draft.replicas_max());
+        let least = draft.replicas_min();
+        let most = draft.replicas_max();
         let pieces: Vec<u32> = draft.board.chain().collect();
         pieces.into_iter().for_each(|piece| draft.board.keep_replicas(piece, least, most));
         if round.seen.is_some() {
             // No replica of a slice may have more load than the tolerance, and there must be 32 replicas a task.
-            let (tolerance, replicas) = (draft.tolerance, draft.replicas_least());
+            let tolerance = draft.tolerance;
+            let replicas = draft.replicas_least();
             draft.cut_hottest(|_, each| each > tolerance);
             draft.merge();
             draft.cut_hottest(|board, _| board.replicas < replicas);
@@ -280,7 +284,8 @@ impl<'a> DicerDraft<'a> {
     fn merge(&mut self) {
         let most = 2 * self.replicas_least();
         let pair = |board: &DraftLayout, left: u32| {
-            let (a, b) = (board.piece(left), board.piece(board.next(left)?));
+            let a = board.piece(left);
+            let b = board.piece(board.next(left)?);
             Some(Reverse(((a.load + b.load).to_bits(), a.first, b.last, left)))
         };
         if self.board.replicas <= most {
@@ -304,7 +309,8 @@ impl<'a> DicerDraft<'a> {
     /// Joins a slice with the next one. It goes to the tasks that keep most of its load, then to the coldest.
     fn join(&mut self, left: u32) {
         let right = self.board.next(left).expect("a pair has a right half");
-        let (a, b) = (self.board.piece(left), self.board.piece(right));
+        let a = self.board.piece(left);
+        let b = self.board.piece(right);
         let mut keep: Vec<(f64, u32)> = Vec::new();
         for held in [a, b] {
             for seat in &held.holders {
@@ -322,8 +328,10 @@ impl<'a> DicerDraft<'a> {
         let coldest: Vec<u32> = coldest.take(more).collect();
         holders.extend(coldest);
 
-        let (widths, load) = ((a.width(), b.width()), (a.load, b.load));
-        let (at, other) = (left as usize, right as usize);
+        let widths = (a.width(), b.width());
+        let load = (a.load, b.load);
+        let at = left as usize;
+        let other = right as usize;
         let uniform = self.density[at] * widths.0 + self.density[other] * widths.1;
         self.density[at] = uniform / (widths.0 + widths.1);
         if load.1 > load.0 {
@@ -359,7 +367,8 @@ impl<'a> DicerDraft<'a> {
     /// Returns the change to a task's slices that lowers the objective most; the first on a tie.
     fn best(&self, hot: u32) -> Option<(f64, u32, SliceChange)> {
         let source = self.board.seat(hot);
-        let (least, most) = (self.replicas_min(), self.replicas_max());
+        let least = self.replicas_min();
+        let most = self.replicas_max();
         let alone = source.pieces.len() <= 1;
         let targets: Vec<u32> = self.board.coldest().take(self.config.targets).collect();
         let mut best: Option<(f64, u32, SliceChange)> = None;
@@ -370,7 +379,8 @@ impl<'a> DicerDraft<'a> {
         };
         for &piece in &source.pieces {
             let held = self.board.piece(piece);
-            let (replicas, each) = (held.holders.len(), held.each());
+            let replicas = held.holders.len();
+            let each = held.each();
             let others = || targets.iter().copied().filter(|to| !held.holds(*to));
             if !alone {
                 let moved = if self.home[piece as usize].contains(&hot) { each } else { 0.0 };
@@ -600,7 +610,8 @@ mod tests {
         for part in 0..128 {
             before.push((2 * part, 0.0, if part < 69 { &[0] } else { &[1] }));
         }
-        let (before, seen) = (layout(&before), Interval::new(even(10)));
+        let before = layout(&before);
+        let seen = Interval::new(even(10));
         let (after, loads) = plan(&config, &members(2), before.clone(), &seen);
         assert!((1.07..1.08).contains(&imbalance(&loads)), "{loads:?}");
         assert_eq!(layout::churn(&before, &after, &seen).load, 0.0);
@@ -631,7 +642,9 @@ mod tests {
         let hot = SliceKey(77 * PART + 12_345);
         let mut load = even(10);
         load.push((hot, 10_240));
-        let (config, members, seen) = (DicerConfig::default(), members(8), Interval::new(load));
+        let config = DicerConfig::default();
+        let members = members(8);
+        let seen = Interval::new(load);
         let (after, loads) = plan(&config, &members, first(&config, &members), &seen);
         let (slice, held) = after.get(hot);
         assert_eq!((slice.first(), slice.last()), (hot, hot));

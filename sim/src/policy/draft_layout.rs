@@ -243,8 +243,12 @@ impl DraftLayout {
         let old = &mut self.pieces[piece as usize];
         debug_assert!(old.first < at && at <= old.last, "a cut leaves a key on both sides");
         let mut right = old.clone();
-        (right.first, right.load, right.previous) = (at, (old.load - left).max(0.0), Some(piece));
-        (old.last, old.load, old.next) = (at - 1, left, Some(new));
+        right.first = at;
+        right.load = (old.load - left).max(0.0);
+        right.previous = Some(piece);
+        old.last = at - 1;
+        old.load = left;
+        old.next = Some(new);
         if let Some(next) = right.next {
             self.pieces[next as usize].previous = Some(new);
         }
@@ -271,7 +275,8 @@ impl DraftLayout {
         }
         self.pieces[next as usize].joined = true;
         let left = &mut self.pieces[piece as usize];
-        (left.last, left.next) = (right.last, right.next);
+        left.last = right.last;
+        left.next = right.next;
         left.load += right.load;
         if let Some(after) = right.next {
             self.pieces[after as usize].previous = Some(piece);

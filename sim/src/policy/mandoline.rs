@@ -224,7 +224,8 @@ impl Planner for Mandoline {
             plan::apply(&plan.edits, &self.assignment.slices, now, &plan::never_hands_over)
                 .expect("the plan fits");
         let assignment = Arc::make_mut(&mut self.assignment);
-        (assignment.slices, assignment.generation) = (slices, now);
+        assignment.slices = slices;
+        assignment.generation = now;
     }
 
     fn layout(&self) -> Layout {

@@ -151,7 +151,8 @@ mod tests {
         let interval = Interval::new(vec![(SliceKey(5), 8)]);
         let mut policy = planned(Turns(9));
         let mut serve = |number| {
-            let (seen, silent) = (None, &[][..]);
+            let seen = None;
+            let silent = &[][..];
             policy.plan(&PolicyRound {
                 members: &members,
                 seen,

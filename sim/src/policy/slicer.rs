@@ -120,7 +120,8 @@ impl Planner for Slicer {
             split(&self.config, &mut board);
         }
         let (layout, loads) = board.layout();
-        (self.layout, self.loads) = (Some(layout), loads);
+        self.layout = Some(layout);
+        self.loads = loads;
     }
 
     fn layout(&self) -> Layout {
@@ -166,7 +167,8 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
             continue;
         }
         let right = board.next(pair.left).expect("a pair has a right half");
-        let (a, b) = (board.piece(pair.left), board.piece(right));
+        let a = board.piece(pair.left);
+        let b = board.piece(right);
         let load = a.load + b.load;
         if load >= total / board.slices as f64 {
             continue;
@@ -212,7 +214,8 @@ struct MergeCandidate {
 
 impl MergeCandidate {
     fn of(board: &DraftLayout, left: u32) -> Option<Self> {
-        let (a, b) = (board.piece(left), board.piece(board.next(left)?));
+        let a = board.piece(left);
+        let b = board.piece(board.next(left)?);
         let free =
             a.holders.len() == b.holders.len() && a.holders.iter().all(|seat| b.holds(*seat));
         let load_bits = (a.load + b.load).to_bits();
@@ -309,17 +312,22 @@ fn relief(
     mean: f64,
 ) -> ImbalanceDrop {
     let held = board.piece(piece);
-    let (replicas, each) = (held.holders.len(), held.each());
+    let replicas = held.holders.len();
+    let each = held.each();
     let (after, leaves, joins) = match change {
         SliceChange::Reassign(to) => (each, Some(hottest), Some(to)),
         SliceChange::Replicate(to) => (held.load / (replicas + 1) as f64, None, Some(to)),
         SliceChange::Remove => (held.load / (replicas - 1) as f64, Some(hottest), None),
     };
-    let (mut worst, mut worst_after, mut everyone) = (0.0_f64, 0.0_f64, 0.0);
+    let mut worst = 0.0_f64;
+    let mut worst_after = 0.0_f64;
+    let mut everyone = 0.0;
     let mut affect = |seat: u32, gain: f64| {
         let seat = board.seat(seat);
-        let (now, then) = (seat.fullness(), (seat.load + gain) / seat.capacity);
-        (worst, worst_after) = (worst.max(now), worst_after.max(then));
+        let now = seat.fullness();
+        let then = (seat.load + gain) / seat.capacity;
+        worst = worst.max(now);
+        worst_after = worst_after.max(then);
         everyone += (now - mean).max(0.0) - (then - mean).max(0.0);
     };
     for seat in &held.holders {
@@ -348,7 +356,8 @@ fn split(config: &SlicerConfig, board: &mut DraftLayout) {
     pieces.sort_by(|a, b| board.piece(*b).load.total_cmp(&board.piece(*a).load));
     for piece in pieces.into_iter().take(most.saturating_sub(board.slices)) {
         let held = board.piece(piece);
-        let (middle, half) = (held.first + (held.last - held.first) / 2 + 1, held.load / 2.0);
+        let middle = held.first + (held.last - held.first) / 2 + 1;
+        let half = held.load / 2.0;
         board.cut(piece, middle, half);
     }
 }

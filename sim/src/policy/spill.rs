@@ -89,7 +89,8 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
         let mut spilled = HashSet::new();
         let mut news = 0;
         for ((place, seat), cost) in landed {
-            let (key, id) = (interval.loads()[place as usize].0, members[seat as usize].id);
+            let key = interval.loads()[place as usize].0;
+            let id = members[seat as usize].id;
             if !layout.value_at(slices[place as usize]).contains(&id) {
                 spilled.insert((key, id));
             }
@@ -152,7 +153,8 @@ mod tests {
         intervals: &[Interval],
         members: &[FleetMember],
     ) -> (Percentiles, f64) {
-        let (mut imbalances, mut churn) = (Vec::new(), 0.0);
+        let mut imbalances = Vec::new();
+        let mut churn = 0.0;
         for (interval, next) in intervals.iter().enumerate() {
             let seen = interval.checked_sub(1).map(|before| &intervals[before]);
             let round = PolicyRound { members, seen, silent: &[], next, interval };

@@ -66,7 +66,8 @@ fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u3
         }
     };
     for (start, width, owner) in pieces {
-        let (mut start, mut width) = (u128::from(start.0), width);
+        let mut start = u128::from(start.0);
+        let mut width = width;
         if let Some(id) = owner {
             give(SliceKey(start as u64), id);
             continue;
@@ -75,7 +76,9 @@ fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u3
             let (member, due) = takers.peek_mut().expect("dues add up to the key space");
             let taken = width.min(*due);
             give(SliceKey(start as u64), member.id);
-            (start, width, *due) = (start + taken, width - taken, *due - taken);
+            start += taken;
+            width -= taken;
+            *due -= taken;
             if *due == 0 {
                 takers.next();
             }

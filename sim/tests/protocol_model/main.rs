@@ -194,7 +194,8 @@ fn replay(
     let steps = path.into_vec();
     let mut replay = RealReplay::new(protocol, &steps[0].0);
     for pair in steps.windows(2) {
-        let (before, after) = (&pair[0].0, &pair[1].0);
+        let before = &pair[0].0;
+        let after = &pair[1].0;
         let act = pair[0].1.expect("each state but the last has a next");
         replay.step(before, act, after).map_err(|refusal| (act, refusal))?;
     }
@@ -212,7 +213,8 @@ fn no_two_own_a_slice_whatever_goes_wrong() {
         let Scenario { name, reaches, lease, .. } = scenario;
         let protocol = scenario.protocol();
         let checker = protocol.clone().checker().threads(2).spawn_bfs().join();
-        let (states, steps) = (checker.unique_state_count(), checker.max_depth());
+        let states = checker.unique_state_count();
+        let steps = checker.max_depth();
         println!("{name}: {states} states, {steps} steps deep");
         for wrong in [ONE_OWNER, TOKENS_GROW, MEMORY_IS_GOOD] {
             if let Some(path) = checker.discovery(wrong) {
@@ -255,8 +257,8 @@ fn the_real_machines_see_on_every_path_what_the_model_sees() {
     let mut happened: BTreeMap<String, usize> = BTreeMap::new();
     for seed in 0..WALKS {
         let mut prng = SplitMix64::seed_from_u64(seed);
-        let (one_name, fresh) =
-            (prng.random_range(0..4_u64) == 0, prng.random_range(0..2_u64) == 0);
+        let one_name = prng.random_range(0..4_u64) == 0;
+        let fresh = prng.random_range(0..2_u64) == 0;
         let rules = Rules { without: None, resumes: seed % 2 == 0, one_name };
         let protocol = Protocol { rules, left, log: 9, lease: 2, clocks: &CLOCKS, fresh };
         let mut begins = protocol.init_states();
@@ -314,7 +316,8 @@ fn the_real_machines_see_on_every_path_what_the_model_sees() {
 fn without_any_one_of_its_rules_the_protocol_fails_and_the_real_machines_refuse() {
     assert_eq!(MUTANTS.map(|(rule, ..)| rule), RULES);
     for (rule, log, left, refusal) in MUTANTS {
-        let (resumes, one_name) = (rule == Rule::SameSince, rule == Rule::SameProcess);
+        let resumes = rule == Rule::SameSince;
+        let one_name = rule == Rule::SameProcess;
         let rules = Rules { without: Some(rule), resumes, one_name };
         // A session with a lease has lapsed for good when its end is decided. One without a lease can still get one.
         let fresh =

@@ -167,7 +167,8 @@ impl Model for Protocol {
             ModelAction::Dismiss { process } => {
                 let process = &mut next.processes[usize::from(process)];
                 process.stop();
-                (process.memory, process.stale) = (0, false);
+                process.memory = 0;
+                process.stale = false;
             }
             ModelAction::Crash { process } => {
                 next.left.crashes -= 1;
@@ -384,7 +385,8 @@ impl Protocol {
 
     /// Adds the commands that the leader may write: those that would not be refused.
     fn writes(&self, world: &ModelState, acts: &mut Vec<ModelAction>) {
-        let (now, leader) = (world.now(), &world.leaders[usize::from(world.leading)]);
+        let now = world.now();
+        let leader = &world.leaders[usize::from(world.leading)];
         let mut commands = Vec::new();
         for (number, process) in (0..).zip(&world.processes) {
             if world.left.sessions > 0
@@ -459,7 +461,8 @@ impl Protocol {
             false => (0, false),
         };
         let it = &mut world.processes[usize::from(process)];
-        (it.memory, it.stale) = (memory, stale);
+        it.memory = memory;
+        it.stale = stale;
     }
 
     fn send(&self, process: &mut Process) {
@@ -478,7 +481,8 @@ impl Protocol {
         if installed.releases(it.session).is_none() {
             it.right = it.lease;
         } else if !self.rules.hold(Rule::GrantGivesNothing) {
-            (it.right, it.reopened) = (it.lease, true);
+            it.right = it.lease;
+            it.reopened = true;
         } else if !self.rules.hold(Rule::ReleaseEndsRight) {
             it.right = it.right.max(worth);
         }
@@ -575,7 +579,8 @@ impl Protocol {
             let is_over =
                 it.session == 0 && living.session == 0 && self.rules.hold(Rule::SameSince);
             if is_over || (world.left.sessions == 0 && it.session != 0 && !it.stale) {
-                (it.memory, it.stale) = (0, false);
+                it.memory = 0;
+                it.stale = false;
             }
             let closed = world.agreed[usize::from(it.installed)].releases(it.session).is_some();
             if closed && !it.guard && !it.reopened {
@@ -646,7 +651,8 @@ fn install(world: &mut ModelState, process: u8, generation: Generation, guard: b
     let before = &world.agreed[usize::from(it.installed)];
     let same = before.owner == next.owner && before.token == next.token;
     it.guard = (it.guard || guard) && same && next.releases(it.session).is_some();
-    (it.installed, it.reopened) = (generation, false);
+    it.installed = generation;
+    it.reopened = false;
     // The right to a slice ends with the last grant before its release. A second release of the same slice counts anew.
     let goes_on = |id| next.releases(it.session).is_some_and(|transit| transit.id == id);
     if !before.releases(it.session).is_some_and(|transit| goes_on(transit.id)) {

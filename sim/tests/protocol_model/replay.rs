@@ -104,7 +104,8 @@ struct RealLeader {
 
 impl RealLeader {
     fn new(now: Time, state: &ClusterState, job: &JobName) -> Self {
-        let (leader, ledger) = (Leader::new(now, state), LeaseTable::new(Margin::STANDARD));
+        let leader = Leader::new(now, state);
+        let ledger = LeaseTable::new(Margin::STANDARD);
         let mut lead = Self { leader, ledger, state: state.clone(), ending: BTreeSet::new() };
         lead.admit(now, job);
         lead
@@ -132,7 +133,8 @@ impl RealLeader {
 
     /// Returns its proposals if it received this event and ticked now.
     fn proposals(&self, now: Time, event: Option<leader::LeaderEvent>) -> Vec<CoreCommand> {
-        let (mut leader, mut out) = (self.leader.clone(), Vec::new());
+        let mut leader = self.leader.clone();
+        let mut out = Vec::new();
         if let Some(event) = event {
             leader.handle(now, &self.state, event, &mut out);
         }
@@ -253,7 +255,8 @@ impl RealReplay {
             }
             ModelAction::Crash { process } => {
                 let it = &mut self.processes[place(process)];
-                (it.holder, it.life) = (LeaseHolder::new(Margin::STANDARD), it.life + 1);
+                it.holder = LeaseHolder::new(Margin::STANDARD);
+                it.life += 1;
             }
             ModelAction::Decide { leader, process } => {
                 self.decide(after, place(leader), place(process))?;
@@ -269,7 +272,8 @@ impl RealReplay {
                 let incarnation = self.state.incarnation + 1;
                 self.state = self.state.restored(ClusterId(incarnation.into()), incarnation);
                 self.agreed.insert(after.newest, self.newest());
-                (self.written, self.leaders) = (None, [None, None]);
+                self.written = None;
+                self.leaders = [None, None];
                 self.elect(0);
             }
         }
@@ -295,7 +299,8 @@ impl RealReplay {
     // --- Processes.
 
     fn send(&mut self, process: usize) -> Result<(), Mismatch> {
-        let (now, mut out) = (self.process_time(), Vec::new());
+        let now = self.process_time();
+        let mut out = Vec::new();
         self.processes[process].holder.heartbeat(now, &mut out);
         let number = out.iter().find_map(|action| match action {
             lease::LeaseAction::Renew(number) => Some(*number),
@@ -330,7 +335,8 @@ impl RealReplay {
     }
 
     fn let_go(&mut self, process: usize) {
-        let (now, mut out) = (self.process_time(), Vec::new());
+        let now = self.process_time();
+        let mut out = Vec::new();
         let held = self.processes[process].holder.held(now, SliceKey::MIN);
         let installed = held.and_then(|held| held.release).map(|(id, _)| id);
         // A holder without a lease has nothing to release, but reports the release all the same.
@@ -359,7 +365,8 @@ impl RealReplay {
 
     fn join(&mut self, process: usize, world: &ModelState) {
         let it = &world.processes[process];
-        let (session, now) = (self.sessions[&it.session], self.process_time());
+        let session = self.sessions[&it.session];
+        let now = self.process_time();
         let event = lease::LeaseEvent::Connected { session, lease: Some(LEASE) };
         self.processes[process].holder.handle(now, event, &mut Vec::new());
         self.install(process, it.installed, world);
@@ -376,7 +383,8 @@ impl RealReplay {
     }
 
     fn arrive(&mut self, process: usize, leader: usize) -> Result<(), Mismatch> {
-        let (now, job) = (self.leader_time(), self.job.clone());
+        let now = self.leader_time();
+        let job = self.job.clone();
         let session = self.processes[process].holder.session().ok_or(Mismatch::NothingToAskFor)?;
         let renewal = Renewal { job, session, request: self.processes[process].asked };
         let lead =
@@ -433,8 +441,9 @@ impl RealReplay {
 
     /// Returns a command of the model for the real code, if the leader would propose it now.
     fn write(&self, before: &ModelState, command: Command) -> Result<CoreCommand, Mismatch> {
-        let (now, job, lead) =
-            (self.leader_time(), self.job.clone(), self.lead(before.leading.into()));
+        let now = self.leader_time();
+        let job = self.job.clone();
+        let lead = self.lead(before.leading.into());
         let steps =
             |id, act| CoreCommand::HandOff { job: self.job.clone(), steps: vec![(id, act)] };
         let stale = matches!(command, Command::Acknowledged { .. });
@@ -463,12 +472,14 @@ impl RealReplay {
             }
             Command::Release { id } => {
                 let to = before.now().transit.expect("the model has a hand-off").to;
-                let (id, session) = (self.id(id), self.sessions[&to]);
+                let id = self.id(id);
+                let session = self.sessions[&to];
                 let event = leader::LeaderEvent::Ready { job, session, id };
                 (steps(id, CoreAct::Release), Some(event))
             }
             Command::Acknowledged { id, by } => {
-                let (id, session) = (self.id(id), self.sessions[&by]);
+                let id = self.id(id);
+                let session = self.sessions[&by];
                 let event = leader::LeaderEvent::Acknowledged { job, session, id };
                 (steps(id, CoreAct::Acknowledged { by: session }), Some(event))
             }
@@ -509,7 +520,8 @@ impl RealReplay {
             after: zero,
         };
         let even = Ratio::percent(100);
-        let (base, edits) = (self.newest().generation, vec![Edit::Move(step)]);
+        let base = self.newest().generation;
+        let edits = vec![Edit::Move(step)];
         let plan = Plan { base, edits, imbalance: (even, even), total: zero, patience: 0 };
         CoreCommand::ApplyPlan { job: self.job.clone(), plan }
     }
@@ -532,7 +544,8 @@ impl RealReplay {
         }
         self.apply(command, after.minted)?;
         self.agreed.insert(after.newest, self.newest());
-        let (now, leading) = (self.leader_time(), usize::from(after.leading));
+        let now = self.leader_time();
+        let leading = usize::from(after.leading);
         let lead = self.leaders[leading].as_mut().expect("someone leads");
         lead.applied(now, &self.state, &self.job);
         Ok(())

@@ -30,7 +30,8 @@ impl Scene {
     fn start(spec: &str) -> Self {
         let data = tempfile::tempdir().unwrap();
         let ports = free_ports(2);
-        let (assigner, peers) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+        let assigner = local(ports[0]).to_string();
+        let peers = local(ports[1]).to_string();
         let kept = data.path().to_str().unwrap();
         let place = ["--data-dir", kept, "--listen", &assigner, "--peer-listen", &peers];
         let node = Process::start(&[&["assigner", "--init"], &place[..]].concat());

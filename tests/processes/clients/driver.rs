@@ -34,7 +34,8 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn start(driver: &str, sources: &str) -> Self {
-        let ((its_input, input), (output, its_output)) = (pipe().unwrap(), pipe().unwrap());
+        let (its_input, input) = pipe().unwrap();
+        let (output, its_output) = pipe().unwrap();
         let child = if driver == RUST {
             let sources = sources.to_owned();
             std::thread::spawn(move || rust_driver::run(&sources, its_input, its_output));

@@ -28,7 +28,8 @@ impl Event {
                     first: it.slice.unwrap().first,
                     assigned: it.assigned,
                 };
-                let (tasks, slices) = (tasks.collect(), slices.map(run).collect());
+                let tasks = tasks.collect();
+                let slices = slices.map(run).collect();
                 let generation = generation(&json["generation"]);
                 let full = pb::Assignment { job, generation, tasks, slices, spill_cap: 0 };
                 Update::Full(pb::Part { bytes: full.encode_to_vec().into(), last: true })
@@ -37,7 +38,8 @@ impl Event {
                 let gone = list(&json["gone"]).map(|it| Change::Gone(session(it)));
                 let changes = tasks.map(Change::Set).chain(gone);
                 let tasks = changes.map(|it| pb::TaskChange { change: Some(it) }).collect();
-                let (from, to) = (generation(&json["from"]), generation(&json["generation"]));
+                let from = generation(&json["from"]);
+                let to = generation(&json["generation"]);
                 let slices = slices.collect();
                 Update::Delta(pb::Delta { job, from, to, tasks, slices, spill_cap: 0 })
             }
@@ -77,7 +79,8 @@ fn transit(transit: &Value) -> pb::Transit {
     let id: HandOffId = transit["hand_off"].as_str().unwrap().parse().unwrap();
     let step =
         if transit["step"] == "releasing" { pb::Step::Releasing } else { pb::Step::Preparing };
-    let (from, to) = (session(&transit["from"]), session(&transit["to"]));
+    let from = session(&transit["from"]);
+    let to = session(&transit["to"]);
     pb::Transit { id: Some(id.into()), from, to, step: step.into() }
 }
 

@@ -27,7 +27,8 @@ async fn all_clients_find_the_same_owners() {
     let clerk = Clerk::builder("kv").sources([&nodes.list]).start().unwrap();
     clerk.ready().await;
     let table = Client::open(nodes.ports[0], "kv", 0).await.unwrap().next().await.unwrap();
-    let (mut questions, mut owners) = (String::new(), Vec::new());
+    let mut questions = String::new();
+    let mut owners = Vec::new();
     for key in (0..KEYS).map(key) {
         let owner = clerk.route(&key).unwrap().address().clone();
         assert_eq!(table.owner(&key), owner.as_str(), "the autosharding client, for {key:?}");

@@ -32,7 +32,8 @@ struct Player {
 
 impl Player {
     fn start(runtime: &Runtime, driver: &str) -> Self {
-        let ((to_watches, watches), (to_requests, requests)) = (channel(), channel());
+        let (to_watches, watches) = channel();
+        let (to_requests, requests) = channel();
         let source = |_| runtime.block_on(Peer::source(to_watches.clone()));
         let sources: Vec<Peer> = (0..2).map(source).collect();
         let tasks = TASKS.map(|name| runtime.block_on(Peer::task(name, to_requests.clone())));

@@ -15,7 +15,8 @@ struct Task {
 impl Task {
     /// Starts a task, and waits until it has slices.
     fn start(nodes: &Nodes, driver: &str, number: usize) -> Self {
-        let (name, address) = (format!("kv-{number}"), local(free_ports(1)[0]).to_string());
+        let name = format!("kv-{number}");
+        let address = local(free_ports(1)[0]).to_string();
         let mut server = command(driver, &nodes.list);
         server.args(["serve", &address]);
         let server = Process::spawn(server);

@@ -47,7 +47,8 @@ struct BusyLeader {
 impl BusyLeader {
     /// Returns the seconds of processor time for each event of the next window.
     async fn price(&self) -> f64 {
-        let (began, before) = (processor_time(self.process), self.events.load(Ordering::Relaxed));
+        let began = processor_time(self.process);
+        let before = self.events.load(Ordering::Relaxed);
         sleep(WINDOW).await;
         let count = self.events.load(Ordering::Relaxed) - before;
         (processor_time(self.process) - began).as_secs_f64() / count as f64
@@ -111,15 +112,19 @@ async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
     cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
 
     let node = &cluster.nodes[0];
-    let (address, process) = (node.client.to_string(), node.process.as_ref().unwrap().id());
-    let (registered, beats) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let address = node.client.to_string();
+    let process = node.process.as_ref().unwrap().id();
+    let registered = Arc::new(AtomicU64::new(0));
+    let beats = Arc::new(AtomicU64::new(0));
     let is_quiet = Arc::new(AtomicBool::new(false));
     // Unlike real tasks, these do not connect again after a reset. So only a few connect at a time.
     let turns = Arc::new(Semaphore::new(32));
     let mut tasks = JoinSet::new();
     for task in 1..=TASKS {
-        let (address, headers) = (address.clone(), headers.clone());
-        let (registered, beats) = (Arc::clone(&registered), Arc::clone(&beats));
+        let address = address.clone();
+        let headers = headers.clone();
+        let registered = Arc::clone(&registered);
+        let beats = Arc::clone(&beats);
         let is_quiet = Arc::clone(&is_quiet);
         let turn = Arc::clone(&turns).acquire_owned().await.unwrap();
         tasks.spawn(async move {
@@ -168,7 +173,8 @@ fn mean(ratios: &[f64]) -> (f64, f64) {
 async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let measured =
         std::env::var_os("MANDOLINE_BIN").map_or_else(|| program().to_owned(), PathBuf::from);
-    let (mut heartbeats, mut watches) = (vec![], vec![]);
+    let mut heartbeats = vec![];
+    let mut watches = vec![];
     for round in 0..number("MANDOLINE_ROUNDS", 20).next_multiple_of(2) {
         // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
         let first = round % 2 == 0;

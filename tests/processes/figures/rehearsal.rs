@@ -62,8 +62,11 @@ impl Rehearsal {
         let start = service.now() + self.idle;
         service.advance(start);
         let churn = service.churn();
-        let (mut before, mut next, mut found) = (service.totals(), SETTLE, vec![]);
-        let (mut join_at, mut drain_at) = (self.join_at, self.drain_at);
+        let mut before = service.totals();
+        let mut next = SETTLE;
+        let mut found = vec![];
+        let mut join_at = self.join_at;
+        let mut drain_at = self.drain_at;
         for (number, event) in events.iter().cycle().enumerate() {
             let at = Duration::from_secs_f64(number as f64 / self.rate);
             if let Some(due) = join_at.filter(|due| *due <= at) {
@@ -86,7 +89,8 @@ impl Rehearsal {
                     let (sum, max) = loads.fold((0.0, 0.0_f64), |(s, m), l| (s + l, m.max(l)));
                     found.push(if sum > 0.0 { max * service.serving() as f64 / sum } else { 1.0 });
                 }
-                (before, next) = (totals, next + WINDOW);
+                before = totals;
+                next += WINDOW;
             }
             // `dev` does not count a window that closes at the very end.
             if at >= self.length {

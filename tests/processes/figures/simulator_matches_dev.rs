@@ -99,7 +99,8 @@ fn simulated(events: &[TimedRequest], Start { layout, leaves }: &Start) -> Vec<R
 
 /// Runs the trace through `dev`, and returns its results and its first layout.
 fn real(path: &Path) -> (Value, Start) {
-    let (tasks, rate) = (TASKS.to_string(), RATE.to_string());
+    let tasks = TASKS.to_string();
+    let rate = RATE.to_string();
     let length = format!("{}s", LENGTH.as_secs());
     let mut command = mandoline(&[
         "dev",

@@ -254,15 +254,17 @@ fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_
     let start = |name, on_move| {
         let address = local(free_ports(1)[0]);
         let args = ["--name", name, "--for", &address.to_string(), "--on-move", on_move];
-        let (server, mut agent) =
-            (Server::start(address, HookMode::Works), scene.process("agent", &args));
+        let server = Server::start(address, HookMode::Works);
+        let mut agent = scene.process("agent", &args);
         agent.event("Task is registered", &[]);
         Task { name, address, agent, server }
     };
-    let (mut closes, mut keeps, _third) =
-        (start("a", "close"), start("b", "keep"), start("c", "close"));
+    let mut closes = start("a", "close");
+    let mut keeps = start("b", "keep");
+    let _third = start("c", "close");
     let ports = free_ports(2);
-    let (front, admin) = (local(ports[0]), local(ports[1]).to_string());
+    let front = local(ports[0]);
+    let admin = local(ports[1]).to_string();
     let _proxy = scene
         .process("proxy", &["--key", "path:0", "--listen", &front.to_string(), "--admin", &admin]);
     let open_at = |task: &Task| {

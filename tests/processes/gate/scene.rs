@@ -24,8 +24,10 @@ pub(super) struct Task {
 
 impl Scene {
     pub(super) fn start(spec: &str) -> Self {
-        let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
-        let (assigner, peer) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+        let data = tempfile::tempdir().unwrap();
+        let ports = free_ports(2);
+        let assigner = local(ports[0]).to_string();
+        let peer = local(ports[1]).to_string();
         let place = ["--data-dir", data.path().to_str().unwrap(), "--listen", &assigner];
         let node =
             Process::start(&[&["assigner", "--init", "--peer-listen", &peer], &place[..]].concat());
@@ -54,7 +56,8 @@ impl Scene {
     /// Starts a gate whose command only waits. The server starts after it, as its child would.
     pub(super) fn start_gate(&self, name: &'static str, hook: HookMode, more: &[&str]) -> Task {
         let ports = free_ports(2);
-        let (gate, server) = (local(ports[0]).to_string(), local(ports[1]).to_string());
+        let gate = local(ports[0]).to_string();
+        let server = local(ports[1]).to_string();
         let args = ["--name", name, "--gate", &gate, "--for", &server, "--key", "path:0"];
         let checks = ["--hook", HOOK, "--every", "100ms", "--within", "60s"];
         let mut agent =

@@ -51,7 +51,8 @@ impl Shared {
 
 impl Server {
     pub(super) fn start(address: SocketAddr, hook: HookMode) -> Self {
-        let (hook, slow_requests) = (watch::Sender::new(hook), Semaphore::new(0));
+        let hook = watch::Sender::new(hook);
+        let slow_requests = Semaphore::new(0);
         let shared = Arc::new(Shared { events: Mutex::default(), hook, slow_requests });
         let routes = Router::new()
             .route(HOOK, post(unload))

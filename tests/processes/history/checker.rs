@@ -26,7 +26,8 @@ pub(super) fn check(history: &[Operation]) -> Result<(), String> {
     unanswered.sort_unstable_by(|a, b| b.cmp(a));
 
     // Each operation takes effect as early as it can.
-    let (mut now, mut counter) = (Duration::ZERO, 0);
+    let mut now = Duration::ZERO;
+    let mut counter = 0;
     for (value, reads, at, operation) in answered {
         let before = if reads { Some(value) } else { value.checked_sub(1) };
         let Some(before) = before.filter(|before| *before >= counter) else {
@@ -40,7 +41,8 @@ pub(super) fn check(history: &[Operation]) -> Result<(), String> {
                 called.ok_or_else(|| format!("an increment was doubled before {operation:?}"))?,
             );
         }
-        (now, counter) = (now.max(operation.called), value);
+        now = now.max(operation.called);
+        counter = value;
         if now > at {
             return Err(format!(
                 "{operation:?} was answered before {now:?}, when an earlier operation began"

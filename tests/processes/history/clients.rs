@@ -36,15 +36,17 @@ struct Shared {
 
 impl Clients {
     pub(super) fn start(proxy: SocketAddr, seed: u64) -> Self {
-        let (began, stop) = (Instant::now(), AtomicBool::new(false));
+        let began = Instant::now();
+        let stop = AtomicBool::new(false);
         let shared = Arc::new(Shared { proxy, began, stop, histories: Default::default() });
         let mut seeds = SplitMix64::seed_from_u64(seed);
         let client = |number| {
-            let (shared, mut prng) =
-                (Arc::clone(&shared), SplitMix64::seed_from_u64(seeds.random()));
+            let shared = Arc::clone(&shared);
+            let mut prng = SplitMix64::seed_from_u64(seeds.random());
             thread::spawn(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
-                    let (shared, increments) = (Arc::clone(&shared), prng.random_bool(0.8));
+                    let shared = Arc::clone(&shared);
+                    let increments = prng.random_bool(0.8);
                     let (done, ended) = mpsc::channel();
                     thread::spawn(move || {
                         shared.call(number % COUNTERS, increments);

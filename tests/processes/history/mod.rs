@@ -141,7 +141,8 @@ fn start_task(
     database: &Database,
     host: usize,
 ) -> Process {
-    let (name, address) = (format!("counters-{host}"), port_of(host, 9000).to_string());
+    let name = format!("counters-{host}");
+    let address = port_of(host, 9000).to_string();
     let mut task = match counters {
         Counters::Rust => {
             let program = Path::new(env!("CARGO_BIN_EXE_mandoline"))
@@ -206,10 +207,12 @@ fn no_increment_is_lost_or_doubled_behind_gates() {
 }
 
 fn check_under_faults(counters: Counters) {
-    let (seed, minutes) =
-        (setting("MANDOLINE_HISTORY_SEED", 1), setting("MANDOLINE_HISTORY_MINUTES", 1));
-    let (mut scene, mut prng) = (Scene::start(counters, seed), SplitMix64::seed_from_u64(seed));
-    let (end, mut rounds) = (Instant::now() + Duration::from_secs(60 * minutes), 0);
+    let seed = setting("MANDOLINE_HISTORY_SEED", 1);
+    let minutes = setting("MANDOLINE_HISTORY_MINUTES", 1);
+    let mut scene = Scene::start(counters, seed);
+    let mut prng = SplitMix64::seed_from_u64(seed);
+    let end = Instant::now() + Duration::from_secs(60 * minutes);
+    let mut rounds = 0;
     while Instant::now() < end {
         let faults = draw(&mut prng, counters, scene.cluster.leader());
         scene.suffer(&faults, Duration::from_millis(prng.random_range(500..6_000)));

@@ -19,8 +19,9 @@ const WITH_RECORDS: [&str; 1] = ["cbd97f5"];
 /// Starts an assigner with this data, and waits until it leads. Returns its address, too.
 fn assigner(data: &Path, flags: &[&str]) -> (Process, String) {
     let [client, peer] = free_ports(2)[..] else { unreachable!("two were asked for") };
-    let (address, client, peer) =
-        (local(client), local(client).to_string(), local(peer).to_string());
+    let address = local(client);
+    let client = local(client).to_string();
+    let peer = local(peer).to_string();
     let data = data.display().to_string();
     let args = ["assigner", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer];
     let mut assigner = Process::start(&[&args, flags].concat());
@@ -48,7 +49,8 @@ fn an_assigner_has_everything_that_its_disk_held() {
         let now = json(&["job", "list", "-o", "json", "--assigners", &client]);
         let then: Value =
             serde_json::from_str(&kept(&format!("data/{version}/jobs.json"))).unwrap();
-        let (now, then) = (now.as_array().unwrap(), then.as_array().unwrap());
+        let now = now.as_array().unwrap();
+        let then = then.as_array().unwrap();
         assert_eq!(now.len(), then.len());
         for (now, then) in now.iter().zip(then) {
             for field in ["name", "version", "slices", "frozen", "pins"] {
@@ -58,7 +60,8 @@ fn an_assigner_has_everything_that_its_disk_held() {
                 assert_eq!(now["spec"][name], *value, "{name} in a spec of {version}");
             }
             // The tasks are gone. Once the leader notices, there are newer generations of the same incarnation.
-            let ((was, then), (is, now)) = (generation(then), generation(now));
+            let (was, then) = generation(then);
+            let (is, now) = generation(now);
             assert!(was == is && then <= now, "{was}.{then} of {version} is {is}.{now}");
         }
         let pauses = json(&["pause", "list", "-o", "json", "--assigners", &client]);
@@ -98,7 +101,8 @@ fn a_proxy_starts_from_its_cache() {
         copy(&released("data").join(version), folder.path());
         let cache = folder.path().join("kv.assignment").display().to_string();
         let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
-        let (listen, admin) = (local(listen).to_string(), local(admin));
+        let listen = local(listen).to_string();
+        let admin = local(admin);
         let args = [
             "--cache",
             &cache,
@@ -196,12 +200,14 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
         let jobs: Value = serde_json::from_str(&kept("data/8fcb333/jobs.json")).unwrap();
         let now = answer("job list");
         for (then, now) in jobs.as_array().unwrap().iter().zip(now.as_array().unwrap()) {
-            let (then, now) = (generation(then), generation(now));
+            let then = generation(then);
+            let now = generation(now);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
 
         let transcript = kept("data/8fcb333/found.txt");
-        let (mut asked, mut differs) = ("", vec![]);
+        let mut asked = "";
+        let mut differs = vec![];
         for line in transcript.lines().filter(|line| !line.starts_with('#')) {
             if let Some(next) = line.strip_prefix("$ ") {
                 asked = next;
@@ -228,7 +234,8 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
         let gone = answer("job get gone");
         assert!(gone["version"] == 1 && generation(&gone) > (1_798_042_652_298, 3), "{gone}");
         let [port] = free_ports(1)[..] else { unreachable!("one was asked for") };
-        let (listen, cache) = (local(port).to_string(), path("gone.task-cache"));
+        let listen = local(port).to_string();
+        let cache = path("gone.task-cache");
         let args = ["--name", "gone-0", "--listen", &listen, "--cache", &cache];
         let to = ["--job", "gone", "--assigners", &client];
         Process::start(&[&["demo", "task"][..], &args, &to].concat())
@@ -239,7 +246,8 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
 #[test]
 fn a_proxy_and_tasks_start_from_all_caches_of_8fcb333() {
     let data = DataCopy::new("8fcb333", &[23950, 23951, 23970, 23971, 23972]);
-    let (proxy, admin) = (data.address(23970), data.address(23971));
+    let proxy = data.address(23970);
+    let admin = data.address(23971);
     let _proxy = data.start_proxy();
     assert_metrics(
         admin,
@@ -263,6 +271,7 @@ fn a_proxy_and_tasks_start_from_all_caches_of_8fcb333() {
 fn a_proxy_has_the_pauses_of_its_cache_of_8fcb333() {
     let data = DataCopy::new("8fcb333", &[23970, 23971, 23972]).with_clock("2026-12-23 16:30:00");
     let _proxy = data.start_proxy();
-    let (proxy, admin) = (data.address(23970), data.address(23971));
+    let proxy = data.address(23970);
+    let admin = data.address(23971);
     assert_held(proxy, admin, "h.example/kv/x", "pause_held{pause=\"p2\"}");
 }

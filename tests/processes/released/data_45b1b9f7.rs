@@ -79,7 +79,8 @@ fn an_assigner_has_all_records_after_a_restore_too() {
         let mut differs = vec![];
         for (index, job) in kept_list("jobs.json").iter().enumerate() {
             compare(&job["spec"], &jobs[index]["spec"], "spec", &mut differs);
-            let (then, now) = (generation(job), generation(&jobs[index]));
+            let then = generation(job);
+            let now = generation(&jobs[index]);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
         for entry in kept("data/45b1b9f7/found.txt").split("\n$ ").skip(1) {
@@ -211,7 +212,8 @@ fn a_distributor_names_owners_from_its_caches() {
 fn a_proxy_has_the_pause_of_its_cache() {
     let data = DataCopy::new(COMMIT, &[KV_0, KV_1, PROXY, ADMIN]).with_clock(DURING_PAUSE);
     let _proxy = data.start_proxy();
-    let (proxy, admin) = (data.address(PROXY), data.address(ADMIN));
+    let proxy = data.address(PROXY);
+    let admin = data.address(ADMIN);
     assert_held(proxy, admin, "a.example/kv/held", "pause_held{pause=\"p1\"}");
 }
 

@@ -88,11 +88,14 @@ fn start_an_assigner_and_an_agent(version: &str, operators: &str) {
         std::fs::write(folder.path().join(name), file).unwrap();
     }
     let path = |name: &str| folder.path().join(name).display().to_string();
-    let (config, list) = (path("assigner.yaml"), path("tasks.txt"));
+    let config = path("assigner.yaml");
+    let list = path("tasks.txt");
     let mut assigner = Process::start(&["assigner", "--config", &config]);
     assigner.line("assigner: callers at ");
-    let (address, authority) = (local(client).to_string(), path("authority.pem"));
-    let (token, operators) = (path("token"), path(operators));
+    let address = local(client).to_string();
+    let authority = path("authority.pem");
+    let token = path("token");
+    let operators = path(operators);
     let to = ["--assigners", &address, "--tls-ca", &authority, "--token-file"];
     let job = released("config/kv.yaml").display().to_string();
     let apply = [&["job", "apply", &job][..], &to, &[&operators]].concat();

@@ -43,7 +43,8 @@ fn a_task_controls_the_proxy_and_learns_who_calls() {
     let folder = tempfile::tempdir().unwrap();
     copy_config(folder.path());
     let [proxy, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
-    let (proxy, task) = (local(proxy), task());
+    let proxy = local(proxy);
+    let task = task();
     let config = format!(
         "{{listen: '{proxy}', admin: '{}', assigners: ['{task}'], pools: {{web: {{servers: ['{task}']}}}},
           auth: {{partners: {{api_keys: partners.keys}}}}, verified_headers: {{signing_key: identity.pem}},

@@ -11,7 +11,8 @@ use crate::harness::{Answer, Process, ask, free_ports, local, mandoline, run, te
 #[test]
 fn every_command_still_has_its_options() {
     let options = kept_by_all("options.txt");
-    let (mut command, mut help) = (vec![], String::new());
+    let mut command = vec![];
+    let mut help = String::new();
     let mut missing = vec![];
     for line in options.lines().filter(|line| !line.starts_with('#')) {
         let Some(option) = line.strip_prefix("  ") else {
@@ -225,8 +226,11 @@ fn commands_pages_and_metrics_are_as_they_were() {
 fn differences(version: &str) -> Vec<String> {
     let service = Service::start(version);
     let transcript = kept(&format!("{version}/commands.txt"));
-    let (mut asked, mut said, mut head) = ("", String::new(), String::new());
-    let (mut wrong, mut metrics) = (vec![], BTreeMap::new());
+    let mut asked = "";
+    let mut said = String::new();
+    let mut head = String::new();
+    let mut wrong = vec![];
+    let mut metrics = BTreeMap::new();
     for line in transcript.lines().filter(|line| !line.starts_with('#')) {
         if let Some(next) = line.strip_prefix("$ ") {
             asked = next;
@@ -235,7 +239,8 @@ fn differences(version: &str) -> Vec<String> {
             if found.to_string() != code {
                 wrong.push(format!("{asked}: {found} instead of {code}: {out}{err}"));
             }
-            (said, head) = (out, err);
+            said = out;
+            head = err;
             // Some metrics exist only together with their object, such as a pause.
             service.count(&mut metrics);
         } else if let Some(header) = line.strip_prefix("| ") {

@@ -166,7 +166,8 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
 
     // The leader comes last. One node returns to the old version meanwhile, as in a cancelled update.
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
-    let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
+    let first = (leader + 1) % 3;
+    let second = (leader + 2) % 3;
     let steps = [(first, new), (first, old), (first, new), (second, new), (leader, new)];
     for (step, (node, version)) in steps.into_iter().enumerate() {
         restart_node(&mut cluster, node, version).await;
@@ -202,7 +203,8 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
         name_callers(&mut cluster).await;
         restart_task(&mut cluster, &mut tasks[0], new).await;
     }
-    let (updated, keys) = (Instant::now(), (0..KEYS).collect::<Vec<_>>());
+    let updated = Instant::now();
+    let keys = (0..KEYS).collect::<Vec<_>>();
     for (callers, version) in callers.into_iter().zip(["old", "new"]) {
         until("an answer for every key", || callers.answered(&keys, updated).then_some(()));
         let outcomes = callers.stop().await;

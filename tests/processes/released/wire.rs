@@ -7,7 +7,8 @@ use super::kept_by_all;
 
 /// Returns the type of each field by message and number, and each call of a service: `Slice 1` is `uint64`.
 fn fields(schema: &str) -> BTreeMap<String, String> {
-    let (mut fields, mut within) = (BTreeMap::new(), vec![]);
+    let mut fields = BTreeMap::new();
+    let mut within = vec![];
     // Ignores the package name, since there is only one package.
     let plain = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
     for line in schema.lines().map(|line| line.split("//").next().unwrap_or_default().trim()) {
@@ -39,7 +40,8 @@ fn messages_keep_their_fields_and_services_their_calls() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../proto/mandoline/v1");
     let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
     let now: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    let (then, now) = (fields(&kept_by_all("wire.proto")), fields(&now));
+    let then = fields(&kept_by_all("wire.proto"));
+    let now = fields(&now);
     assert!(then.len() > 700, "hardly anything was read: {then:?}");
     let differs = then.iter().filter(|(place, kind)| now.get(*place) != Some(*kind));
     let differs: Vec<String> = differs

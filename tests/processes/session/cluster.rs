@@ -72,7 +72,8 @@ impl Node {
             over.send(()).unwrap();
         });
         let (address, consensus) = assigner.recv_timeout(PATIENCE).expect("the node starts");
-        let (finished, runtime) = (Some(finished), Some(runtime));
+        let finished = Some(finished);
+        let runtime = Some(runtime);
         Self { address, consensus, stop, finished, runtime, _data: data }
     }
 

@@ -26,7 +26,8 @@ const EVERYTHING: pb::Slice = pb::Slice { first: 0, last: u64::MAX };
 
 /// Repeats a step every 20 ms until it returns something.
 async fn driven<T>(what: &str, mut step: impl AsyncFnMut() -> Option<T>) -> T {
-    let (mut tick, deadline) = (interval(Duration::from_millis(20)), Instant::now() + PATIENCE);
+    let mut tick = interval(Duration::from_millis(20));
+    let deadline = Instant::now() + PATIENCE;
     loop {
         tick.tick().await;
         if let Some(found) = step().await {
@@ -61,8 +62,8 @@ async fn a_hot_key_that_tasks_serve_is_set_apart() {
         ready(task).await;
     }
     driven("an even start", async || share_everything(&tasks.each_ref()).then_some(())).await;
-    let (hot, mut prng) =
-        (SliceKey::of(b"the one that everyone asks for"), SplitMix64::seed_from_u64(1));
+    let hot = SliceKey::of(b"the one that everyone asks for");
+    let mut prng = SplitMix64::seed_from_u64(1);
     let apart = async || {
         // One request in five is for the same key.
         for n in 0..200 {
@@ -121,7 +122,8 @@ async fn hot_keys_that_make_no_sense_are_answered_and_cost_no_session() {
 #[tokio::test]
 async fn offers_are_taken_by_the_leader_and_nonsense_is_refused_by_field() {
     let cluster = Cluster::with_job(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let good = || offered(&[(EVERYTHING, 5.0)]);
     match offer(&leader.address, good()).await.unwrap() {
         Answer::Taken(taken) => assert_eq!(taken.report_every_ms, 200),
@@ -163,7 +165,8 @@ async fn offers_are_taken_by_the_leader_and_nonsense_is_refused_by_field() {
 #[tokio::test]
 async fn what_a_clerk_offers_reaches_the_leader_wherever_it_asks() {
     let cluster = Cluster::with_job(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let clerk =
         Clerk::builder(kv()).sources([&follower.address]).report_offered(true).start().unwrap();
     clerk.ready().await;
@@ -210,7 +213,8 @@ async fn a_proxy_tells_what_it_could_not_deliver() {
     let clerk = Clerk::builder(kv()).sources([&address]).report_offered(true);
     let clerk = clerk.start().unwrap();
     clerk.ready().await;
-    let (stop, any) = (CancellationToken::new(), "127.0.0.1:0".parse().unwrap());
+    let stop = CancellationToken::new();
+    let any = "127.0.0.1:0".parse().unwrap();
     let mut config = ProxyConfig::new(any, KeyFrom::path(1), kv());
     // There will be no other owner, so requests fail at once.
     config.timeouts.hold = Duration::from_millis(50);
@@ -239,7 +243,8 @@ async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
         let mut raw = Raw::open(address, Some(register(info))).await.unwrap();
         tasks.push((raw.session().await, raw));
     }
-    let (drowns, lies) = (tasks[1].0, tasks[3].0);
+    let drowns = tasks[1].0;
+    let lies = tasks[3].0;
     // Waits until the leader judges both tasks correctly.
     let mut beat = 0;
     let known = async || {
@@ -273,7 +278,8 @@ async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
             let is_its = |task: &&pb::TaskStatus| task.task.as_ref().unwrap().session == session;
             job.tasks.iter().find(is_its).unwrap()
         };
-        let (drowning, liar) = (of(drowns), of(lies));
+        let drowning = of(drowns);
+        let liar = of(lies);
         let per_slice = |task: &pb::TaskStatus| task.load / task.slices.max(1);
         let suspects = job.tasks.iter().filter(|task| task.suspect).count();
         let right = liar.suspect && suspects == 1 && per_slice(drowning) > 50_000;

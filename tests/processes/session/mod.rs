@@ -181,7 +181,8 @@ async fn a_spec_that_asks_for_another_pace_is_told() {
 #[tokio::test]
 async fn a_follower_says_who_leads() {
     let cluster = Cluster::with_job(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let mut task = Raw::open(&follower.address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     match task.next().await.unwrap() {
         Some(Reply::Redirect(redirect)) => assert_eq!(redirect.address, leader.address),
@@ -191,7 +192,8 @@ async fn a_follower_says_who_leads() {
 }
 
 fn task(cluster: &Cluster, number: u16) -> Builder {
-    let (name, address) = (format!("t{number}"), format!("127.0.0.1:{}", 9_000 + number));
+    let name = format!("t{number}");
+    let address = format!("127.0.0.1:{}", 9_000 + number);
     Slicelet::builder("kv", &name, &address).assigners(cluster.addresses())
 }
 
@@ -220,7 +222,8 @@ fn share_everything(tasks: &[&Slicelet]) -> bool {
 #[tokio::test]
 async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
     let cluster = Cluster::with_job(1).await;
-    let (one, two) = (task(&cluster, 1).start().unwrap(), task(&cluster, 2).start().unwrap());
+    let one = task(&cluster, 1).start().unwrap();
+    let two = task(&cluster, 2).start().unwrap();
     for task in [&one, &two] {
         ready(task).await;
         assert!(task.owned() > 0, "whoever is ready serves something");
@@ -229,7 +232,8 @@ async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
         one.owned() > 0 && two.owned() > 0 && share_everything(&[&one, &two])
     })
     .await;
-    let (one, served) = (Arc::new(one), Arc::new(Mutex::new(true)));
+    let one = Arc::new(one);
+    let served = Arc::new(Mutex::new(true));
     let leaving = Arc::clone(&one);
     let shutdown = tokio::spawn(async move { leaving.shutdown().await });
     let noted = Arc::clone(&served);
@@ -249,7 +253,8 @@ async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
 #[tokio::test]
 async fn load_that_tasks_count_reaches_the_balancer() {
     let cluster = Cluster::with_job(1).await;
-    let (one, two) = (task(&cluster, 1).start().unwrap(), task(&cluster, 2).start().unwrap());
+    let one = task(&cluster, 1).start().unwrap();
+    let two = task(&cluster, 2).start().unwrap();
     ready(&one).await;
     ready(&two).await;
     comes_to(&one, "an even start", |_| share_everything(&[&one, &two])).await;

@@ -17,7 +17,8 @@ pub(crate) struct Raw {
 }
 
 pub(crate) fn info(name: &str, incarnation: u64, address: &str) -> pb::TaskInfo {
-    let (name, address) = (name.to_owned(), address.to_owned());
+    let name = name.to_owned();
+    let address = address.to_owned();
     pb::TaskInfo { name, incarnation, address, ..Default::default() }
 }
 

@@ -225,7 +225,8 @@ impl Leader {
         for (slice, assigned) in slices.touching(slice) {
             let from = assigned.replicas.as_slice().first().map(|replica| replica.session);
             if from != Some(to) {
-                let (load, reason) = (Load::ZERO, Reason::First);
+                let load = Load::ZERO;
+                let reason = Reason::First;
                 let step =
                     Move { slice, from, to: Some(to), reason, load, before: load, after: load };
                 edits.push(Edit::Move(step));
@@ -293,7 +294,8 @@ impl Leader {
                 }
             }
             Asked::Attach(attach) => {
-                let (job, session) = (attach.job.parse().unwrap(), SessionId(attach.session));
+                let job = attach.job.parse().unwrap();
+                let session = SessionId(attach.session);
                 let tasks = self.inner.state.lock().unwrap().jobs[&kv()].assignment.tasks.clone();
                 let same = |task: &Arc<Task>| task.info.incarnation == attach.incarnation;
                 if !tasks.get(&session).is_some_and(same) {
@@ -316,47 +318,49 @@ impl Leader {
         let mut draining = false;
         loop {
             let reply = tokio::select! {
-                () = cut.cancelled() => return,
-                message = asked.message() => {
-                    let Ok(Some(message)) = message else { return };
-                    let asked = message.request.unwrap();
-                    self.inner.heard.send_modify(|heard| heard.push(asked.clone()));
-                    let beats = matches!(asked, Asked::Heartbeat(_));
-                    let impostor = self.inner.impostor.lock().unwrap().take_if(|_| beats);
-                    match (asked, impostor) {
-                        (Asked::Heartbeat(_), Some(impostor)) => {
-                            let (hub, job) = (Hub::new(), impostor.job.clone());
-                            hub.publish(impostor, None);
-                            let mut told = hub.subscribe(&job, None).unwrap();
-                            Some(Reply::Update(told.next().await.message()))
-                        }
-                        (Asked::Heartbeat(beat), None) if !self.inner.mute.load(Ordering::Relaxed) => {
-                            let generation = Some(self.generation().into());
-                            Some(Reply::Grant(pb::Grant { request: beat.request, generation }))
-                        }
-                        (Asked::Drain(_), _) => {
-                            self.apply(Command::Drain { job: job.clone(), session }).unwrap();
-                            draining = true;
-                            None
-                        }
-                        (Asked::Leave(_), _) => {
-                            let (job, reason) = (job.clone(), EndReason::Left);
-                            self.apply(Command::EndSession { job, session, reason }).unwrap();
-                            return;
-                        }
-                        (Asked::Resync(_), _) => {
-                            subscription = self.inner.hub.subscribe(&job, None).unwrap();
-                            None
-                        }
-                        _ => None,
-                    }
-                }
-                frame = subscription.next() => {
-                    let lose = |left: u64| left.checked_sub(1);
-                    let lost = self.inner.lose.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lose);
-                    lost.is_err().then(|| Reply::Update(frame.message()))
-                }
-            };
+                            () = cut.cancelled() => return,
+                            message = asked.message() => {
+                                let Ok(Some(message)) = message else { return };
+                                let asked = message.request.unwrap();
+                                self.inner.heard.send_modify(|heard| heard.push(asked.clone()));
+                                let beats = matches!(asked, Asked::Heartbeat(_));
+                                let impostor = self.inner.impostor.lock().unwrap().take_if(|_| beats);
+                                match (asked, impostor) {
+                                    (Asked::Heartbeat(_), Some(impostor)) => {
+                                        let hub = Hub::new();
+            let job = impostor.job.clone();
+                                        hub.publish(impostor, None);
+                                        let mut told = hub.subscribe(&job, None).unwrap();
+                                        Some(Reply::Update(told.next().await.message()))
+                                    }
+                                    (Asked::Heartbeat(beat), None) if !self.inner.mute.load(Ordering::Relaxed) => {
+                                        let generation = Some(self.generation().into());
+                                        Some(Reply::Grant(pb::Grant { request: beat.request, generation }))
+                                    }
+                                    (Asked::Drain(_), _) => {
+                                        self.apply(Command::Drain { job: job.clone(), session }).unwrap();
+                                        draining = true;
+                                        None
+                                    }
+                                    (Asked::Leave(_), _) => {
+                                        let job = job.clone();
+            let reason = EndReason::Left;
+                                        self.apply(Command::EndSession { job, session, reason }).unwrap();
+                                        return;
+                                    }
+                                    (Asked::Resync(_), _) => {
+                                        subscription = self.inner.hub.subscribe(&job, None).unwrap();
+                                        None
+                                    }
+                                    _ => None,
+                                }
+                            }
+                            frame = subscription.next() => {
+                                let lose = |left: u64| left.checked_sub(1);
+                                let lost = self.inner.lose.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lose);
+                                lost.is_err().then(|| Reply::Update(frame.message()))
+                            }
+                        };
             let assignment = Arc::clone(&self.inner.state.lock().unwrap().jobs[&job].assignment);
             let alone = self.inner.alone.load(Ordering::Relaxed);
             let drained = draining && (alone || assignment.of(session).next().is_none());

@@ -148,7 +148,8 @@ async fn hot_keys_and_what_the_meter_says_are_reported() {
     let leader = Leader::start().await;
     let meter = |slices: &[Slice]| {
         let size = |slice: &Slice| {
-            let (slice, metrics) = (*slice, vec![Load::from_milli(2_500)]);
+            let slice = *slice;
+            let metrics = vec![Load::from_milli(2_500)];
             Size { slice, metrics, move_cost: Some(1 << 30) }
         };
         slices.iter().map(size).collect()
@@ -199,7 +200,8 @@ async fn a_cut_connection_costs_no_session() {
 
 #[tokio::test]
 async fn whoever_does_not_lead_points_at_who_does() {
-    let (leader, follower) = (Leader::start().await, Leader::start().await);
+    let leader = Leader::start().await;
+    let follower = Leader::start().await;
     follower.point_at(&leader.address);
     let slicelet = task(&[&follower]).start().unwrap();
     ready(&slicelet).await;
@@ -228,7 +230,8 @@ async fn with_every_assigner_gone_a_task_goes_on_and_says_so() {
 
 #[tokio::test]
 async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
-    let (leader, follower) = (Leader::start().await, Leader::start().await);
+    let leader = Leader::start().await;
+    let follower = Leader::start().await;
     follower.point_at("");
     let (slicelet, heard) = noting(&[&leader, &follower]);
     let session = ready(&slicelet).await;
@@ -253,9 +256,11 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
 
 #[tokio::test]
 async fn what_has_one_owner_is_taken_from_the_leader_alone() {
-    let (leader, follower) = (Leader::start_empty().await, Leader::start_empty().await);
+    let leader = Leader::start_empty().await;
+    let follower = Leader::start_empty().await;
     follower.point_at("");
-    let (consistency, lease) = (Consistency::Exclusive, Duration::from_secs(2));
+    let consistency = Consistency::Exclusive;
+    let lease = Duration::from_secs(2);
     let spec = JobSpec { consistency, lease, ..quick() };
     leader.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     let slicelet = task(&[&leader, &follower]).start().unwrap();
@@ -321,7 +326,8 @@ async fn a_cluster_that_begins_anew_is_believed() {
 
 #[tokio::test]
 async fn a_leader_that_grants_nothing_is_left_for_another() {
-    let (mute, other) = (Leader::start().await, Leader::start_empty().await);
+    let mute = Leader::start().await;
+    let other = Leader::start_empty().await;
     let slicelet = task(&[&mute, &other]).start().unwrap();
     let session = ready(&slicelet).await;
     other.learn(&mute);
@@ -446,7 +452,8 @@ async fn the_last_task_has_its_grace_period_for_its_last_callback() {
     let leader = Leader::start().await;
     leader.have_no_other_task();
     let (release, held) = std::sync::mpsc::channel::<()>();
-    let (held, (entered, mut is_entered)) = (Mutex::new(held), tokio::sync::mpsc::channel(1));
+    let held = Mutex::new(held);
+    let (entered, mut is_entered) = tokio::sync::mpsc::channel(1);
     let store = move |_: &[Slice]| {
         entered.blocking_send(()).unwrap();
         held.lock().unwrap().recv().unwrap_err();

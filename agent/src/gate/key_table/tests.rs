@@ -4,8 +4,11 @@ use super::*;
 
 /// Runs steps, and returns what the requests and the hook saw.
 fn run(limit: usize, steps: &str) -> String {
-    let (mut table, mut now, mut right) = (KeyTable::new(limit), Instant::now(), KeyRight::Owned);
-    let (mut calls, mut seen) = (Vec::<HookCall>::new(), Vec::new());
+    let mut table = KeyTable::new(limit);
+    let mut now = Instant::now();
+    let mut right = KeyRight::Owned;
+    let mut calls = Vec::<HookCall>::new();
+    let mut seen = Vec::new();
     let key =
         |name: &str| NamedKey { place: SliceKey(name.as_bytes()[0].into()), text: name.into() };
     for step in steps.split(", ") {

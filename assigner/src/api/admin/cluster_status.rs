@@ -25,7 +25,8 @@ pub(super) async fn status(
     let mut reply = own_status(context, &Caller::of(request.extensions())).await;
     let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, status);
     if let Ok(Some(known)) = asked.await {
-        (reply.nodes, reply.jobs) = (known.nodes, known.jobs);
+        reply.nodes = known.nodes;
+        reply.jobs = known.jobs;
     }
     Ok(reply)
 }
@@ -71,7 +72,8 @@ pub(super) async fn check(
     context: &AdminContext,
     request: Request<pb::CheckRequest>,
 ) -> Result<pb::CheckReply, Status> {
-    let (mut reply, caller) = (own_alarms(context), Caller::of(request.extensions()));
+    let mut reply = own_alarms(context);
+    let caller = Caller::of(request.extensions());
     reply.alarms.retain(|alarm| sees(&caller, &alarm.job) && reads(&caller, &alarm.document));
     reply.calls.retain(|count| caller.may(Need::Admin) || caller.name() == Some(&count.caller));
     Ok(reply)

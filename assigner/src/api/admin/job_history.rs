@@ -40,7 +40,8 @@ pub(super) async fn versions(
     };
     let mut versions: Vec<pb::JobVersion> = job.specs.iter().map(version).collect();
     if versions.is_empty() {
-        let (version, spec) = (job.version, Some((&job.spec).into()));
+        let version = job.version;
+        let spec = Some((&job.spec).into());
         versions.push(pb::JobVersion { version, spec, ..pb::JobVersion::default() });
     }
     Ok(pb::GetJobHistoryReply { versions })

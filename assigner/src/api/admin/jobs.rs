@@ -30,7 +30,8 @@ pub(super) async fn apply(
         // An older leader would take the spec, and drop the field.
         context.wait_for(Feature::ReturnSlices, &CommandError::CannotReturnSlices).await?;
     }
-    let (name, if_version) = (spec.name.clone(), request.get_ref().if_version);
+    let name = spec.name.clone();
+    let if_version = request.get_ref().if_version;
     let by = operator_of(&request);
     let reply: pb::ApplyJobReply = at_leader!(context, request, apply_job, async {
         if unchanged(context, &spec, if_version).is_some() {
@@ -93,7 +94,8 @@ pub(super) async fn list(
 pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb::JobStatus> {
     let state = context.consensus.state();
     let mut jobs = Vec::with_capacity(state.jobs.len());
-    let (mut offered, brakes) = (context.leader.caller_totals(), context.leader.brakes());
+    let mut offered = context.leader.caller_totals();
+    let brakes = context.leader.brakes();
     let mut measured = context.leader.all_measurements().await;
     let mut hints = context.leader.hints().await;
     for (name, job) in state.jobs.iter().filter(|(name, _)| sees(caller, name.as_str())) {
@@ -134,7 +136,8 @@ pub(super) async fn delete(
     context: &AdminContext,
     request: Request<pb::DeleteJobRequest>,
 ) -> Result<pb::DeleteJobReply, Status> {
-    let (job, by) = (job_name(&request.get_ref().job)?, operator_of(&request));
+    let job = job_name(&request.get_ref().job)?;
+    let by = operator_of(&request);
     let force = request.get_ref().force;
     context.wait_for(Feature::Origins, &CommandError::CannotDeleteJobs).await?;
     at_leader!(context, request, delete_job, async {

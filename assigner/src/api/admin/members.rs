@@ -54,7 +54,8 @@ pub(super) async fn transfer(
     context: &AdminContext,
     request: Request<pb::TransferRequest>,
 ) -> Result<pb::TransferReply, Status> {
-    let (wanted, by) = (request.get_ref().node, operator_of(&request));
+    let wanted = request.get_ref().node;
+    let by = operator_of(&request);
     at_leader!(context, request, transfer, async {
         let heir = match wanted {
             0 => transfer_target(context)?,

@@ -58,7 +58,8 @@ pub(super) async fn page_data(
     context: &Arc<AdminContext>,
     request: Request<pb::PageDataRequest>,
 ) -> Result<pb::PageDataReply, Status> {
-    let (caller, mut request) = (Caller::of(request.extensions()), request);
+    let caller = Caller::of(request.extensions());
+    let mut request = request;
     // Pages share their answers. So this node asks for everything, and leaves out what this caller may not read.
     if caller.name().is_some() {
         request.extensions_mut().remove::<Caller>();
@@ -301,7 +302,8 @@ fn describe(
     // The first and the last task are always among the points.
     let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
     let task = |(ratio, session): &(f64, SessionId)| {
-        let (task, known) = (&tasks[session], measured.get(session));
+        let task = &tasks[session];
+        let known = measured.get(session);
         json!({
             "name": task.info.name.as_str(),
             "address": task.info.address.as_str(),

@@ -48,7 +48,8 @@ pub(super) async fn end(
     let over = over_ms.map(Duration::from_millis);
     let checked = over.map_or(Ok(()), check_release);
     checked.map_err(|error| WireError::new("over_ms", error))?;
-    let (by, caller) = (operator_of(&request), Caller::of(request.extensions()));
+    let by = operator_of(&request);
+    let caller = Caller::of(request.extensions());
     at_leader!(context, request, end_pause, async {
         let state = context.consensus.state();
         let known = state.flags.pauses.get(&id);
@@ -70,7 +71,8 @@ pub(super) async fn list(
     context: &AdminContext,
     request: Request<pb::ListPausesRequest>,
 ) -> Result<pb::ListPausesReply, Status> {
-    let (wanted, caller) = (request.get_ref().id, Caller::of(request.extensions()));
+    let wanted = request.get_ref().id;
+    let caller = Caller::of(request.extensions());
     let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, list_pauses);
     if let Some(known) = asked.await? {
         return Ok(known);

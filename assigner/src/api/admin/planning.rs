@@ -63,7 +63,8 @@ pub(super) async fn plan(
         let drains = matches!(change, ProposedChange::Drain(_));
         let copy = context.leader.copy_for(job.clone()).await;
         let (now, leader) = *copy.ok_or_else(LeaderCallError::lost_leadership)?;
-        let (before, job) = (state.clone(), job.clone());
+        let before = state.clone();
+        let job = job.clone();
         let preview =
             spawn_blocking(move || preview_change(now, leader, &state, &job, change)).await;
         let preview = preview.map_err(|_| Status::internal("the planner panicked"))?;
@@ -87,7 +88,8 @@ pub(super) async fn apply(
     context: &AdminContext,
     request: Request<pb::ApplyPlanRequest>,
 ) -> Result<pb::ApplyPlanReply, Status> {
-    let (id, by) = (request.get_ref().plan.clone(), operator_of(&request));
+    let id = request.get_ref().plan.clone();
+    let by = operator_of(&request);
     let caller = Caller::of(request.extensions());
     context.wait_for(Feature::Together, &CommandError::CannotApplyPlans).await?;
     at_leader!(context, request, apply_plan, async {
@@ -243,7 +245,8 @@ fn reply(preview: &ChangePreview) -> pb::PlanChangeReply {
         slices_after: count(&after, task.session).unwrap_or_default(),
     };
     let record = |step: &Move| {
-        let (from, to) = (step.from.and_then(name), step.to.and_then(name));
+        let from = step.from.and_then(name);
+        let to = step.to.and_then(name);
         let generation = plan.base.next();
         move_record(job, &PastMove { generation, step: *step, origin: None, from, to })
     };
@@ -255,8 +258,8 @@ fn reply(preview: &ChangePreview) -> pb::PlanChangeReply {
     let total = u128::from(plan.total.milli().max(1));
     reply.moved_load = (u128::from(plan.moved().milli()) * 1_000_000 / total) as u64;
     reply.tasks = tasks.iter().map(task).collect();
-    (reply.imbalance_before, reply.imbalance_after) =
-        (plan.imbalance.0.millionths(), plan.imbalance.1.millionths());
+    reply.imbalance_before = plan.imbalance.0.millionths();
+    reply.imbalance_after = plan.imbalance.1.millionths();
     reply.notes.extend(overloaded(job, tasks));
     reply
 }

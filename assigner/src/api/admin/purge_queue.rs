@@ -209,7 +209,8 @@ mod tests {
         let answered = Arc::new(Mutex::new(Vec::new()));
         let mut callers = JoinSet::new();
         for caller in 0..8 {
-            let (queues, answered) = (queues.clone(), Arc::clone(&answered));
+            let queues = queues.clone();
+            let answered = Arc::clone(&answered);
             callers.spawn(async move {
                 // All of them fit into the document.
                 for group in (0..200).map(|number| format!("c{caller}-{number}")) {

@@ -23,7 +23,9 @@ pub(super) async fn pin(
     request: Request<pb::PinSliceRequest>,
 ) -> Result<pb::PinSliceReply, Status> {
     let pb::PinSliceRequest { job, slice, task } = request.get_ref();
-    let (job, slice, task) = (job_name(job)?, parse_slice(*slice)?, task_name(task)?);
+    let job = job_name(job)?;
+    let slice = parse_slice(*slice)?;
+    let task = task_name(task)?;
     apply_at_leader!(context, request, pin_slice, Command::Pin { job, slice, task })
 }
 
@@ -32,7 +34,8 @@ pub(super) async fn unpin(
     context: &AdminContext,
     request: Request<pb::UnpinSliceRequest>,
 ) -> Result<pb::UnpinSliceReply, Status> {
-    let (job, slice) = (job_name(&request.get_ref().job)?, parse_slice(request.get_ref().slice)?);
+    let job = job_name(&request.get_ref().job)?;
+    let slice = parse_slice(request.get_ref().slice)?;
     apply_at_leader!(context, request, unpin_slice, Command::Unpin { job, slice })
 }
 
@@ -41,7 +44,8 @@ pub(super) async fn release(
     context: &AdminContext,
     request: Request<pb::ReleaseSliceRequest>,
 ) -> Result<pb::ReleaseSliceReply, Status> {
-    let (job, slice) = (job_name(&request.get_ref().job)?, parse_slice(request.get_ref().slice)?);
+    let job = job_name(&request.get_ref().job)?;
+    let slice = parse_slice(request.get_ref().slice)?;
     apply_at_leader!(context, request, release_slice, Command::EndQuarantine { job, slice })
 }
 

@@ -20,7 +20,8 @@ pub(super) async fn drain(
 ) -> Result<pb::DrainTaskReply, Status> {
     let job = job_name(&request.get_ref().job)?;
     let task = task_name(&request.get_ref().task)?;
-    let (undrain, by) = (request.get_ref().undrain, operator_of(&request));
+    let undrain = request.get_ref().undrain;
+    let by = operator_of(&request);
     at_leader!(context, request, drain_task, async {
         let session = session_of(context, &job, &task)?;
         let job = job.clone();

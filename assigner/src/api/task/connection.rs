@@ -363,7 +363,8 @@ impl SessionConnection {
         let Self { context, identity: SessionIdentity { job, session, .. }, attachment, .. } = self;
         match end {
             DisconnectReason::Left => {
-                let (job, reason) = (job.clone(), EndReason::Left);
+                let job = job.clone();
+                let reason = EndReason::Left;
                 let left = context.consensus.propose(Command::EndSession { job, session, reason });
                 // If this fails, the failure detector soon finds the task lost.
                 if !matches!(timeout(REGISTER_TIMEOUT, left).await, Ok(Ok(_))) {

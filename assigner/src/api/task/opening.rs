@@ -74,7 +74,8 @@ impl OpeningMessage {
             incarnation: attach.incarnation,
             shown: shown_digest(&attach.secret),
         };
-        let (known, takes_callers) = (attach.known.map(Generation::from), attach.takes_callers);
+        let known = attach.known.map(Generation::from);
+        let takes_callers = attach.takes_callers;
         Ok(Self::Attach { session, known, takes_callers })
     }
 }

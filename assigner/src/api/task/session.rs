@@ -221,7 +221,8 @@ impl SessionContext {
                 Ok(SessionSettings { spec: known.spec.clone(), task: Arc::clone(task) })
             }
             _ => {
-                let (job, session) = (who.job.clone(), who.session);
+                let job = who.job.clone();
+                let session = who.session;
                 Err(CommandError::NoSuchSession { job, session })
             }
         }

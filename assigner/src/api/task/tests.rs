@@ -67,11 +67,14 @@ impl TestNode {
             features: &[],
             access_file: None,
         };
-        let (hub, changes, stop) = (Hub::new(), UnseenChanges::default(), CancellationToken::new());
+        let hub = Hub::new();
+        let changes = UnseenChanges::default();
+        let stop = CancellationToken::new();
         let listener = apply_listener(hub.clone(), changes.clone());
         let consensus = Consensus::start(config, listener, stop.clone()).await.unwrap();
         consensus.role().wait_for(|role| role.leader_term().is_some()).await.unwrap();
-        let (sessions, streams) = (Sessions::default(), TaskTracker::new());
+        let sessions = Sessions::default();
+        let streams = TaskTracker::new();
         let (leader, leader_loop) = LeaderHandle::new(consensus.clone(), sessions.clone(), changes);
         let context = SessionContext {
             consensus: consensus.clone(),
@@ -93,8 +96,8 @@ impl TestNode {
                 TcpListenerStream::new(socket),
                 stop.clone().cancelled_owned(),
             );
-        let (leader_loop, server) =
-            (tokio::spawn(leader_loop.run(stop.clone())), tokio::spawn(server));
+        let leader_loop = tokio::spawn(leader_loop.run(stop.clone()));
+        let server = tokio::spawn(server);
         Self { address, consensus, sessions, streams, stop, leader_loop, server, _data: data }
     }
 
@@ -105,7 +108,8 @@ impl TestNode {
         self.consensus.propose(Command::ApplyJob { spec, if_version: None }).await.unwrap();
         let base = self.consensus.state().job(job).unwrap().assignment.generation;
         let split = |nth: u64| Edit::Split { at: SliceKey(nth << 48), low: Load::ZERO };
-        let (edits, none) = ((1..20_000).map(split).collect(), Ratio::from_millionths(0));
+        let edits = (1..20_000).map(split).collect();
+        let none = Ratio::from_millionths(0);
         let plan = Plan { base, edits, imbalance: (none, none), total: Load::ZERO, patience: 0 };
         self.consensus.propose(Command::ApplyPlan { job: job.clone(), plan }).await.unwrap();
     }

@@ -75,7 +75,8 @@ pub(super) async fn request_admission(
         };
         let admitted = async {
             let mut client = node.dialer.client(&peer)?;
-            let (fresh, member) = (!node.is_founded().await, Some(wire::pb_member(&node.member)));
+            let fresh = !node.is_founded().await;
+            let member = Some(wire::pb_member(&node.member));
             let features = node.feature_numbers();
             let message = pb::RaftAdmit { node: id.0, member, fresh, features };
             with_timeout(ADMISSION_TIMEOUT, client.admit(node.dialer.request(None, message))).await

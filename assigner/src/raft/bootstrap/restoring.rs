@@ -63,7 +63,8 @@ pub(super) async fn restore_cluster(
     let meta = SnapshotMeta { last_log_id: Some(FIRST), last_membership };
     let bytes = Bytes::from(pb::State::from(&state).encode_to_vec());
     node.begin_with(snapshot_write(&snapshot_header(meta, &bytes), &bytes)).await?;
-    let (jobs, incarnation) = (state.jobs.len(), state.incarnation);
+    let jobs = state.jobs.len();
+    let incarnation = state.incarnation;
     tracing::info!(jobs, incarnation, "Restored the cluster from a snapshot");
     if let Err(error) = std::fs::remove_file(file) {
         tracing::warn!(file = %file.display(), %error, "The restored snapshot was not removed");

@@ -171,7 +171,8 @@ async fn the_lead_goes_where_it_is_sent() {
 
 /// A task with as much metadata as is allowed.
 fn heavy(job: &str, n: u64) -> Command {
-    let (name, address) = (format!("t{n}"), format!("t{n}:1"));
+    let name = format!("t{n}");
+    let address = format!("t{n}:1");
     let mut info = TaskInfo::new(name.parse().unwrap(), 1, address.parse().unwrap());
     info.labels = (0..32).map(|label| (format!("{label:0128}"), "x".repeat(128))).collect();
     Command::Register { job: job.parse().unwrap(), info, stopped: None }

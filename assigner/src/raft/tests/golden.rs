@@ -180,8 +180,10 @@ fn record_changes(state: &mut ClusterState) {
     else {
         unreachable!()
     };
-    let (none, even) = (Load::ZERO, Ratio::percent(100));
-    let (slice, reason) = (Slice::FULL, Reason::First);
+    let none = Load::ZERO;
+    let even = Ratio::percent(100);
+    let slice = Slice::FULL;
+    let reason = Reason::First;
     let to = Some(session);
     let step =
         Edit::Move(Move { slice, from: None, to, reason, load: none, before: none, after: none });

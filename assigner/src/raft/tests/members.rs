@@ -141,7 +141,8 @@ async fn a_node_that_is_not_there_is_not_added_and_costs_no_quorum() {
     let dead = Place::new(cluster.dir.path(), "n2").member;
     let consensus = cluster.node(0).consensus.clone();
     let within = Duration::from_secs(1);
-    let (adder, member) = (consensus.clone(), dead.clone());
+    let adder = consensus.clone();
+    let member = dead.clone();
     let added =
         cluster.node(0).spawn(async move { adder.add_member(NodeId(2), member, within).await });
     let expected = MemberError::NotCaughtUp { node: NodeId(2), peer: dead.peer.clone(), within };
@@ -159,7 +160,8 @@ async fn a_node_that_was_removed_is_refused_when_it_comes_back_with_its_old_disk
     // Without elections, the first node leads all the time. The returning node asks only once, and needs a leader then.
     let mut cluster = Cluster::start_without_elections(1).await;
     let consensus = cluster.node(0).consensus.clone();
-    let (via, timings) = (cluster.places[0].member.peer.clone(), cluster.timings);
+    let via = cluster.places[0].member.peer.clone();
+    let timings = cluster.timings;
     let join = || Options { timings, ..Options::new(Bootstrap::Join(vec![via.clone()])) };
     for n in [2, 3] {
         let mut place = Place::new(cluster.dir.path(), &format!("n{n}"));
@@ -347,7 +349,8 @@ async fn a_change_that_was_broken_off_half_way_is_finished() {
 async fn a_node_is_not_removed_if_the_others_could_not_agree_without_it() {
     let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
     let leader = cluster.leader().await;
-    let (down, up) = ((leader + 1) % 3, (leader + 2) % 3);
+    let down = (leader + 1) % 3;
+    let up = (leader + 2) % 3;
     let id = |at: usize| NodeId(at as u64 + 1);
     cluster.kill(down);
     let consensus = cluster.node(leader).consensus.clone();

@@ -65,7 +65,8 @@ async fn start(
 /// Writes until the node fails, and counts the acknowledged commands.
 async fn write(node: &Consensus, acknowledged: &Arc<Mutex<Acknowledged>>, life: u64) {
     let jobs = ["a", "b", "c"].map(|name| {
-        let (node, acknowledged) = (node.clone(), acknowledged.clone());
+        let node = node.clone();
+        let acknowledged = acknowledged.clone();
         async move {
             while let Some(applied) = propose(&node, apply(name)).await {
                 acknowledged.lock().unwrap().versions.insert(name, version(&applied));
@@ -155,7 +156,8 @@ async fn after_500_power_cuts_everything_acknowledged_is_there() {
     let mut prng = SplitMix64::seed_from_u64(seed);
     let media = FaultyDisk::default();
     let acknowledged = Arc::new(Mutex::new(Acknowledged::default()));
-    let (mut lives, mut commands) = (0, 0);
+    let mut lives = 0;
+    let mut commands = 0;
     for cut in 0..CUTS {
         let what = format!("cut {cut} of seed {seed:#x}");
         let cut_at = Some(1 + prng.random_range(0..300));

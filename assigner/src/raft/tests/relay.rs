@@ -92,12 +92,14 @@ impl Drop for Network {
 async fn relay_all(listener: std::net::TcpListener, to: String, delay: Duration, way: Way) {
     let listener = TcpListener::from_std(listener).unwrap();
     while let Ok((near, _)) = listener.accept().await {
-        let (to, way) = (to.clone(), way.clone());
+        let to = to.clone();
+        let way = way.clone();
         tokio::spawn(async move {
             let Ok(far) = TcpStream::connect(to).await else { return };
             near.set_nodelay(true).unwrap();
             far.set_nodelay(true).unwrap();
-            let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+            let (near_in, near_out) = near.into_split();
+            let (far_in, far_out) = far.into_split();
             let there = carry(near_in, far_out, delay, way.calls.subscribe());
             let back = carry(far_in, near_out, delay, way.replies.subscribe());
             tokio::join!(there, back);

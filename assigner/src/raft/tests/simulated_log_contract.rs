@@ -42,10 +42,12 @@ impl Line {
         carries.spawn(async move {
             let mut under_way = JoinSet::new();
             while let Ok((near, _)) = listener.accept().await {
-                let (to, is_cut) = (to.clone(), is_cut.clone());
+                let to = to.clone();
+                let is_cut = is_cut.clone();
                 under_way.spawn(async move {
                     let Ok(far) = TcpStream::connect(to).await else { return };
-                    let (near, far) = (near.into_split(), far.into_split());
+                    let near = near.into_split();
+                    let far = far.into_split();
                     let on = carry(near.0, far.1, is_cut.clone());
                     let back = carry(far.0, near.1, is_cut);
                     tokio::join!(on, back);
@@ -94,7 +96,8 @@ impl Net {
                 lines.insert((from, to), Line::new(places[to].member.peer.clone()).await);
             }
         }
-        let (led, watching) = (Arc::default(), JoinSet::new());
+        let led = Arc::default();
+        let watching = JoinSet::new();
         let nodes = (0..NODES).map(|_| None).collect();
         let mut net = Self { _dir: dir, places, nodes, lines, led, watching };
         for at in 0..NODES {
@@ -118,7 +121,8 @@ impl Net {
         let transport = PeerTransport { endpoint: Arc::new(endpoint), ..PeerTransport::plain() };
         let options = Options { transport, ..Options::new(Bootstrap::Together(list)) };
         let node = start(&mut self.places[at], options).await.unwrap();
-        let (mut role, led) = (node.consensus.role(), Arc::clone(&self.led));
+        let mut role = node.consensus.role();
+        let led = Arc::clone(&self.led);
         self.watching.spawn(async move {
             loop {
                 if let RaftRole::Leader { term } = *role.borrow_and_update() {

@@ -21,7 +21,8 @@ async fn three_nodes() -> Cluster {
 async fn a_node_has_the_whole_log_soon_after_its_disk_was_slow() {
     let mut cluster = three_nodes().await;
     let led = cluster.leader().await;
-    let (slow, other) = ((led + 1) % 3, (led + 2) % 3);
+    let slow = (led + 1) % 3;
+    let other = (led + 2) % 3;
     cluster.slow_down_disk(slow, 3 * SLOW);
     let mut version = 0;
     // Long enough that the leader abandons several streams to the slow node.

@@ -246,7 +246,8 @@ fn a_file_that_was_cut_short_or_changed_anywhere_is_refused_or_reads_the_same() 
     };
     let right = read(&media).unwrap();
     let mut prng = SplitMix64::seed_from_u64(11);
-    let (mut refused, mut unharmed) = (0, 0);
+    let mut refused = 0;
+    let mut unharmed = 0;
     for case in 0..200 {
         let mut bytes = whole.clone();
         if case % 10 == 0 {

@@ -189,7 +189,8 @@ impl<'a> Holders<'a> {
         if self.zones < 2 {
             return true;
         }
-        let (mut all, mut same) = (1, 1);
+        let mut all = 1;
+        let mut same = 1;
         for other in others {
             all += 1;
             same += usize::from(self[other].zone == self[holder].zone);
@@ -201,8 +202,10 @@ impl<'a> Holders<'a> {
     pub(super) fn begin(&mut self, held: &[PartTally], capacities: &[u64]) {
         for ((holder, has), capacity) in self.list.iter_mut().zip(held).zip(capacities) {
             holder.capacity = *capacity;
-            (holder.load, holder.start) = (has.load, has.load);
-            (holder.newcomer, holder.space) = (has.parts == 0, has.space);
+            holder.start = has.load;
+            holder.load = has.load;
+            holder.newcomer = has.parts == 0;
+            holder.space = has.space;
         }
     }
 

@@ -90,7 +90,8 @@ impl<'a> PlannedMoves<'a> {
 
     /// Adds the moves of one part: each new holder takes over from one that left, while there are such.
     fn add_part(&mut self, steps: &[DraftMove]) {
-        let (draft, part) = (self.draft, steps[0].part);
+        let draft = self.draft;
+        let part = steps[0].part;
         let old = draft.slices.before(part).replicas.as_slice();
         let new = draft.replicas.of(part);
         let session = |holder: &HolderId| draft.holders[*holder].session;

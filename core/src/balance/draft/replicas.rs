@@ -36,7 +36,8 @@ impl Owners {
 impl PartReplicas {
     /// Makes room for a number of parts and holders.
     pub(super) fn new(parts: usize, holders: usize) -> Self {
-        let (lists, changed) = (vec![None; holders], vec![false; holders]);
+        let lists = vec![None; holders];
+        let changed = vec![false; holders];
         Self { owners: Vec::with_capacity(parts), groups: Vec::new(), lists, changed }
     }
 

@@ -105,7 +105,8 @@ fn what_a_lost_task_served_is_placed_whatever_the_budget() {
 #[test]
 fn a_hot_key_whose_last_task_is_lost_gets_all_its_replicas_at_once() {
     let slice = |n: usize| {
-        let (first, holder) = (n * 512, if n == 77 { "" } else { ["a", "b", "c"][n % 3] });
+        let first = n * 512;
+        let holder = if n == 77 { "" } else { ["a", "b", "c"][n % 3] };
         let load = if n == 77 { 1_000 } else { 10 };
         format!("{first:04x}..{:04x} {holder} {load}\n", first + 511)
     };
@@ -186,7 +187,8 @@ fn cold_neighbours_of_one_task_are_merged_when_there_are_too_many() {
 fn a_job_that_is_idle_for_a_while_stays_as_it_is() {
     let mut idle = round("task a b\n 0000..0fff a 0\n 1000..ffff b 0");
     assert!(plan(&idle).moves().count() > 0, "a fresh one becomes even in keys");
-    (idle.fresh, idle.idle) = (false, true);
+    idle.fresh = false;
+    idle.idle = true;
     assert_eq!(plan(&idle).moves().count(), 0);
 }
 
@@ -216,7 +218,8 @@ fn key_space_goes_only_where_it_makes_the_load_no_less_even() {
 #[test]
 fn a_newcomer_gets_its_share_of_the_keys_and_not_only_the_hot_ones() {
     let slice = |nth: u64| {
-        let (task, load) = (["a", "b"][nth as usize % 2], if nth % 4 < 2 { 400 } else { 100 });
+        let task = ["a", "b"][nth as usize % 2];
+        let load = if nth % 4 < 2 { 400 } else { 100 };
         format!("{:04x}..____ {task} {load}\n", nth * 1_024)
     };
     let text = format!("task a b c*2\n{}", (0..64).map(slice).collect::<String>());

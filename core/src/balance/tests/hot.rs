@@ -37,7 +37,8 @@ fn hot_keys(names: &str, keys: usize, share: f64, spec: &str) -> Round {
 /// Returns the imbalance after the plan, relative to the least possible with at most `replicas` replicas per key.
 fn over_the_bound(round: &Round, share: f64, replicas: f64) -> f64 {
     let carried = carried(round, &plan(round));
-    let (max, sum) = (carried.values().max().unwrap(), carried.values().sum::<u64>());
+    let max = carried.values().max().unwrap();
+    let sum = carried.values().sum::<u64>();
     let reached = *max as f64 * carried.len() as f64 / sum as f64;
     reached / f64::max(1.0, share / replicas)
 }

@@ -229,7 +229,8 @@ fn load_in_flight_counts_on_both_sides() {
         let plan = plan(&round);
         carried(&round, &plan)[&'a'] - 2_880
     };
-    let (settled, flying) = (takes(""), takes("flight 4000..41ff a\n"));
+    let settled = takes("");
+    let flying = takes("flight 4000..41ff a\n");
     assert!(flying < settled, "{flying} of {settled}");
 }
 

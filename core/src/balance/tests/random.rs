@@ -259,7 +259,8 @@ fn pinned(assignment: &Assignment, policy: &BalancePolicy, slice: Slice) -> Opti
 
 fn has_enough_replicas(assignment: &Assignment, policy: &BalancePolicy, seed: u64) {
     let serving = serving(assignment).count();
-    let (min, max) = (policy.spec.replicas.min as usize, policy.spec.replicas.max as usize);
+    let min = policy.spec.replicas.min as usize;
+    let max = policy.spec.replicas.max as usize;
     for (slice, assigned) in assignment.slices.iter().filter(|_| serving > 0) {
         if pinned(assignment, policy, slice).is_some() {
             continue;

@@ -63,7 +63,8 @@ pub(in crate::balance) fn round(text: &str) -> Round {
             }
             ["replicas", bounds] => {
                 let (min, max) = bounds.split_once("..").unwrap();
-                let (min, max) = (min.parse().unwrap(), max.parse().unwrap());
+                let min = min.parse().unwrap();
+                let max = max.parse().unwrap();
                 policy.spec.replicas = ReplicaBounds { min, max };
             }
             ["spread", label] => policy.spec.spread = Some(label.to_owned()),

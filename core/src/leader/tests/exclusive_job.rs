@@ -127,7 +127,8 @@ impl Stage {
     }
 
     pub(super) fn register(&mut self, task: u64) -> SessionId {
-        let (name, address) = (format!("t{task}"), format!("h:{task}"));
+        let name = format!("t{task}");
+        let address = format!("h:{task}");
         let info = TaskInfo::new(name.parse().unwrap(), task, address.parse().unwrap());
         self.agree(Command::Register { job: kv(), info, stopped: None });
         let session = SessionId(self.state.last_session);
@@ -183,7 +184,8 @@ impl Stage {
 
     /// Sends the message from a task that a hand-off waits for.
     pub(super) fn answer(&mut self, transit: Transit) {
-        let (job, id) = (kv(), transit.id);
+        let job = kv();
+        let id = transit.id;
         self.happen(match transit.step {
             HandOffPhase::Preparing => LeaderEvent::Ready { job, session: transit.to, id },
             HandOffPhase::Releasing => {

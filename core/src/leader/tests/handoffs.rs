@@ -93,7 +93,8 @@ fn an_abort_in_a_large_job_does_not_wait_for_other_hand_offs() {
 fn what_tasks_say_twice_or_too_early_or_of_others_means_nothing() {
     let (mut stage, _) = draining();
     let first = stage.transits()[0];
-    let (job, id) = (kv(), first.id);
+    let job = kv();
+    let id = first.id;
     stage.happen(LeaderEvent::Ready { job: job.clone(), session: A, id });
     stage.happen(LeaderEvent::Acknowledged { job: job.clone(), session: A, id });
     let began = first.id.began.next();
@@ -352,7 +353,8 @@ fn slices_on_their_way_are_planned_for_where_they_go_and_not_touched() {
     stage.pass(11_000, &[]);
     stage.drain(A);
     stage.agree_next();
-    let (moving, count) = (stage.transits().len(), stage.assignment().slices.count());
+    let moving = stage.transits().len();
+    let count = stage.assignment().slices.count();
     stage.rounds.clear();
     // A new task gets none of the slices in a hand-off.
     let new = stage.register(3);

@@ -59,7 +59,8 @@ fn a_key_that_needs_replicas_is_named_until_it_has_them() {
     let key = SliceKey(0x7777);
     let mut scene = Scene::of_four_tasks(JobSpec::new(kv()));
     // The job's tasks report no hot keys, so a pin gives the key its own slice.
-    let (slice, task) = (Slice::new(key, key).unwrap(), "t1".parse().unwrap());
+    let slice = Slice::new(key, key).unwrap();
+    let task = "t1".parse().unwrap();
     scene.propose(Command::Pin { job: kv(), slice, task });
     let load = |slice: Slice| even(slice) + if slice.contains(key) { 1_000_000 } else { 0 };
     scene.pass(300, &[], load);

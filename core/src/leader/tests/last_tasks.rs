@@ -79,7 +79,8 @@ fn a_held_address_yields_to_a_new_task_of_another_job() {
     let info = TaskInfo::new("both".parse().unwrap(), 7, "h:2".parse().unwrap());
     scene.propose(Command::Register { job: other.clone(), info, stopped: None });
     for address in ["H:1", "h:2"] {
-        let (job, address) = (other.clone(), address.parse().unwrap());
+        let job = other.clone();
+        let address = address.parse().unwrap();
         scene.happen(LeaderEvent::AddressClaimed { job, address });
     }
     scene.pass(4, &tasks, even);

@@ -13,7 +13,8 @@ fn nothing_is_granted_before_leadership_is_confirmed() {
     stage.renew(A);
     assert_eq!((stage.confirms, stage.granted.as_slice()), (1, [].as_slice()));
     // These renewals came in after the confirmation began, so they wait for the next one together.
-    let (second, third) = (stage.renew(B), stage.renew(A));
+    let second = stage.renew(B);
+    let third = stage.renew(A);
     assert_eq!(stage.confirms, 1);
     stage.confirm(true);
     assert_eq!((stage.confirms, stage.granted.len()), (1, 1));

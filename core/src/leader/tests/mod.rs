@@ -47,7 +47,8 @@ pub(super) fn kv() -> JobName {
 
 impl Scene {
     pub(super) fn new() -> Self {
-        let (state, now) = (ClusterState::default(), Time::from_millis(1_000));
+        let state = ClusterState::default();
+        let now = Time::from_millis(1_000);
         let leader = Leader::new(now, &state);
         let mut scene = Self { state, leader, now, drained: Vec::new(), granted: Vec::new() };
         scene.propose(Command::ApplyJob { spec: JobSpec::new(kv()), if_version: None });
@@ -109,7 +110,8 @@ impl Scene {
                         .of(session)
                         .map(|(s, _)| (s, Load::from_milli(load(s))))
                         .collect();
-                    let (generation, window) = (assignment.generation, Duration::from_secs(5));
+                    let generation = assignment.generation;
+                    let window = Duration::from_secs(5);
                     let report = Report::new(session, generation, window, slices);
                     let report = report.try_into().unwrap();
                     self.happen(LeaderEvent::Reported { job: kv(), report });
@@ -163,7 +165,8 @@ fn the_first_task_gets_everything_and_the_next_ones_their_part_at_once() {
 #[test]
 fn a_lost_task_is_replaced_by_the_others() {
     let mut scene = Scene::new();
-    let (lost, other) = (scene.register(1), scene.register(2));
+    let lost = scene.register(1);
+    let other = scene.register(2);
     scene.pass(20, &[], |_| 100_000);
     scene.happen(LeaderEvent::Disconnected { job: kv(), session: lost });
     scene.pass(2, &[lost], |_| 100_000);
@@ -190,7 +193,8 @@ fn a_newcomer_under_load_is_filled_round_by_round() {
 /// Returns the number of moves in the first round of a new leader, when one of two tasks reports nearly all load.
 fn moves_of_a_new_leader(with_away: bool) -> u64 {
     let mut scene = Scene::new();
-    let (hot, away) = (scene.register(1), scene.register(2));
+    let hot = scene.register(1);
+    let away = scene.register(2);
     scene.leader = Leader::new(scene.now, &scene.state);
     for session in [hot, away].into_iter().take(if with_away { 2 } else { 1 }) {
         scene.happen(LeaderEvent::Connected { job: kv(), session });
@@ -198,7 +202,8 @@ fn moves_of_a_new_leader(with_away: bool) -> u64 {
     let assignment = Arc::clone(&scene.state.jobs[&kv()].assignment);
     for (session, milli) in [(hot, 900_000), (away, 100)] {
         let slices = assignment.of(session).map(|(slice, _)| (slice, Load::from_milli(milli)));
-        let (generation, window) = (assignment.generation, Duration::from_secs(5));
+        let generation = assignment.generation;
+        let window = Duration::from_secs(5);
         let report = Report::new(session, generation, window, slices.collect());
         scene.happen(LeaderEvent::Reported { job: kv(), report: report.try_into().unwrap() });
     }
@@ -219,7 +224,8 @@ fn load_is_not_evened_out_while_a_task_cannot_hear_of_it() {
 #[test]
 fn a_leaving_task_hears_when_its_last_slice_is_gone() {
     let mut scene = Scene::new();
-    let (leaving, _) = (scene.register(1), scene.register(2));
+    let leaving = scene.register(1);
+    let _ = scene.register(2);
     scene.propose(Command::Drain { job: kv(), session: leaving });
     assert_eq!((scene.keys_of(leaving), scene.drained.as_slice()), (0.0, [leaving].as_slice()));
 }
@@ -259,7 +265,8 @@ fn a_plan_that_something_overtook_is_dropped_and_made_anew() {
 #[test]
 fn a_new_leader_finishes_what_cannot_wait() {
     let mut scene = Scene::new();
-    let (gone, other) = (scene.register(1), scene.register(2));
+    let gone = scene.register(1);
+    let other = scene.register(2);
     // The leader died after the end was agreed on, and before it could plan for it.
     scene
         .state
@@ -273,7 +280,8 @@ fn a_new_leader_finishes_what_cannot_wait() {
 #[test]
 fn a_new_leader_begins_with_the_stored_loads_and_gives_everyone_time() {
     let mut scene = Scene::new();
-    let (one, two) = (scene.register(1), scene.register(2));
+    let one = scene.register(1);
+    let two = scene.register(2);
     scene.pass(70, &[], |_| 100_000);
     let stored: Load = scene.state.jobs[&kv()].assignment.slices.iter().map(|(_, a)| a.load).sum();
     assert!(stored > Load::ZERO);
@@ -343,7 +351,8 @@ fn an_exclusive_job_is_held_likewise() {
     scene.propose(Command::ApplyJob { spec, if_version: None });
     let mut tasks = Vec::new();
     for id in 1..=5_u64 {
-        let (name, address) = (format!("t{id}"), format!("h:{id}"));
+        let name = format!("t{id}");
+        let address = format!("h:{id}");
         let info = TaskInfo::new(name.parse().unwrap(), id, address.parse().unwrap());
         let command = Command::Register { job: own.clone(), info, stopped: None };
         let applied = scene.state.apply(command).unwrap();
@@ -354,7 +363,8 @@ fn an_exclusive_job_is_held_likewise() {
     for second in 0..120 {
         scene.now += Duration::from_secs(1);
         for session in &tasks[3..] {
-            let (job, session) = (own.clone(), *session);
+            let job = own.clone();
+            let session = *session;
             scene.happen(LeaderEvent::RenewalRequested { job, session, request: second });
         }
         let mut out = Vec::new();
@@ -469,8 +479,11 @@ fn poison(scene: &mut Scene, key: SliceKey, seconds: u64) -> Vec<u64> {
             crashed.push(name);
             scene.happen(LeaderEvent::Disconnected { job: kv(), session });
             scene.pass(2, &[session], even);
-            let (process, job, stopped) = (1_000 + second, kv(), None);
-            let (name, address) = (format!("t{name}"), format!("h:{name}"));
+            let process = 1_000 + second;
+            let job = kv();
+            let stopped = None;
+            let address = format!("h:{name}");
+            let name = format!("t{name}");
             let info = TaskInfo::new(name.parse().unwrap(), process, address.parse().unwrap());
             let session = scene.propose(Command::Register { job, info, stopped }).unwrap();
             scene.happen(LeaderEvent::Connected { job: kv(), session });
@@ -512,7 +525,8 @@ fn a_key_that_kills_stays_with_one_task_after_the_third() {
 
 #[test]
 fn a_lost_relay_is_no_crash_of_its_tasks() {
-    let (mut scene, key) = (Scene::new(), SliceKey(0x7777_7777_7777_7777));
+    let mut scene = Scene::new();
+    let key = SliceKey(0x7777_7777_7777_7777);
     for id in 1..=4 {
         scene.register(id);
     }
@@ -564,7 +578,8 @@ fn a_small_job_has_one_keeper_for_all_quarantined_keys() {
     }
     scene.pass(60, &[], even);
     let other = SliceKey(0x3333_3333_3333_3333);
-    let (slices, task) = (vec![Slice::new(other, other).unwrap()], "t2".parse().unwrap());
+    let slices = vec![Slice::new(other, other).unwrap()];
+    let task = "t2".parse().unwrap();
     scene.propose(Command::Quarantine { job: kv(), slices, task, crashes: vec![] });
     let key = SliceKey(0x7777_7777_7777_7777);
     let crashed = poison(&mut scene, key, 60);

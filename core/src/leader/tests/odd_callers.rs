@@ -130,7 +130,8 @@ fn thousands_of_hot_groups_make_few_slices_and_few_moves() {
     let before = job.scene.state.jobs[&kv()].churn.keys;
     for window in 0..60_u32 {
         // Forty other groups are hot in each window, each with one request for each of 25 members.
-        let (mut counts, assignment) = (KeyCounts::default(), job.assignment());
+        let mut counts = KeyCounts::default();
+        let assignment = job.assignment();
         for member in 0..1_000_u32 {
             let group = window * 40 + member / 25;
             let key = SliceKey::grouped(&group.to_le_bytes(), &member.to_le_bytes());

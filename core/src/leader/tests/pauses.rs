@@ -49,7 +49,8 @@ fn an_operators_end_counts_and_a_new_leader_counts_anew() {
     let mut scene = Scene::new();
     pause(&mut scene, 10, AtEnd::GoOn);
     scene.pass(5, &[], |_| 0);
-    let (id, over) = (PauseId(1), Duration::from_secs(2));
+    let id = PauseId(1);
+    let over = Duration::from_secs(2);
     scene.propose(Command::EndPause { id, over });
     assert_eq!(history(&mut scene, 10), ["0: p1 Releasing { over: 2s }", "3: "]);
     pause(&mut scene, 10, AtEnd::Fail);

@@ -106,7 +106,8 @@ fn a_plan_moves_what_the_round_of_the_same_moment_moves() {
         traffic
     });
     let other = traffic(&mut prng);
-    let (mut moments, mut moving) = (0, 0);
+    let mut moments = 0;
+    let mut moving = 0;
     for traffic in [idle, begun, hot[0].clone(), hot[1].clone(), other] {
         for second in 0..40 {
             scene.second_of(&mut prng, &traffic);
@@ -137,7 +138,9 @@ fn a_plan_that_was_read_for_minutes_is_applied_where_slices_are_as_it_saw_them()
     let mut scene = Scene::new();
     scene.propose(Command::EnableFeature { feature: Feature::Together });
     let tasks: Vec<SessionId> = (1..=4).map(|id| scene.register(id)).collect();
-    let (mut moved, mut made, mut left_out) = (0, 0, 0);
+    let mut moved = 0;
+    let mut made = 0;
+    let mut left_out = 0;
     for round in 0..12_u64 {
         let loads = traffic(&mut prng);
         (0..30).for_each(|_| scene.second_of(&mut prng, &loads));
@@ -190,13 +193,16 @@ fn a_plan_between_two_rounds_shows_what_the_next_one_moves() {
         let mut prng = SplitMix64::seed_from_u64(seed);
         let mut scene = Scene::new();
         let _ = [1, 2, 3, 4].map(|id| scene.register(id));
-        let (idle, mut begun) = (Traffic::new(), traffic(&mut prng));
+        let idle = Traffic::new();
+        let mut begun = traffic(&mut prng);
         let total = begun.iter().map(|(_, rate)| rate).sum();
         begun.push((SliceKey(prng.random()), total));
         begun.sort_unstable();
         // A task names the generation that it had when the window of its report began.
         let mut installed = BTreeMap::new();
-        let (mut plans, mut moved, mut rounds) = (Vec::new(), 0, Vec::new());
+        let mut plans = Vec::new();
+        let mut moved = 0;
+        let mut rounds = Vec::new();
         for second in 0..60 {
             scene.now += Duration::from_secs(1);
             let traffic = if second < 22 + seed { &idle } else { &begun };

@@ -12,11 +12,12 @@ impl Scene {
         process: u64,
         stopped: Option<SessionId>,
     ) -> Option<SessionId> {
-        let (name, address) = (format!("t{task}"), format!("h:{process}"));
+        let name = format!("t{task}");
+        let address = format!("h:{process}");
         let info = TaskInfo::new(name.parse().unwrap(), process, address.parse().unwrap());
         let mut out = Vec::new();
         let stopped =
-            self.leader.replaced_session(self.now, &self.state, &kv(), (&info, stopped), &mut out);
+            self.leader.replaced_session(self.now, &self.state, &kv(), &info, stopped, &mut out);
         self.carry_out(out);
         let session = self.propose(Command::Register { job: kv(), info, stopped })?;
         self.happen(LeaderEvent::Connected { job: kv(), session });
@@ -77,7 +78,8 @@ fn all_replaced(tasks: u64, how: Stop, load: &impl Fn(Slice) -> u64) -> Scene {
             scene.propose(Command::Drain { job: kv(), session: *session });
         }
         for session in &old {
-            let (session, reason) = (*session, EndReason::Left);
+            let session = *session;
+            let reason = EndReason::Left;
             scene.propose(Command::EndSession { job: kv(), session, reason });
         }
     };
@@ -120,7 +122,8 @@ fn where_all_tasks_are_replaced_the_keys_are_shared_at_once_and_the_load_after_t
             scene.pass(20, &[], &load);
             // With so few requests the band is as wide as chance for the unluckiest task. One or two requests per task
             // are no measure.
-            let (found, each) = (scene.peak_of_load(&load), keys as f64 / tasks as f64);
+            let found = scene.peak_of_load(&load);
+            let each = keys as f64 / tasks as f64;
             let band = 1.0 + (2.0 * (tasks as f64).ln() / each).sqrt();
             assert!(
                 found <= band || each < 2.0,
@@ -187,7 +190,8 @@ fn what_a_task_serves_that_crashes_again_at_once_goes_to_others() {
 #[test]
 fn a_task_that_answers_keeps_its_name_whatever_another_process_says() {
     let mut scene = Scene::new();
-    let (first, other) = (scene.process(1, 1, None).unwrap(), scene.process(2, 2, None).unwrap());
+    let first = scene.process(1, 1, None).unwrap();
+    let other = scene.process(2, 2, None).unwrap();
     scene.pass(20, &[], even);
     let had = scene.had_by(first);
     assert_eq!(scene.process(1, 9, Some(first)), None);

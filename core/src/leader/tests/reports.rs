@@ -27,7 +27,8 @@ impl Scene {
 #[test]
 fn a_task_that_reports_far_too_much_keeps_its_part_of_the_keys_and_is_named() {
     let mut scene = Scene::new();
-    let (honest, odd) = (scene.register(1), scene.register(2));
+    let honest = scene.register(1);
+    let odd = scene.register(2);
     scene.minute(|session, slice| if session == odd { 1_000_000_000_000 } else { even(slice) });
     for session in [honest, odd] {
         assert!((0.4..0.6).contains(&scene.keys_of(session)), "{}", scene.keys_of(session));
@@ -103,7 +104,8 @@ fn the_loads_of_a_job_are_stored_as_soon_as_there_are_any() {
 #[test]
 fn the_hottest_keys_of_a_job_are_known_with_their_tasks() {
     let mut scene = Scene::new();
-    let (one, two) = (scene.register(1), scene.register(2));
+    let one = scene.register(1);
+    let two = scene.register(2);
     let key = scene.state.jobs[&kv()].assignment.of(two).next().unwrap().0.first();
     let (busiest, _) = scene.leader.hottest(&scene.state, &kv(), 5);
     assert!(busiest.is_empty(), "nobody has said anything");

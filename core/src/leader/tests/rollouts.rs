@@ -59,7 +59,8 @@ fn moved_by_a_rolling_restart(tasks: u64, to: &str, pause: u64) -> (f64, f64) {
     let mut scene = Scene::new();
     let old: Vec<SessionId> = (1..=tasks).map(|id| scene.begin(id, id, "v1")).collect();
     scene.pass(60, &[], uneven);
-    let (before, first) = (scene.moved(), scene.share_of(old[0]));
+    let before = scene.moved();
+    let first = scene.share_of(old[0]);
     for (id, session) in (1..).zip(old) {
         scene.restart(id, session, 2, to);
         scene.pass(pause, &[], uneven);
@@ -170,7 +171,8 @@ impl Scene {
 #[test]
 fn a_task_that_is_back_within_its_grace_has_its_slices_back() {
     let (mut scene, tasks) = with_grace(30);
-    let (had, moved) = (scene.slices_of(tasks[1]), scene.moved());
+    let had = scene.slices_of(tasks[1]);
+    let moved = scene.moved();
     scene.lose(tasks[1]);
     scene.pass(25, &tasks[1..2], uneven);
     assert_eq!(scene.unserved(), had.len(), "they wait");

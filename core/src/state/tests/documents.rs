@@ -141,7 +141,8 @@ fn a_founded_or_restored_cluster_has_newer_documents_than_any_before() {
     apply(&mut later, edit("a", Some("two")));
     let restored = state.restored(ClusterId(8), 12);
     assert_eq!(shown(&restored), "12.1 a=Some(\"one\") [1]");
-    let (later, restored) = (later.documents.documents(), restored.documents.documents());
+    let later = later.documents.documents();
+    let restored = restored.documents.documents();
     assert!(restored.version > later.version);
     let changes = restored.changes_since(&later.revisions());
     assert_eq!(later.with_changes(changes), restored, "proxies go back to the backup");

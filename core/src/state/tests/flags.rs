@@ -30,7 +30,8 @@ fn shown(state: &ClusterState) -> String {
 fn a_pause_is_added_ended_and_taken_away() {
     let mut state = with_job();
     assert_eq!(shown(&state), "1.0");
-    let (first, second) = (add(&mut state), add(&mut state));
+    let first = add(&mut state);
+    let second = add(&mut state);
     assert_eq!(shown(&state), "1.2 p1 Holding p2 Holding");
     let end = |id, seconds| Command::EndPause { id, over: Duration::from_secs(seconds) };
     state.apply(end(first, 10)).unwrap();

@@ -260,7 +260,9 @@ fn what_was_handed_over_together_but_not_at_once_stays_apart() {
     scene.act("- -> a");
     scene.act("split 80");
     let (low, high) = Slice::FULL.split_at(SliceKey(1 << 63)).unwrap();
-    let (from, to, none) = (Some(scene.session("a")), Some(scene.session("b")), Load::ZERO);
+    let from = Some(scene.session("a"));
+    let to = Some(scene.session("b"));
+    let none = Load::ZERO;
     let step = |slice| {
         let reason = Reason::Load;
         Edit::Move(Move { slice, from, to, reason, load: none, before: none, after: none })
@@ -358,7 +360,8 @@ fn an_owner_that_lapsed_speaks_for_itself_and_nobody_else_does() {
     assert_eq!(scene.act("again a"), "- #5");
     assert_ne!(scene.session("a"), old);
     // A process repeats its registration if it got no answer. That has no further effect.
-    let (new, state) = (scene.session("a"), scene.state.clone());
+    let new = scene.session("a");
+    let state = scene.state.clone();
     let once_more = Command::Register {
         job: kv(),
         info: state.jobs[&kv()].assignment.tasks[&new].info.clone(),

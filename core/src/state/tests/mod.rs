@@ -50,7 +50,8 @@ fn register(state: &mut ClusterState, info: TaskInfo) -> Result<SessionId, Comma
 fn give_all(state: &mut ClusterState, to: SessionId) -> Result<ApplyResult, CommandError> {
     let base = state.jobs[&kv()].assignment.generation;
     let none = Load::ZERO;
-    let (slice, reason) = (Slice::FULL, Reason::First);
+    let slice = Slice::FULL;
+    let reason = Reason::First;
     let step =
         Move { slice, from: None, to: Some(to), reason, load: none, before: none, after: none };
     let even = Ratio::from_millionths(1_000_000);

@@ -25,7 +25,8 @@ fn whatever_is_asked_no_owner_loses_a_slice_that_it_was_not_told_to_release() {
             let command = command(&mut prng, &scene);
             // `Scene` checks the rules for single commands.
             scene.apply(command.clone());
-            let (old, new) = (&before.jobs[&kv()].assignment, scene.assignment());
+            let old = &before.jobs[&kv()].assignment;
+            let new = scene.assignment();
             let changed = before != scene.state;
             seen.commands += u64::from(changed);
             let newest = SessionId(scene.state.last_session);
@@ -69,7 +70,8 @@ fn command(prng: &mut SplitMix64, scene: &Scene) -> Command {
         pick(prng, &sessions).filter(|_| prng.random_range(0..20_u64) > 0).unwrap_or(anyone);
     match prng.random_range(0..40_u64) {
         0..=2 => {
-            let (name, process) = (prng.random_range(0..6), prng.random_range(0..3));
+            let name = prng.random_range(0..6);
+            let process = prng.random_range(0..3);
             let name = char::from(b'a' + name as u8).to_string();
             let prepares = prng.random_range(0..2_u64) == 0;
             let info = info(&name, process, u16::from(name.as_bytes()[0]));
@@ -110,7 +112,8 @@ fn command(prng: &mut SplitMix64, scene: &Scene) -> Command {
 fn edit(prng: &mut SplitMix64, assignment: &Assignment, sessions: &[SessionId]) -> Edit {
     let slices = &assignment.slices;
     let at = prng.random_range(0..slices.count() as u64) as usize;
-    let (slice, assigned) = (slices.slice_at(at), slices.value_at(at));
+    let slice = slices.slice_at(at);
+    let assigned = slices.value_at(at);
     match prng.random_range(0..8_u64) {
         0 => Edit::Split {
             at: SliceKey(prng.next_u64()),
@@ -125,7 +128,10 @@ fn edit(prng: &mut SplitMix64, assignment: &Assignment, sessions: &[SessionId]) 
             let held: Vec<_> = assigned.replicas.as_slice().iter().map(|one| one.session).collect();
             let from = pick(prng, &held).filter(|_| prng.random_range(0..8_u64) > 0);
             let to = pick(prng, sessions).filter(|_| prng.random_range(0..8_u64) > 0);
-            let (reason, load, before, after) = (Reason::Load, Load::ZERO, Load::ZERO, Load::ZERO);
+            let reason = Reason::Load;
+            let load = Load::ZERO;
+            let before = Load::ZERO;
+            let after = Load::ZERO;
             Edit::Move(Move { slice, from, to, reason, load, before, after })
         }
     }
@@ -206,7 +212,8 @@ fn owners_were_told(
 
 /// Checks that sessions are never reused.
 fn sessions_are_new(before: &ClusterState, after: &ClusterState, seed: u64) {
-    let (old, new) = (&before.jobs[&kv()].assignment.tasks, &after.jobs[&kv()].assignment.tasks);
+    let old = &before.jobs[&kv()].assignment.tasks;
+    let new = &after.jobs[&kv()].assignment.tasks;
     for session in new.keys().filter(|session| !old.contains_key(session)) {
         assert!(session.0 > before.last_session, "seed {seed}: {session} was minted twice");
         assert!(session.0 <= after.last_session, "seed {seed}: {session} was never minted");
@@ -217,7 +224,8 @@ fn restore(prng: &mut SplitMix64, scene: &mut Scene) {
     let old = scene.state.clone();
     scene.state = old.restored(ClusterId(prng.next_u64().into()), prng.random_range(0..1_000));
     scene.follow();
-    let (before, after) = (&old.jobs[&kv()].assignment, scene.assignment());
+    let before = &old.jobs[&kv()].assignment;
+    let after = scene.assignment();
     tokens_grow(before, after);
     assert!(after.generation > before.generation);
     let is_exclusive = old.jobs[&kv()].spec.consistency == Consistency::Exclusive;

@@ -70,7 +70,8 @@ fn nobody_owns_until_the_tasks_of_before_have_surely_lapsed() {
 #[test]
 fn what_waited_for_a_task_waits_no_longer_and_is_nobodys() {
     let mut scene = Scene::new(Consistency::Exclusive, "a");
-    let (grace, consistency) = (Duration::from_secs(30), Consistency::Exclusive);
+    let grace = Duration::from_secs(30);
+    let consistency = Consistency::Exclusive;
     let spec = JobSpec { grace, consistency, ..JobSpec::new(kv()) };
     scene.apply(Command::ApplyJob { spec, if_version: None });
     scene.act("- -> a");
@@ -103,7 +104,8 @@ fn a_pause_goes_on_for_the_rest_of_its_time() {
     for seconds in [10, 60] {
         let scope = PauseScope { job: Some(kv()), ..PauseScope::default() };
         let lasts = Duration::from_secs(seconds);
-        let (at_end, release_over) = (AtEnd::GoOn, Duration::ZERO);
+        let at_end = AtEnd::GoOn;
+        let release_over = Duration::ZERO;
         let order = PauseOrder { scope, why: "".into(), lasts, at_end, release_over };
         scene.apply(Command::AddPause { order });
     }

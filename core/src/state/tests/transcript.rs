@@ -156,7 +156,9 @@ impl Scene {
 
     fn step(&self, slice: Slice, from: &str, to: &str) -> Edit {
         let named = |name: &str| (name != "-").then(|| self.session(name));
-        let (from, to, none) = (named(from), named(to), Load::ZERO);
+        let from = named(from);
+        let to = named(to);
+        let none = Load::ZERO;
         let reason = Reason::Load;
         Edit::Move(Move { slice, from, to, reason, load: none, before: none, after: none })
     }
@@ -189,7 +191,8 @@ pub(super) fn tokens_grow(old: &Assignment, new: &Assignment) {
 /// effect.
 fn is_merged(before: &SliceAssignment, now: &SliceAssignment) -> bool {
     let same = |replica: &Replica| before.replicas.of(replica.session).is_some();
-    let (old, new) = (before.replicas.as_slice(), now.replicas.as_slice());
+    let old = before.replicas.as_slice();
+    let new = now.replicas.as_slice();
     !now.replicas.is_exclusive() && old.len() == new.len() && new.iter().all(same)
 }
 
@@ -199,7 +202,8 @@ fn key(digits: &str) -> SliceKey {
 
 /// Describes a process with this name, always in the same way.
 fn process(name: &str) -> TaskInfo {
-    let (plain, number) = (name.trim_end_matches('+'), u64::from(name.as_bytes()[0]));
+    let plain = name.trim_end_matches('+');
+    let number = u64::from(name.as_bytes()[0]);
     TaskInfo { prepares: name != plain, ..info(plain, number, number as u16) }
 }
 

@@ -28,7 +28,8 @@ impl KeyStream {
 
     /// Sends requests at an even pace, however slow the answers are, and waits for the last one.
     pub(super) async fn send(&mut self, to: SocketAddr, rate: f64, length: Duration) -> Tally {
-        let (client, mut sent) = (Arc::new(DriverClient::new(to)), JoinSet::new());
+        let client = Arc::new(DriverClient::new(to));
+        let mut sent = JoinSet::new();
         let mut pace = interval(Duration::from_secs_f64(1.0 / rate));
         for _ in 0..(rate * length.as_secs_f64()).ceil() as u64 {
             pace.tick().await;

@@ -92,7 +92,8 @@ struct Case {
 
 /// Runs one case with one balancer, and returns its figures.
 async fn trial(args: &CachesArgs, case: &Case, kind: BalancerKind) -> anyhow::Result<Value> {
-    let (capacity, [before, after]) = (f64::from(args.capacity), case.caches);
+    let capacity = f64::from(args.capacity);
+    let [before, after] = case.caches;
     let mut caches = vec![Server::cache(0, capacity / case.slowdown).await?];
     for number in 1..after {
         caches.push(Server::cache(number, capacity).await?);

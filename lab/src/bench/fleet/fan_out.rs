@@ -61,7 +61,8 @@ pub(super) async fn changes(
     changes: usize,
 ) -> anyhow::Result<FanOutCost> {
     let server = Server::start(program, JobSize::of(TASKS)).await?;
-    let (memory_before, mut all) = (server.memory_kib("VmRSS:")?, Watchers::default());
+    let memory_before = server.memory_kib("VmRSS:")?;
+    let mut all = Watchers::default();
     let port = WatchPort { address: server.address, metric: "mandoline_assigner_watchers" };
     all.connect(&port, kind, server.generation, watchers).await?;
     for _ in 0..stalled {
@@ -69,7 +70,9 @@ pub(super) async fn changes(
         all.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
     }
     all.wait_until_counted(&port).await?;
-    let (used_before, mut times, mut session) = (server.processor_time()?, Vec::new(), 1);
+    let used_before = server.processor_time()?;
+    let mut times = Vec::new();
+    let mut session = 1;
     for change in 1..=changes {
         let began = Instant::now();
         session = restart_task(&server, session).await?;
@@ -100,7 +103,8 @@ pub(super) async fn changes(
 /// Replaces the session of the first task, and returns the new one. That is one delta with the task's slices.
 async fn restart_task(server: &Server, stopped: u64) -> anyhow::Result<u64> {
     let mut session = Session::register(connect(server.address).await?, 1, stopped, None);
-    let (mut scratch, end) = (scratch(), Instant::now() + START_WITHIN);
+    let mut scratch = scratch();
+    let end = Instant::now() + START_WITHIN;
     loop {
         session.exchange(&mut scratch, &mut Traffic::default())?;
         if let Some(id) = session.id {
@@ -151,7 +155,8 @@ pub(super) async fn connects(
     let server = Server::start(program, JobSize::of(TASKS)).await?;
     let opened = |page: MetricsPage| page.value("mandoline_assigner_watchers_opened_total");
     let opened_before = opened(server.metrics().await?);
-    let (used_before, began) = (server.processor_time()?, Instant::now());
+    let used_before = server.processor_time()?;
+    let began = Instant::now();
     let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
     let connected = began.elapsed();
     let open = |socket| Watcher::open(socket, kind, None, WINDOW_MAX_BYTES);
@@ -228,7 +233,8 @@ impl Watchers {
 
     /// Waits until the server's metrics count all watchers.
     async fn wait_until_counted(&mut self, port: &WatchPort) -> anyhow::Result<()> {
-        let (count, mut scratch) = (self.reading.len() + self.stalled.len(), scratch());
+        let count = self.reading.len() + self.stalled.len();
+        let mut scratch = scratch();
         let end = Instant::now() + START_WITHIN;
         loop {
             self.read_now_and_then()?;
@@ -245,7 +251,8 @@ impl Watchers {
 
     /// Waits until each reading watcher has this number of updates.
     async fn wait_for(&mut self, updates: usize) -> anyhow::Result<()> {
-        let (mut scratch, end) = (scratch(), Instant::now() + START_WITHIN);
+        let mut scratch = scratch();
+        let end = Instant::now() + START_WITHIN;
         for watcher in &mut self.stalled {
             watcher.answer_pings(&mut scratch)?;
         }
@@ -283,7 +290,9 @@ impl Watcher {
             WatchKind::Grpc => {
                 let path = "/mandoline.v1.Assignments/Watch";
                 let mut stream = GrpcStream::open(socket, path, window_bytes);
-                let (job, known, watcher) = (JOB.into(), known.map(Into::into), "bench".into());
+                let job = JOB.into();
+                let known = known.map(Into::into);
+                let watcher = "bench".into();
                 stream.queue_only(&framed(&pb::WatchRequest { job, known, watcher }));
                 stream.flush()?;
                 WatchStream::Grpc(stream)

@@ -52,8 +52,11 @@ pub(super) async fn at_rest(
     // The first round stores the loads, and later ones do that once a minute.
     fleet.during(pause(window.min(default_spec().balance_every * 3 / 2))).await?;
     eprintln!("  measuring for {window:?}");
-    let (before, used_before, began) = (fleet.traffic, server.processor_time()?, Instant::now());
-    let (mut rounds, mut largest_report_slices) = (Vec::new(), None);
+    let before = fleet.traffic;
+    let used_before = server.processor_time()?;
+    let began = Instant::now();
+    let mut rounds = Vec::new();
+    let mut largest_report_slices = None;
     while let Some(left) = window.checked_sub(began.elapsed()) {
         fleet.during(pause(left.min(default_spec().balance_every))).await?;
         let metrics = fleet.during(server.metrics()).await?;
@@ -62,7 +65,8 @@ pub(super) async fn at_rest(
         );
         largest_report_slices = metrics.value("mandoline_assigner_job_largest_report_slices");
     }
-    let (used, after) = (server.processor_time()? - used_before, fleet.traffic);
+    let used = server.processor_time()? - used_before;
+    let after = fleet.traffic;
     let heartbeats = after.heartbeats - before.heartbeats;
     rounds.sort_by(f64::total_cmp);
     Ok(LeaderCost {
@@ -83,7 +87,8 @@ pub(super) async fn at_rest(
 /// Attaches the tasks of the snapshot, a few at a time.
 pub(super) async fn attach(server: &Server, size: JobSize) -> anyhow::Result<Fleet> {
     let tasks = size.tasks;
-    let (mut fleet, end) = (Fleet::new(tasks as usize), Instant::now() + START_WITHIN);
+    let mut fleet = Fleet::new(tasks as usize);
+    let end = Instant::now() + START_WITHIN;
     for task in 1..=tasks {
         let mut session = Session::attach(connect(server.address).await?, task, server.generation);
         let own = (0..size.slices_each).map(|nth| nth * tasks + task - 1);
@@ -132,16 +137,20 @@ pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<
     let server = Server::start(program, JobSize::of(0)).await?;
     server.use_defaults().await?;
     let mut fleet = Fleet::new(tasks as usize);
-    let (used_before, began) = (server.processor_time()?, Instant::now());
+    let used_before = server.processor_time()?;
+    let began = Instant::now();
     let sockets = try_join_all((0..tasks).map(|_| connect(server.address))).await?;
     let register = |(socket, task)| Session::register(socket, task, 0, None);
     fleet.sessions.extend(sockets.into_iter().zip(1..).map(register));
-    let (mut updates, mut last_update, mut used) = (0, began, used_before);
+    let mut updates = 0;
+    let mut last_update = began;
+    let mut used = used_before;
     while fleet.traffic.attached < tasks || last_update.elapsed() < QUIET {
         ensure!(began.elapsed() < START_WITHIN, "the job is not at rest after {START_WITHIN:?}");
         fleet.visit(|_| true)?;
         if fleet.traffic.updates > updates {
-            (updates, last_update) = (fleet.traffic.updates, Instant::now());
+            updates = fleet.traffic.updates;
+            last_update = Instant::now();
             used = server.processor_time()?;
         }
         fleet.during(pause(VISIT_EVERY)).await?;

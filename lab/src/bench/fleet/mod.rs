@@ -131,7 +131,8 @@ impl FleetArgs {
 /// Raises the limit of open files, which the assigner inherits. Fails if the largest case does not fit.
 fn check_open_files(args: &FleetArgs) -> Result<(), UserError> {
     let connections = args.cases().map(|case| args.connections(case)).max().unwrap_or_default();
-    let (needed, limit) = (connections + OTHER_FILES, descriptors::raise());
+    let needed = connections + OTHER_FILES;
+    let limit = descriptors::raise();
     if needed <= limit {
         return Ok(());
     }
@@ -149,7 +150,8 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
     let window = Duration::from_secs(args.seconds.into());
     for case in args.cases() {
         let value = case.to_possible_value().expect("no case is hidden");
-        let (name, mut rows) = (value.get_name(), Vec::new());
+        let name = value.get_name();
+        let mut rows = Vec::new();
         eprintln!("{name}: starting an assigner");
         let mut show = |(text, row): (String, Value)| {
             match args.json {

@@ -72,9 +72,11 @@ impl Server {
 
     /// Lets another assigner join, and returns it with its address.
     pub(super) async fn add_follower(&self, number: u8) -> anyhow::Result<(SocketAddr, Process)> {
-        let (name, leader) = (format!("node-{number}"), self.cluster.nodes[0].peer);
+        let name = format!("node-{number}");
+        let leader = self.cluster.nodes[0].peer;
         let data = self.cluster.dir().join(&name).display().to_string();
-        let (leader, peer) = (leader.to_string(), free_port()?.to_string());
+        let leader = leader.to_string();
+        let peer = free_port()?.to_string();
         let args = ["assigner", "--join", &leader, "--peer-listen", &peer, "--data-dir", &data];
         self.start_beside(&name, &args).await
     }
@@ -147,7 +149,8 @@ pub(super) const fn first_key(slice: u64, slices: u64) -> SliceKey {
 async fn restore(cluster: &Cluster, state: &ClusterState) -> anyhow::Result<()> {
     let file = cluster.dir().join("fleet.snapshot");
     std::fs::write(&file, snapshot_file(state))?;
-    let (file, data) = (file.display().to_string(), cluster.nodes[0].data.display().to_string());
+    let file = file.display().to_string();
+    let data = cluster.nodes[0].data.display().to_string();
     let args = ["snapshot", "restore", &file, "--data-dir", &data].map(str::to_owned);
     let mut process = Process::start(&cluster.program, "restore", &args, cluster.dir())?;
     let status = process.wait_ended(START_WITHIN).await?;
@@ -159,7 +162,8 @@ async fn restore(cluster: &Cluster, state: &ClusterState) -> anyhow::Result<()> 
 fn snapshot_file(state: &ClusterState) -> Vec<u8> {
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let backup = pb::Backup { saved_at_ms: 0, version, latest: true, state: Some(state.into()) };
-    let (format_and_kind, payload) = (&[1, 8, 0, 0][..], backup.encode_to_vec());
+    let format_and_kind = &[1, 8, 0, 0][..];
+    let payload = backup.encode_to_vec();
     // The checksum is the hash of keys: XXH3-64 with seed 0.
     let checksum = SliceKey::of(&[format_and_kind, &payload].concat()).0.to_le_bytes();
     [&b"mandoline snapshot\n"[..], format_and_kind, &checksum, &payload].concat()
@@ -181,7 +185,8 @@ fn state(size: JobSize) -> anyhow::Result<ClusterState> {
     for session in (1..=tasks).map(SessionId) {
         assignment.tasks.insert(session, Arc::new(Task::new(session, task_info(session.0))));
     }
-    let (slices, since) = (size.slices(), assignment.generation);
+    let slices = size.slices();
+    let since = assignment.generation;
     let run = |slice| {
         let replicas = Replicas::One(Replica { session: SessionId(1 + slice % tasks), since });
         (first_key(slice, slices), SliceAssignment { replicas, ..SliceAssignment::default() })

@@ -42,7 +42,8 @@ pub(super) struct Traffic {
 impl Session {
     /// Resumes the session of a task that has the assignment already.
     pub(super) fn attach(socket: TcpStream, task: u64, known: Generation) -> Self {
-        let (job, known) = (JOB.to_owned(), Some(known.into()));
+        let job = JOB.to_owned();
+        let known = Some(known.into());
         let attach = pb::Attach { job, session: task, incarnation: task, known, ..<_>::default() };
         Self::open(socket, Request::Attach(attach))
     }
@@ -54,7 +55,8 @@ impl Session {
         stopped: u64,
         known: Option<Generation>,
     ) -> Self {
-        let (job, info) = (JOB.to_owned(), Some((&task_info(task)).into()));
+        let job = JOB.to_owned();
+        let info = Some((&task_info(task)).into());
         let register =
             pb::Register { job, info, stopped, known: known.map(Into::into), ..<_>::default() };
         Self::open(socket, Request::Register(register))
@@ -171,7 +173,8 @@ impl Fleet {
         self.turns = turns.end;
         let late = spec.heartbeat.mul_f64(0.9);
         for turn in turns {
-            let (beat, index) = (turn / self.size, turn % self.size);
+            let beat = turn / self.size;
+            let index = turn % self.size;
             let Some(session) = self.sessions.get_mut(index) else { continue };
             let now = Instant::now();
             session.exchange(&mut self.scratch, &mut self.traffic)?;

@@ -84,9 +84,11 @@ pub(super) async fn measure(
     // The first round stores the loads.
     work.run(window.min(default_spec().balance_every * 3 / 2)).await?;
     eprintln!("  measuring for {window:?}");
-    let (bytes_before, began) = (wire_bytes(), Instant::now());
+    let bytes_before = wire_bytes();
+    let began = Instant::now();
     let samples = work.run(window).await?;
-    let (bytes, seconds) = (wire_bytes(), began.elapsed().as_secs_f64());
+    let bytes = wire_bytes();
+    let seconds = began.elapsed().as_secs_f64();
     if let Some(ended) = reporters.try_join_next() {
         ended??;
     }
@@ -124,7 +126,8 @@ type Sample = (Instant, Vec<MetricsPage>);
 impl Work<'_> {
     /// Makes the changes that are due, and lets the watchers read.
     async fn run(&mut self, length: Duration) -> anyhow::Result<Vec<Sample>> {
-        let (began, changes_before) = (Instant::now(), self.changes);
+        let began = Instant::now();
+        let changes_before = self.changes;
         let mut samples = Vec::new();
         loop {
             let elapsed = began.elapsed();
@@ -137,8 +140,8 @@ impl Work<'_> {
             let due = elapsed.as_secs_f64() * self.size.changes_per_second;
             if self.changes - changes_before < due.round() as usize {
                 let socket = connect(self.server.address).await?;
-                let (index, first) =
-                    (self.changes % self.size.job.tasks as usize, self.server.generation);
+                let index = self.changes % self.size.job.tasks as usize;
+                let first = self.server.generation;
                 // The previous change may be on its way. Then the task gets one delta more.
                 let number = first.number + self.changes.saturating_sub(1) as u64;
                 self.fleet.renew(index, socket, Generation { number, ..first })?;
@@ -161,14 +164,17 @@ async fn sample(addresses: [SocketAddr; 4]) -> anyhow::Result<Sample> {
 
 /// Sends the load reports of one caller in ten, until an error. They name little load, so nothing moves.
 async fn report_load(leader: SocketAddr, size: ClusterSize) -> anyhow::Result<()> {
-    let (callers, every) = (size.callers.div_ceil(10), default_spec().report_every);
+    let callers = size.callers.div_ceil(10);
+    let every = default_spec().report_every;
     let mut client = TasksClient::connect(format!("http://{leader}")).await?;
     let each = REPORTED_SLICES.min(ALL_REPORTED_SLICES / callers as u64);
-    let (all, named) = (size.job.slices(), size.job.slices().min(each));
+    let all = size.job.slices();
+    let named = size.job.slices().min(each);
     let slice = |nth| Some(nth_slice(nth * all / named, all));
     let slices =
         (0..named).map(|nth| pb::SliceOffer { slice: slice(nth), load: 0.01, failed: 0.0 });
-    let (job, window_ms) = (JOB.to_owned(), millis(every));
+    let job = JOB.to_owned();
+    let window_ms = millis(every);
     let offer = pb::Offer { job, window_ms, slices: slices.collect(), ..pb::Offer::default() };
     let mut turns = interval(every / callers as u32);
     for caller in (1..=callers as u64).cycle() {
@@ -192,7 +198,8 @@ impl ProcessUsage {
 
 /// Returns how much a metric of a process has grown in a second.
 fn rate(samples: &[Sample], process: usize, metric: &str) -> anyhow::Result<f64> {
-    let (first, last) = (&samples[0], &samples[samples.len() - 1]);
+    let first = &samples[0];
+    let last = &samples[samples.len() - 1];
     let growth = read(last, process, metric)? - read(first, process, metric)?;
     Ok(growth / (last.0 - first.0).as_secs_f64())
 }
@@ -204,7 +211,8 @@ fn read((_, pages): &Sample, process: usize, metric: &str) -> anyhow::Result<f64
 impl fmt::Display for ClusterUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ClusterSize { job, callers, changes_per_second } = self.size;
-        let (tasks, slices) = (job.tasks, job.slices());
+        let tasks = job.tasks;
+        let slices = job.slices();
         writeln!(
             f,
             "{tasks} tasks, {slices} slices, {callers} callers, {changes_per_second} changes a second"

@@ -208,10 +208,12 @@ impl EventStream {
             self.has_head = true;
             consume(&mut self.received, end + 4);
         }
-        let (mut at, mut events) = (0, 0);
+        let mut at = 0;
+        let mut events = 0;
         while let Some(digits) = find(&self.received[at..], b"\r\n") {
             let size = std::str::from_utf8(&self.received[at..at + digits])?;
-            let (start, size) = (at + digits + 2, usize::from_str_radix(size, 16)?);
+            let start = at + digits + 2;
+            let size = usize::from_str_radix(size, 16)?;
             let Some(chunk) = self.received.get(start..start + size + 2) else { break };
             let is_data = chunk.starts_with(b"event:") || chunk.starts_with(b"data:");
             events += usize::from(is_data && chunk.ends_with(b"\n\n\r\n"));

@@ -52,7 +52,8 @@ impl SlowService {
     /// Starts the service. It ends with the runtime.
     pub(super) async fn start() -> anyhow::Result<(Arc<Self>, SocketAddr)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (service, address) = (Arc::new(Self::default()), listener.local_addr()?);
+        let service = Arc::new(Self::default());
+        let address = listener.local_addr()?;
         let seen = Arc::clone(&service);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

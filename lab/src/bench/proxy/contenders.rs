@@ -232,7 +232,8 @@ impl ContenderSetup {
         &self,
         contender: ProxyContender,
     ) -> anyhow::Result<RunningContender> {
-        let (address, admin) = (free_port()?, free_port()?);
+        let address = free_port()?;
+        let admin = free_port()?;
         let dir = self.dir.display().to_string();
         let mut text = contender
             .profile()

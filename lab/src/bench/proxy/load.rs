@@ -124,10 +124,11 @@ async fn run_once(
         | LoadKind::Cached
         | LoadKind::CachedMedium => {
             let scheme = if kind == LoadKind::Tls { "https" } else { "http" };
-            let (script, url) = (dir.join("requests.lua"), format!("{scheme}://{address}"));
+            let script = dir.join("requests.lua");
+            let url = format!("{scheme}://{address}");
             let script = script.to_str().context("the directory's name is not valid UTF-8")?;
-            let (connections, time) =
-                (format!("-c{}", kind.connections()), format!("-d{seconds}s"));
+            let connections = format!("-c{}", kind.connections());
+            let time = format!("-d{seconds}s");
             let [path, connection] = kind.requests();
             let patience = format!("--timeout={SILENCE_MAX_SECONDS}s");
             let words =
@@ -139,7 +140,8 @@ async fn run_once(
         LoadKind::Grpc => {
             let message = dir.join("message");
             let message = message.to_str().context("the directory's name is not valid UTF-8")?;
-            let (time, kind) = (format!("-D{seconds}"), format!("content-type: {GRPC}"));
+            let time = format!("-D{seconds}");
+            let kind = format!("content-type: {GRPC}");
             let urls = urls(address);
             let mut words =
                 vec!["-c8", "-m8", &time, "-d", message, "-H", &kind, "-H", "te: trailers"];
@@ -169,10 +171,12 @@ pub(crate) async fn latency(
     let text = log.to_str().context("the directory's name is not valid UTF-8")?;
     // h2load appends to its log.
     drop(fs::remove_file(&log));
-    let (clients, log_to) = (format!("-c{connections}"), format!("--log-file={text}"));
+    let clients = format!("-c{connections}");
+    let log_to = format!("--log-file={text}");
     let time = format!("-D{seconds}");
     let requests = u32::from(connections) * REQUESTS_PER_SECOND * u32::from(seconds);
-    let (requests, pace) = (format!("-n{requests}"), format!("--rps={REQUESTS_PER_SECOND}"));
+    let requests = format!("-n{requests}");
+    let pace = format!("--rps={REQUESTS_PER_SECOND}");
     let mut words = vec!["--h1", &clients, &log_to];
     if connections == 1 {
         words.push(&time);

@@ -283,8 +283,8 @@ async fn start_tasks(
     let pins = (0..SLICES).map(|n| {
         let mut admin = cluster.admin(leader.index);
         async move {
-            let (first, last) =
-                (n * STEP, if n + 1 == SLICES { u64::MAX } else { (n + 1) * STEP - 1 });
+            let first = n * STEP;
+            let last = if n + 1 == SLICES { u64::MAX } else { (n + 1) * STEP - 1 };
             let slice = Slice::new(SliceKey(first), SliceKey(last)).context("a slice")?;
             let task = origin::name(usize::try_from(n * 7_919 % 4)?);
             let request =

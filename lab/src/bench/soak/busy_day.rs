@@ -174,7 +174,8 @@ impl BusyDay {
         client: &AssignerClient,
         text: Option<String>,
     ) -> Result<(), UserError> {
-        let (name, why) = (self.job.to_string(), WHY.to_owned());
+        let name = self.job.to_string();
+        let why = WHY.to_owned();
         let request = pb::SetDocumentRequest { name, text, why, if_version: None };
         client.change(request, "mandoline config list", AdminStub::set_document).await.map(drop)
     }
@@ -182,7 +183,8 @@ impl BusyDay {
     /// Holds the job's requests for a moment. The pause ends by itself.
     async fn pause(&mut self, client: &AssignerClient) -> Result<(), UserError> {
         let scope = Some(pb::Scope { job: self.job.to_string(), ..<_>::default() });
-        let (why, at_end) = (WHY.to_owned(), pb::AtEnd::GoOn.into());
+        let why = WHY.to_owned();
+        let at_end = pb::AtEnd::GoOn.into();
         let order = pb::PauseOrder { scope, why, lasts_ms: 1_000, at_end, release_over_ms: 0 };
         let request = pb::AddPauseRequest { order: Some(order) };
         client.change(request, "mandoline pause list", AdminStub::add_pause).await?;

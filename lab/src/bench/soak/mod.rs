@@ -83,7 +83,8 @@ pub(crate) async fn run(args: SoakArgs) -> Result<ExitCode, UserError> {
 
 /// Prints the results, and returns the exit code.
 fn report(args: &SoakArgs, log: &UsageLog, requests: &RunTotals, counts: &EventCounts) -> ExitCode {
-    let (trends, is_long) = (log.trends(), args.length.0 >= JUDGED_FROM);
+    let trends = log.trends();
+    let is_long = args.length.0 >= JUDGED_FROM;
     let RunTotals { requests, failed, .. } = *requests;
     let doubt = match () {
         () if failed * 10 >= requests => Some("over a tenth of the requests failed".to_owned()),
@@ -129,7 +130,8 @@ async fn measure(
     let limits = RunLimits { value_max_bytes: 16, ..RunLimits::default() };
     let driver = Driver::start(edge.proxy.address, load, limits, &CancellationToken::new()).await;
     let driver = driver.map_err(|error| failed(error.into()))?;
-    let (mut log, began) = (UsageLog::default(), Instant::now());
+    let mut log = UsageLog::default();
+    let began = Instant::now();
     let mut seconds = interval(Duration::from_secs(1));
     seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let sample_every = (length.as_secs() / SAMPLES).max(1);

@@ -87,7 +87,8 @@ impl Servers {
     pub(super) async fn start_edge(&self, job: &JobName) -> anyhow::Result<Edge> {
         let assigners: Vec<&str> = self.client.addresses.iter().map(Address::as_str).collect();
         let assigners = assigners.join(",");
-        let (listen, proxy_admin) = (free_port()?, free_port()?);
+        let listen = free_port()?;
+        let proxy_admin = free_port()?;
         let file = self.dir.path().join("proxy.yaml");
         let config = format!(
             "listen: {listen}\nadmin: {proxy_admin}\nworkers: 1\n\

@@ -90,7 +90,8 @@ impl UsageLog {
     /// Compares the sixth of the run before its end with the sixth before its middle.
     pub(super) fn trends(&self) -> Vec<Trend> {
         let trend = |series: &Series| {
-            let (samples, count) = (&series.samples, series.samples.len());
+            let samples = &series.samples;
+            let count = series.samples.len();
             let middle = level(&samples[count / 3..=count / 2]);
             let end = level(&samples[count * 5 / 6..]);
             let grows = end - middle > series.slack.max(middle * GROWTH_MAX_PERCENT / 100.0);

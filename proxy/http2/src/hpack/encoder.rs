@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn what_is_encoded_can_be_decoded() {
-        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+        let mut encoder = Encoder::default();
+        let mut decoder = Decoder::default();
         let mut headers = HeaderMap::new();
         headers.insert("content-type", HeaderValue::from_static("application/grpc"));
         headers.insert("x-own", HeaderValue::from_bytes(&[0xe9]).unwrap());
@@ -107,7 +108,8 @@ mod tests {
             encoder.pseudo(":method", b"POST");
             encoder.pseudo(":path", b"/a");
             encoder.headers(&headers);
-            let (mut decoded, mut pseudo) = (HeaderMap::new(), Vec::new());
+            let mut decoded = HeaderMap::new();
+            let mut pseudo = Vec::new();
             decoder
                 .decode(&Bytes::copy_from_slice(encoder.block()), |field| {
                     let value = field.value.clone().unwrap();

@@ -45,7 +45,9 @@ const fn build() -> Code {
         by_length: [Codes { first: 0, count: 0, place: 0 }; LONGEST + 1],
         short: [(0, 0); 256],
     };
-    let (mut next, mut place, mut length) = (0_u32, 0, 1);
+    let mut next = 0_u32;
+    let mut place = 0;
+    let mut length = 1;
     while length <= LONGEST {
         next <<= 1;
         code.by_length[length].first = next;
@@ -78,7 +80,8 @@ pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     // The shortest codes have five bits.
     let mut text = Vec::with_capacity(encoded.len() * 8 / 5);
     // The bits not decoded yet stand at the top.
-    let (mut bits, mut left) = (0_u64, 0_usize);
+    let mut bits = 0_u64;
+    let mut left = 0_usize;
     for byte in encoded {
         bits |= u64::from(*byte) << (56 - left);
         left += 8;

@@ -24,8 +24,10 @@ pub(super) fn index_of(name: &str) -> Option<usize> {
 
 /// The place of each line, by the length of its name, and where each length begins and ends. Few names share a length.
 static BY_LENGTH: ([(usize, usize); LONGEST_NAME + 1], [usize; LINES.len()]) = {
-    let (mut lengths, mut places) = ([(0, 0); LONGEST_NAME + 1], [0; LINES.len()]);
-    let (mut length, mut next) = (0, 0);
+    let mut lengths = [(0, 0); LONGEST_NAME + 1];
+    let mut places = [0; LINES.len()];
+    let mut length = 0;
+    let mut next = 0;
     while length <= LONGEST_NAME {
         lengths[length].0 = next;
         let mut place = 0;

@@ -18,7 +18,8 @@ fn keys() -> KeySet {
 }
 
 fn rules() -> TokenRules {
-    let (issuers, audiences) = (vec!["https://login.example/".into()], vec!["shop".into()]);
+    let issuers = vec!["https://login.example/".into()];
+    let audiences = vec!["shop".into()];
     TokenRules { issuers, audiences, subject: None }
 }
 
@@ -157,7 +158,10 @@ fn a_token_of_each_algorithm_names_its_caller() {
 fn a_changed_token_is_rejected() {
     let token = |nth| TOKENS.lines().nth(nth).unwrap();
     let parts = |nth| token(nth).split('.').collect::<Vec<&str>>();
-    let (rsa, point, curve, shared) = (parts(0), parts(2), parts(3), parts(5));
+    let rsa = parts(0);
+    let point = parts(2);
+    let curve = parts(3);
+    let shared = parts(5);
     for (token, error) in [
         (
             format!("{}.{}.{}", rsa[0], rsa[1], rsa[2].replace(['A', 'B'], "C")),

@@ -66,7 +66,10 @@ impl Simulation {
 
     fn run(&mut self, seconds: f64) -> Report {
         let end = self.now + Duration::from_secs_f64(seconds);
-        let (mut report, mut latencies, mut held, mut arrivals) = (Report::default(), 0.0, 0, 0);
+        let mut report = Report::default();
+        let mut latencies = 0.0;
+        let mut held = 0;
+        let mut arrivals = 0;
         let mut next = self.next_arrival();
         while self.now < end {
             let ended = self.working.peek().map(|Reverse((at, ..))| *at);
@@ -185,9 +188,11 @@ fn the_limit_follows_the_capacity() {
     let mut task = Simulation::new(2, 16, 10, 8_000.0);
     task.run(20.0);
     for (slots, service) in [(4, 10), (32, 10), (8, 40)] {
-        (task.slots, task.service) = (slots, Duration::from_millis(service));
+        task.slots = slots;
+        task.service = Duration::from_millis(service);
         task.run(20.0);
-        let (report, most) = (task.run(30.0), slots as f64 * 1e3 / service as f64);
+        let report = task.run(30.0);
+        let most = slots as f64 * 1e3 / service as f64;
         assert!(report.latency < service as f64 * 2.2, "{slots}: {report:?}");
         assert!(f64::from(report.answers) > 30.0 * most * 0.85, "{slots}: {report:?}");
     }

@@ -76,8 +76,10 @@ impl Proxies {
     fn deliver(&mut self) {
         while let Some(next) = self.messages.iter().position(|message| message.at <= self.now) {
             let mut message = self.messages.remove(next);
-            let (proxy, way) = (message.proxy, self.way(message.proxy));
-            let (table, now) = (&self.tables[proxy], self.now);
+            let proxy = message.proxy;
+            let way = self.way(message.proxy);
+            let table = &self.tables[proxy];
+            let now = self.now;
             (message.step, message.at) = match (message.step, &mut message.ask) {
                 (Step::Ask, Some((ask, _))) => {
                     message.tries += 1;
@@ -92,7 +94,7 @@ impl Proxies {
                 }
                 (Step::Answer(question, lent), ask) => {
                     let told =
-                        lent.and_then(|lent| table.note(ID, self.client, (question, lent), now));
+                        lent.and_then(|lent| table.note(ID, self.client, question, lent, now));
                     let Some((mut ask, lasts)) = ask.take() else {
                         told.into_iter().for_each(|(_, told)| self.tell(proxy, told));
                         continue;
@@ -299,14 +301,14 @@ fn a_proxy_uses_a_lease_until_it_ends() {
     let table = SlotTable::default();
     let mut ask = table.ask(ID, CLIENT);
     let question = table.question(&mut ask, MS);
-    assert_eq!(table.note(ID, CLIENT, (question, question.wanted), MS), None);
+    assert_eq!(table.note(ID, CLIENT, question, question.wanted, MS), None);
     assert!(table.take_asked(&mut ask, true, MS));
     assert_eq!(table.end_ask(&ask, MS), None);
     assert_eq!(table.take_lent(ID, 100, LEASE), SlotState::Taken);
     assert_eq!(table.take_lent(ID, 100, LEASE + MS), SlotState::Unknown);
     // An answer that comes late changes nothing.
     let late = SlotQuestion { number: 1, ..question };
-    assert_eq!(table.note(ID, CLIENT, (late, 100), MS), None);
+    assert_eq!(table.note(ID, CLIENT, late, 100, MS), None);
     assert_eq!(table.take_lent(ID, 100, MS), SlotState::Taken);
     assert_eq!(table.take_lent(ID, 100, MS), SlotState::Unknown);
 }
@@ -327,7 +329,7 @@ fn after_a_refusal_few_requests_ask() {
     assert_eq!(table.take_lent(ID, 100, MS), SlotState::Unknown);
     let mut refused = asks.pop().unwrap();
     let question = table.question(&mut refused, MS);
-    table.note(ID, CLIENT, (question, 0), MS);
+    table.note(ID, CLIENT, question, 0, MS);
     assert!(!table.take_asked(&mut refused, true, MS));
     table.end_ask(&refused, MS);
     assert_eq!(table.take_lent(ID, 100, 2 * MS), SlotState::Refused);

@@ -259,7 +259,8 @@ mod tests {
     #[tokio::test]
     async fn a_document_stays_within_its_limits() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, documents) = (folder.path().join("proxy.yaml"), folder.path().join("documents"));
+        let file = folder.path().join("proxy.yaml");
+        let documents = folder.path().join("documents");
         let limits = "{documents: 'carts*', hosts: [carts.org, '*.carts.org'], jobs: [carts, web]}";
         let text = format!(
             "documents: {{cache: cached, include: ['*', {limits}]}}\n\

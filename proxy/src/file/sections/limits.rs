@@ -91,7 +91,8 @@ impl PausesSection {
         if let Some(ByteSize(bytes)) = self.bytes {
             to.limits.paused_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
-        let (paths, header) = (self.exempt_paths.clone(), self.exempt_header(beside)?);
+        let paths = self.exempt_paths.clone();
+        let header = self.exempt_header(beside)?;
         to.exempt = PauseExemptions { paths, header };
         Ok(())
     }

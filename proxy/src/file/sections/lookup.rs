@@ -106,7 +106,8 @@ impl LookupSection {
         self.check_limits()?;
         let table = match (&self.sqlite, &self.postgres, &self.http) {
             (Some(SqliteSection { file, query }), None, None) => {
-                let (file, query) = (beside.join(file), query.clone());
+                let file = beside.join(file);
+                let query = query.clone();
                 LookupTable::Sqlite(SqliteTable { file, query })
             }
             (None, Some(postgres), None) => {

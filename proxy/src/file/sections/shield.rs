@@ -227,7 +227,8 @@ impl ShieldRuleSection {
         }
         let by = self.by.clone().map_or_else(|| vec![LimitBy::CLIENT], unwrap_texts).into();
         let mut limit = ShieldLimit::new(name, conditions, by, amount);
-        (limit.is_dry_run, limit.is_challenge) = (is_dry_run, is_challenge);
+        limit.is_dry_run = is_dry_run;
+        limit.is_challenge = is_challenge;
         draft.limits.push(limit);
         Ok(())
     }

@@ -105,7 +105,8 @@ pub(super) async fn serve_http1(connection: &ClientConnection<'_>) -> Option<Swi
 /// Waits for what a client sends next. Returns `None` if it disconnects.
 async fn first_bytes(connection: &ClientConnection<'_>) -> Option<BytesMut> {
     poll_fn(|context| {
-        let (mut received, stream) = (BytesMut::new(), &mut *connection.stream.borrow_mut());
+        let mut received = BytesMut::new();
+        let stream = &mut *connection.stream.borrow_mut();
         let read =
             connection.worker.buffers.poll_read(context, stream, &mut received, HEAD_READ_BYTES);
         read.map(|read| matches!(read, Ok(1..)).then_some(received))
@@ -117,7 +118,8 @@ impl<'a> BusyConnection<'a> {
     fn new(connection: &'a ClientConnection<'a>, received: BytesMut) -> Self {
         let ClientConnection { worker, stream, peer, stop } = connection;
         let setup = worker.setup();
-        let (limits, timeouts) = (setup.config.limits, setup.config.timeouts);
+        let limits = setup.config.limits;
+        let timeouts = setup.config.timeouts;
         let idle_until = Instant::now() + timeouts.header;
         Self {
             worker,

@@ -109,7 +109,8 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
     let ClientConnection { worker, stream, peer, stop } = connection;
     let Some(stream) = Rc::into_inner(stream) else { return };
     let setup = worker.setup();
-    let (timeouts, header_bytes) = (setup.config.timeouts, setup.config.limits.header_bytes);
+    let timeouts = setup.config.timeouts;
+    let header_bytes = setup.config.limits.header_bytes;
     drop(setup);
     let client = Rc::new(ClientInfo::new(&peer));
     let context = RequestContext::new(worker, &client, &timeouts, stop);
@@ -261,7 +262,8 @@ impl Http2Driver {
                 if now < self.life.counted + EMPTY_WITHIN {
                     return Poll::Ready(Err(ConnectionError(ErrorCode::ENHANCE_YOUR_CALM).into()));
                 }
-                (*empty, self.life.counted) = (0, now);
+                *empty = 0;
+                self.life.counted = now;
             }
         }
     }
@@ -315,7 +317,8 @@ impl Http2Driver {
         while self.life.tick.poll(context).is_ready() {
             let now = Instant::now();
             if std::mem::take(&mut self.life.has_read) {
-                (self.life.heard, self.life.is_asked) = (now, false);
+                self.life.heard = now;
+                self.life.is_asked = false;
             } else if self.received.is_empty() {
                 // An idle connection needs no memory for reading.
                 self.received = BytesMut::new();

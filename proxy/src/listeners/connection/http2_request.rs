@@ -199,7 +199,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn patience_ends_only_when_nothing_else_wakes_the_task() {
-        let (began, length) = (Instant::now(), Duration::from_secs(10));
+        let began = Instant::now();
+        let length = Duration::from_secs(10);
         let deadline = Deadline::new(began + length);
         let mut patience = Patience { length, deadline, has_moved: false };
         // Something happens every 8 s, for 80 s.

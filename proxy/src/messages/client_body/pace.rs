@@ -26,7 +26,8 @@ mod tests {
     #[test]
     fn a_pace_is_measured_over_the_time_that_the_client_was_waited_for() {
         let pace = |bytes, seconds| Pace { bytes, waited: Duration::from_secs(seconds) };
-        let (then, half) = (pace(1_000_000, 100), Duration::from_secs(30));
+        let then = pace(1_000_000, 100);
+        let half = Duration::from_secs(30);
         let is_below = |now: Pace| now.is_below(256, &then, half);
         assert!(is_below(pace(1_000_060, 160)) && is_below(pace(1_015_359, 160)));
         assert!(!is_below(pace(1_015_360, 160)));

@@ -63,7 +63,8 @@ pub(crate) fn has_pass(challenge: &Challenge, (head, client): (&Parts, IpAddr)) 
     if passes.peek().is_none() {
         return false;
     }
-    let (identity, now) = (identity(head, client), now());
+    let identity = identity(head, client);
+    let now = now();
     passes.any(|pass| challenge.admits(pass, &identity, now))
 }
 
@@ -86,7 +87,7 @@ pub(crate) fn ask(
         headers.insert(header::CONTENT_TYPE, html);
         headers.insert(header::CONTENT_SECURITY_POLICY, page::policy());
         let is_form = !matches!(head.method, Method::GET | Method::HEAD);
-        page::page(&text, (bound, ANSWERS), is_form)
+        page::page(&text, bound, ANSWERS, is_form)
     } else {
         let json = HeaderValue::from_static("application/problem+json");
         headers.insert(header::CONTENT_TYPE, json);

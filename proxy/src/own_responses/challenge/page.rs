@@ -35,7 +35,7 @@ static PAGE: LazyLock<Page> = LazyLock::new(|| {
 });
 
 /// Returns the page. `is_form` says that the browser has sent a form, which the page cannot send again.
-pub(super) fn page(challenge: &str, (bound, answers): (u32, u32), is_form: bool) -> String {
+pub(super) fn page(challenge: &str, bound: u32, answers: u32, is_form: bool) -> String {
     let Page { before, after, .. } = &*PAGE;
     let form = if is_form { " data-form" } else { "" };
     let data = format!(
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn the_page_needs_nothing_from_elsewhere() {
-        let page = page("abc", (7, 16), true);
+        let page = page("abc", 7, 16, true);
         assert!(
             page.contains(
                 r#"<main data-challenge="abc" data-bound="7" data-answers="16" data-form>"#

@@ -105,7 +105,8 @@ fn vary_by_coding(headers: &mut HeaderMap) {
 /// Returns how much a client likes a coding, in thousandths. Without `Accept-Encoding` it gets none, since old clients
 /// send nothing and understand nothing.
 fn preference(request: &HeaderMap, coding: &str) -> u16 {
-    let (mut named, mut any) = (None, None);
+    let mut named = None;
+    let mut any = None;
     for (name, weight) in weighted(request, header::ACCEPT_ENCODING) {
         if name.eq_ignore_ascii_case(coding)
             || (coding == "gzip" && name.eq_ignore_ascii_case("x-gzip"))

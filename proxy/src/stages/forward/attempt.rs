@@ -323,7 +323,8 @@ async fn by_gateway(
 ) -> Result<Answer, AttemptError> {
     let ForwardedRequest { worker, admitted, key, head, body, .. } = request;
     if hops(&head.headers).is_some_and(|left| left < 2) {
-        let (region, generation) = (region.clone(), target.generation);
+        let region = region.clone();
+        let generation = target.generation;
         return Err(AttemptError::Final(ProxyError::OtherRegion { region, generation }));
     }
     let gateways = admitted.job.owners.gateways.as_ref();

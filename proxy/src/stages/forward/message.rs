@@ -81,10 +81,12 @@ pub(crate) fn request<'a>(
     checkout: &Checkout,
     upload: Upload,
 ) -> Result<TaskRequest<'a, Upload>, AttemptError> {
-    let (head, options) = (forwarded.head, forwarded.admitted.route.options());
+    let head = forwarded.head;
+    let options = forwarded.admitted.route.options();
     let mut headers = Cow::Borrowed(&head.headers);
     if let Some(rules) = &options.request {
-        let (task, generation) = (Some(&checkout.upstream.name), target.generation);
+        let task = Some(&checkout.upstream.name);
+        let generation = target.generation;
         let values = RequestValues { task, generation, ..forwarded.values };
         rules.apply(headers.to_mut(), &values);
     }

@@ -97,7 +97,9 @@ impl OwnerSearch<'_> {
             }
         };
         let next = self.or_owner_to_come(next).await?;
-        let (from, to, chosen_by) = (target.session(), next.session(), target.generation);
+        let from = target.session();
+        let to = next.session();
+        let chosen_by = target.generation;
         debug!(%key, %from, %chosen_by, ?failure, %to, "Request is tried again");
         Ok(next)
     }
@@ -187,7 +189,8 @@ pub(crate) async fn forward(
 ) -> Result<Answer, ProxyError> {
     add_proxy_headers(request, admitted);
     let is_stream = request.switch.as_ref().is_some_and(ProtocolSwitch::is_stream);
-    let (is_http2, waits_for_leave) = (request.is_http2, request.waits_for_leave);
+    let is_http2 = request.is_http2;
+    let waits_for_leave = request.waits_for_leave;
     let IncomingRequest { worker, setup, client, head, body, presence, exchange, waits, .. } =
         request;
     let key = keyed.key.unwrap_or(ANY_KEY);
@@ -321,7 +324,8 @@ async fn first_answer(
     mut lost: Pin<&mut impl Future<Output = Result<Answer, AttemptError>>>,
     mut next: Pin<Box<impl Future<Output = Result<Answer, ProxyError>>>>,
 ) -> (Result<Answer, ProxyError>, bool) {
-    let (mut has_ended, mut refused) = (false, None);
+    let mut has_ended = false;
+    let mut refused = None;
     loop {
         tokio::select! {
             answer = &mut lost, if !has_ended => match (answer, refused.take()) {

@@ -188,7 +188,9 @@ impl Retries {
     /// changes every few milliseconds, and short pauses would use up the tries before the task has its slice.
     fn after_lag(&mut self, chosen_by: Generation, told: Generation) -> Next {
         if chosen_by > self.proxy_knew && told != self.task_knew {
-            (self.proxy_knew, self.task_knew, self.lags) = (chosen_by, told, 0);
+            self.proxy_knew = chosen_by;
+            self.task_knew = told;
+            self.lags = 0;
         }
         let Some(pause) = LAG_PAUSES_MS.get(self.lags) else {
             return self.await_consent(CONTRADICTIONS_MAX);
@@ -237,7 +239,8 @@ impl Retries {
             let at_most = if disagrees { DISAGREEMENTS_MAX } else { CONTRADICTIONS_MAX };
             return self.await_consent(at_most);
         }
-        (self.is_fresh, self.awaited) = (true, told);
+        self.is_fresh = true;
+        self.awaited = told;
         Next::AwaitNews(told)
     }
 }
@@ -340,7 +343,8 @@ mod tests {
     fn a_burst_of_assignments_does_not_use_up_the_tries_of_a_task_that_lags() {
         // A new owner waits up to a second for the last changes of its slice. Other hand-offs end meanwhile.
         for assignment_every_ms in [1, 20, 100] {
-            let (mut retries, mut waited) = (Retries::default(), Duration::ZERO);
+            let mut retries = Retries::default();
+            let mut waited = Duration::ZERO;
             while waited < Duration::from_secs(2) {
                 let newest = 5 + u64::try_from(waited.as_millis()).unwrap() / assignment_every_ms;
                 match retries.next(&tried(misdirected(1), newest)) {

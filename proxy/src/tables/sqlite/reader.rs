@@ -145,7 +145,8 @@ impl SqliteSource {
         if self.open.is_none() {
             let inode = self.inode().unwrap_or(0);
             let (mut connection, resting) = open(&self.table.file, within.min(BUSY))?;
-            let (began, until) = (self.began, Arc::clone(&self.until));
+            let began = self.began;
+            let until = Arc::clone(&self.until);
             let is_late = move || nanos(began.elapsed()) >= until.load(Relaxed);
             connection.progress_handler(STEPS, Some(is_late))?;
             let version = version(&connection)?;

@@ -208,9 +208,12 @@ impl Case {
             "frame" => {
                 let mut words = rest.splitn(4, ' ');
                 let mut number = || words.next()?.parse::<u32>().ok();
-                let (kind, flags, stream) = (number()?, number()?, number()?);
+                let kind = number()?;
+                let flags = number()?;
+                let stream = number()?;
                 let payload = unescape(words.next().unwrap_or_default());
-                let (kind, flags) = (u8::try_from(kind).ok()?, u8::try_from(flags).ok()?);
+                let kind = u8::try_from(kind).ok()?;
+                let flags = u8::try_from(flags).ok()?;
                 self.steps.push(Step::Frame(Frame { kind, flags, stream, payload }));
             }
             "|" => {
@@ -368,7 +371,8 @@ fn length(number: usize) -> Vec<u8> {
     if number < 127 {
         return vec![number as u8];
     }
-    let (mut bytes, mut rest) = (vec![127], number - 127);
+    let mut bytes = vec![127];
+    let mut rest = number - 127;
     while rest >= 128 {
         bytes.push((rest % 128 + 128) as u8);
         rest /= 128;

@@ -79,7 +79,8 @@ async fn check(recorder: Recorder, peer: Option<Peer>, first: &'static [u8]) {
         }
     }
     let complaints = bench.peer.as_ref().map_or_else(String::new, Peer::complaints);
-    let (wrong, all) = (failures.len(), cases.len());
+    let wrong = failures.len();
+    let all = cases.len();
     println!("{} of {all} cases ended as they say", all - wrong);
     assert!(wrong == 0, "{wrong} of {all} cases:\n{}\n{complaints}", failures.join("\n"));
 }

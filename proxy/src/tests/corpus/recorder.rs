@@ -87,7 +87,8 @@ async fn serve(stream: TcpStream, notes: Arc<Mutex<Notes>>) {
 
 /// Returns a response that names its request.
 fn echo(message: &Message) -> Vec<u8> {
-    let (line, body) = (message.line(), &message.body);
+    let line = message.line();
+    let body = &message.body;
     let head =
         format!("HTTP/1.1 200 OK\r\nx-echo: {line}\r\ncontent-length: {}\r\n\r\n", body.len());
     // The response to HEAD has a length but no body.

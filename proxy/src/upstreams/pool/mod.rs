@@ -73,10 +73,19 @@ impl ConnectionPool {
         writes: Rc<WriteBatch>,
     ) -> Self {
         let drivers = TaskTracker::new();
-        let (upstreams, gateways) = Default::default();
-        let (timeouts, limits) = (Cell::new(timeouts), Cell::new(limits));
-        let (plain, buffers) = Default::default();
-        Self { upstreams, gateways, plain, timeouts, limits, counters, writes, buffers, drivers }
+        let timeouts = Cell::new(timeouts);
+        let limits = Cell::new(limits);
+        Self {
+            upstreams: Default::default(),
+            gateways: Default::default(),
+            plain: Default::default(),
+            timeouts,
+            limits,
+            counters,
+            writes,
+            buffers: Default::default(),
+            drivers,
+        }
     }
 
     /// Goes by other time-outs and limits, for connections that are opened from now on.
@@ -91,7 +100,8 @@ impl ConnectionPool {
         task: &Arc<Task>,
         transport: &Rc<UpstreamTransport>,
     ) -> Rc<Upstream> {
-        let (session, address) = (task.session, &task.info.address);
+        let session = task.session;
+        let address = &task.info.address;
         let mut upstreams = self.upstreams.borrow_mut();
         let is_it = |upstream: &&Rc<Upstream>| {
             matches!(&upstream.endpoint, Endpoint::Tcp(known) if known == address)
@@ -262,7 +272,8 @@ impl ConnectionPool {
 
     /// Gives what ends the connections to a task, with all that they carry, when its lease is over.
     pub(crate) fn cuts(&self) -> impl Fn(SessionId) + use<> {
-        let (upstreams, drivers) = (Rc::clone(&self.upstreams), self.drivers.clone());
+        let upstreams = Rc::clone(&self.upstreams);
+        let drivers = self.drivers.clone();
         move |session| {
             let Some(upstream) = upstreams.borrow().get(&session).cloned() else { return };
             drivers.spawn_local(async move {

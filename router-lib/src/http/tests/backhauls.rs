@@ -150,7 +150,8 @@ async fn bodies_stream_both_ways_with_their_trailers() {
     let parts = stream::iter((0..PARTS).map(move |_| Ok::<_, BoxError>(Frame::data(part.clone()))));
     let path = format!("/echo/{}", key_in(true));
     let mut answer = ask(&fleet, 0, &path, any(StreamBody::new(parts))).await;
-    let (mut bytes, mut trailers) = (0, None);
+    let mut bytes = 0;
+    let mut trailers = None;
     while let Some(frame) = answer.body_mut().frame().await {
         match frame.unwrap().into_data() {
             Ok(data) => bytes += data.len(),

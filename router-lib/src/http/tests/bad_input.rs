@@ -234,7 +234,8 @@ async fn a_task_that_accepts_and_never_answers_costs_the_caller_s_own_time() {
         let mut request = tonic::Request::new("a".to_owned());
         request.metadata_mut().insert(KEY, "a".parse().unwrap());
         request.set_timeout(SHORT);
-        let (path, codec) = (PathAndQuery::from_static("/t.Echo/Each"), ProstCodec::default());
+        let path = PathAndQuery::from_static("/t.Echo/Each");
+        let codec = ProstCodec::default();
         let status = if straight {
             let mut client = Grpc::new(fleet.clerk.channel(key()));
             client.ready().await.unwrap();
@@ -349,7 +350,8 @@ async fn a_forwarded_request_that_comes_back_ends() {
     // Each task takes the other for the owner. The second has no hop left, and refuses.
     let mut fleet = Fleet::of(2).await;
     for task in &mut fleet.tasks {
-        let (name, clerk) = (task.name(), fleet.clerk.clone());
+        let name = task.name();
+        let clerk = fleet.clerk.clone();
         let layer = BackhaulLayer::routed(&name, Arc::clone(&task.slicelet), routing(&clerk));
         task.serve(layer.layer(service_fn(|_: Request<Incoming>| async {
             Ok::<_, Infallible>(Response::new(Full::new(Bytes::from("here"))))

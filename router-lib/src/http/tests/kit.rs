@@ -148,7 +148,8 @@ impl Fleet {
     }
 
     fn assignment(&self, runs: &[(SliceKey, u64)], number: u64) -> Assignment {
-        let (job, generation) = ("kv".parse().unwrap(), Generation { incarnation: 1, number });
+        let job = "kv".parse().unwrap();
+        let generation = Generation { incarnation: 1, number };
         let mut made = match self.exclusive {
             true => Assignment::exclusive(job, generation),
             false => Assignment::new(job, generation),

@@ -22,9 +22,11 @@ async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
     for (method, wanted) in [("GET", "t2"), ("PUT", "t2"), ("POST", "t1")] {
         let mut fleet = Fleet::of(2).await;
         let [asked, go] = [(); 2].map(|()| Arc::new(Notify::new()));
-        let (tell, wait) = (Arc::clone(&asked), Arc::clone(&go));
+        let tell = Arc::clone(&asked);
+        let wait = Arc::clone(&go);
         fleet.tasks[0].serve(service_fn(move |_: Request<Incoming>| {
-            let (tell, wait) = (Arc::clone(&tell), Arc::clone(&wait));
+            let tell = Arc::clone(&tell);
+            let wait = Arc::clone(&wait);
             async move {
                 tell.notify_one();
                 wait.notified().await;

@@ -83,7 +83,8 @@ async fn text(answer: Response<Incoming>) -> String {
 #[tokio::test]
 async fn what_lives_beyond_goes_by_a_gateway_that_answers() {
     let mut fleet = two_regions().await;
-    let (here, there) = (format!("/kv/{}", key_in(false)), format!("/kv/{}", key_in(true)));
+    let here = format!("/kv/{}", key_in(false));
+    let there = format!("/kv/{}", key_in(true));
     assert_eq!(text(ask(&fleet, 0, &here, None).await).await, "t1 - []");
     for _ in 0..5 {
         let answer = text(ask(&fleet, 0, &there, None).await).await;
@@ -131,7 +132,8 @@ async fn a_gateway_that_leads_back_is_named() {
     // The first takes the second for a gateway, and the second takes itself for one too.
     let second = format!("us={}", fleet.tasks[1].address);
     for task in &mut fleet.tasks[..2] {
-        let (name, slicelet) = (task.name(), Arc::clone(&task.slicelet));
+        let name = task.name();
+        let slicelet = Arc::clone(&task.slicelet);
         let gateways = gateways("eu", std::slice::from_ref(&second));
         let routing = Routing::new(clerk.clone(), KeyFrom::path(1)).by_gateways(gateways);
         let layer = BackhaulLayer::routed(&name, slicelet, routing);
@@ -158,7 +160,8 @@ async fn a_grpc_call_to_a_lost_region_is_unavailable_and_names_it() {
     fleet.tasks[0].region = Some("eu");
     fleet.tasks[1].region = Some("us");
     for task in &mut fleet.tasks {
-        let (name, slicelet) = (task.name(), Arc::clone(&task.slicelet));
+        let name = task.name();
+        let slicelet = Arc::clone(&task.slicelet);
         let key = KeyFrom::metadata("x-shard-key");
         let gateways = gateways("eu", &["us=nowhere.invalid:1".to_owned()]);
         let routing = Routing::new(clerk.clone(), key).by_gateways(gateways);
@@ -182,7 +185,8 @@ async fn a_grpc_call_to_a_lost_region_is_unavailable_and_names_it() {
 
 #[tokio::test]
 async fn a_replica_far_away_is_asked_once_the_one_at_home_did_not_answer() {
-    let (job, since) = ("kv".parse().unwrap(), Generation { incarnation: 1, number: 1 });
+    let job = "kv".parse().unwrap();
+    let since = Generation { incarnation: 1, number: 1 };
     let mut made = Assignment::new(job, since);
     for (id, region) in [(1, "us"), (2, "eu")] {
         let address = format!("10.0.0.{id}:80").parse().unwrap();

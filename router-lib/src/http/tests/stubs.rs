@@ -75,7 +75,8 @@ async fn calls_of_all_kinds_go_to_their_keys_owners() {
         let key = key_in(upper);
         assert_eq!(say(&channel, request(&key, "a".into())).await.unwrap(), format!("{name}:a"));
         let mut client = Grpc::new(channel.clone());
-        let (each, all) = ("/t.Echo/Each", "/t.Echo/All");
+        let each = "/t.Echo/Each";
+        let all = "/t.Echo/All";
         let [each, all] = [each, all].map(PathAndQuery::from_static);
         let words = || stream::iter(["a", "b"].map(String::from));
         client.ready().await.unwrap();
@@ -246,7 +247,8 @@ async fn a_channel_that_is_to_speak_tls_does() {
     let replicas = Replicas::One(Replica { session: SessionId(1), since: generation });
     made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
     let clerk = Clerk::frozen(Arc::new(made));
-    let (tls, patience) = (ClientTlsConfig::new(), Duration::from_millis(50));
+    let tls = ClientTlsConfig::new();
+    let patience = Duration::from_millis(50);
     let builder = Channel::builder(clerk, KeyFrom::metadata(KEY)).tls(tls).timeout(patience);
     let channel = builder.build();
     // Another connection is refused.

@@ -49,7 +49,8 @@ impl IncomingPass {
             stage.state.import(&stage.hand_off, pass, &mut source)?;
             source.check_exhausted()
         });
-        let (feed, import) = (Some(feed), Some(import));
+        let feed = Some(feed);
+        let import = Some(import);
         Self { pass, offset: 0, checksum: Xxh3::new(), feed, import }
     }
 

@@ -105,7 +105,8 @@ impl PullConnection {
             }
             Ok(ExportPart::End { length, checksum }) => {
                 self.phase = SendPhase::Sent { bytes: length };
-                let (hand_off, pass) = (self.pull.hand_off, self.pull.wanted.pass());
+                let hand_off = self.pull.hand_off;
+                let pass = self.pull.wanted.pass();
                 PullReply::End(PassEnd { hand_off, pass, length, checksum })
             }
             Err(refusal) => self.end(refusal),

@@ -30,9 +30,11 @@ impl Relay {
     async fn to(target: &Address, breaks: &'static [u64], waits: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
-        let (passed, pass, target) =
-            (watch::Sender::new(0), CancellationToken::new(), target.clone());
-        let (passing, counted) = (pass.clone(), passed.clone());
+        let passed = watch::Sender::new(0);
+        let pass = CancellationToken::new();
+        let target = target.clone();
+        let passing = pass.clone();
+        let counted = passed.clone();
         let task = tokio::spawn(async move {
             let mut breaks = breaks.iter();
             loop {

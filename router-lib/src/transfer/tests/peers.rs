@@ -106,7 +106,8 @@ impl Raw {
     async fn pull(old: &Old, wanted: PassRequest, attempt: u32, offset: u64) -> Self {
         let job = "kv".parse().unwrap();
         let hand_off = hand_off(7).id;
-        let (puller, server) = (NEW, OLD);
+        let puller = NEW;
+        let server = OLD;
         let signature = None;
         let pull = PullStart { job, hand_off, puller, server, wanted, attempt, offset, signature };
         Self::say(old, (&PullRequest::Pull(pull)).into()).await.unwrap()

@@ -27,8 +27,8 @@ async fn whoever_is_not_meant_is_refused() {
     let mut import = old.puller().begin(NEW, Some(origin), hand_off(7));
     let refused = bulk_fails(&mut import).await;
     assert_eq!(code(&refused), RefusalCode::WrongServer);
-    let (meant, found) =
-        ("session s1 of process 00000000000000ff of job kv", "but this is session s1");
+    let meant = "session s1 of process 00000000000000ff of job kv";
+    let found = "but this is session s1";
     let said = refused.to_string();
     assert!(said.contains(meant) && said.contains(found), "{said}");
     // An ended session of the same process.
@@ -58,8 +58,8 @@ async fn a_task_proves_that_the_hand_off_names_it() {
     let secrets = [TaskSecret::random(), TaskSecret::random()];
     let key = |nth: usize| secrets[nth].pull_key_pair();
     let with = |token: &str| Connector::default().with_token(token).unwrap();
-    let (no_signature, no_token) =
-        ("lacks the signature of session s2", "requires its cluster's token");
+    let no_signature = "lacks the signature of session s2";
+    let no_token = "requires its cluster's token";
     // Whether the labels have the first key, the token and the key of the puller, and the refusal.
     for (has_key, token, signs, refused) in [
         (true, "other", Some(0), ""),

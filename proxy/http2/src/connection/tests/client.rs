@@ -74,7 +74,8 @@ fn a_malformed_response_ends_its_own_stream_and_the_next_can_refer_to_its_fields
         (":status", b"200"),
         (":path", b"/"),
     ] {
-        let (mut client, mut buffer) = (client(2), BytesMut::new());
+        let mut client = client(2);
+        let mut buffer = BytesMut::new();
         head(1, &[(":status", b"200"), bad, ("x-after", b"kept")], &mut buffer);
         data(1, b"ignored", &mut buffer);
         // The newest entry of the table has index 62.
@@ -99,7 +100,8 @@ fn a_body_has_the_length_that_its_head_states() {
     for (stated, sent, fits) in
         [("3", &b"abc"[..], true), ("3", b"ab", false), ("3", b"abcd", false), ("0", b"", true)]
     {
-        let (mut client, mut buffer) = (client(1), BytesMut::new());
+        let mut client = client(1);
+        let mut buffer = BytesMut::new();
         let fields = [(":status", &b"200"[..]), ("content-length", stated.as_bytes())];
         head(1, &fields, &mut buffer);
         data(1, sent, &mut buffer);
@@ -110,7 +112,8 @@ fn a_body_has_the_length_that_its_head_states() {
 
 #[test]
 fn a_server_may_send_what_was_taken_and_no_more() {
-    let (mut client, mut buffer) = (client(2), BytesMut::new());
+    let mut client = client(2);
+    let mut buffer = BytesMut::new();
     let full = [b'x'; 1000];
     head(1, &[(":status", b"200")], &mut buffer);
     frame::frame(frame::DATA, 0, 1, &full, &mut buffer);
@@ -128,7 +131,8 @@ fn a_server_may_send_what_was_taken_and_no_more() {
 
 #[test]
 fn a_client_sends_what_the_server_allows() {
-    let (mut client, mut buffer) = (client(0), BytesMut::new());
+    let mut client = client(0);
+    let mut buffer = BytesMut::new();
     frame::settings(
         &[(frame::INITIAL_WINDOW_SIZE, 10), (frame::MAX_CONCURRENT_STREAMS, 1)],
         &mut buffer,
@@ -151,7 +155,8 @@ fn a_client_sends_what_the_server_allows() {
 
 #[test]
 fn a_server_that_leaves_says_which_requests_it_has_not_seen() {
-    let (mut client, mut buffer) = (client(3), BytesMut::new());
+    let mut client = client(3);
+    let mut buffer = BytesMut::new();
     frame::frame(frame::GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0], &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Ended { token: 2, error: Untouched }"]);
     assert!(client.is_leaving() && client.room() == 0);
@@ -190,7 +195,9 @@ fn frames_mean_the_same_however_they_arrive() {
     let whole = read(&mut client(2), &mut conversation()).unwrap();
     assert_eq!(whole.len(), 7, "{whole:#?}");
     for length in 1..200 {
-        let (mut client, mut buffer, mut events) = (client(2), BytesMut::new(), Vec::new());
+        let mut client = client(2);
+        let mut buffer = BytesMut::new();
+        let mut events = Vec::new();
         for piece in conversation().chunks(length) {
             buffer.extend_from_slice(piece);
             events.extend(read(&mut client, &mut buffer).unwrap());
@@ -202,7 +209,8 @@ fn frames_mean_the_same_however_they_arrive() {
 #[test]
 fn whatever_a_server_sends_is_read_or_refused() {
     let mut prng = SplitMix64::seed_from_u64(7);
-    let (mut refused, mut read_whole) = (0, 0);
+    let mut refused = 0;
+    let mut read_whole = 0;
     for _ in 0..20_000 {
         let mut buffer = conversation();
         for _ in 0..prng.random_range(1..4) {

@@ -56,7 +56,8 @@ fn written(server: &mut Connection) -> Vec<(u8, u32, Bytes)> {
 
 #[test]
 fn a_client_and_a_server_understand_each_other() {
-    let (mut client, mut server) = (Connection::client("http", LIMITS), Connection::server(LIMITS));
+    let mut client = Connection::client("http", LIMITS);
+    let mut server = Connection::server(LIMITS);
     let mut headers = HeaderMap::new();
     headers.insert("te", HeaderValue::from_static("trailers"));
     headers.insert("host", HeaderValue::from_static("a"));
@@ -72,7 +73,8 @@ fn a_client_and_a_server_understand_each_other() {
     server.respond(id, StatusCode::OK, &headers, false);
     server.send(id, &mut Bytes::from_static(b"bye"), false);
     server.send_trailers(id, &headers);
-    let (mut events, mut buffer) = (Vec::new(), server.output().split());
+    let mut events = Vec::new();
+    let mut buffer = server.output().split();
     while let Some(event) = client.read(&mut buffer).unwrap() {
         events.push(format!("{event:?}"));
     }
@@ -88,7 +90,8 @@ fn a_client_and_a_server_understand_each_other() {
 #[test]
 fn a_malformed_request_ends_its_own_stream_and_the_next_can_refer_to_its_fields() {
     for bad in [&b"\x40\x01X\x01y"[..], b"\x40\x01x\x01\n", b"\x40\x02:x\x01y", b"\x82", b"\x88"] {
-        let (mut server, mut buffer) = (server(), BytesMut::new());
+        let mut server = server();
+        let mut buffer = BytesMut::new();
         head(1, &[bad, b"\x40\x05after\x04kept"].concat(), &mut buffer);
         // The newest entry of the table has index 62.
         head(3, &[0x80 | 62], &mut buffer);
@@ -102,7 +105,8 @@ fn a_malformed_request_ends_its_own_stream_and_the_next_can_refer_to_its_fields(
 
 #[test]
 fn requests_beyond_the_limit_are_refused_until_one_is_over() {
-    let (mut server, mut buffer) = (server(), BytesMut::new());
+    let mut server = server();
+    let mut buffer = BytesMut::new();
     for stream in [1, 3, 5, 7] {
         head(stream, b"", &mut buffer);
     }
@@ -116,7 +120,8 @@ fn requests_beyond_the_limit_are_refused_until_one_is_over() {
 #[test]
 fn resets_may_be_half_of_the_requests_and_some() {
     let flood = |whole: u32| {
-        let (mut server, mut buffer) = (server(), BytesMut::new());
+        let mut server = server();
+        let mut buffer = BytesMut::new();
         for request in 0..5000 {
             let id = 2 * request + 1;
             head(id, b"", &mut buffer);
@@ -135,7 +140,8 @@ fn resets_may_be_half_of_the_requests_and_some() {
 
 #[test]
 fn a_server_that_leaves_serves_what_is_on_its_way() {
-    let (mut server, mut buffer) = (server(), BytesMut::new());
+    let mut server = server();
+    let mut buffer = BytesMut::new();
     server.leave_gently();
     let frames = written(&mut server);
     assert_eq!((frames[0].0, frames[1].0), (frame::GOAWAY, frame::PING));
@@ -163,7 +169,8 @@ fn whatever_a_client_sends_is_read_or_refused() {
     frame::frame(frame::CONTINUATION, frame::END_HEADERS, 3, b"\x01d", &mut whole);
     assert_eq!(read(&mut Connection::server(LIMITS), &mut whole.clone()).unwrap().len(), 6);
     let mut prng = SplitMix64::seed_from_u64(7);
-    let (mut refused, mut read_whole) = (0, 0);
+    let mut refused = 0;
+    let mut read_whole = 0;
     for _ in 0..20_000 {
         let mut buffer = whole.clone();
         for _ in 0..prng.random_range(1..4) {

@@ -108,7 +108,8 @@ fn figures(round: &Recorded, before: &Layout, after: &Layout, seen: &Interval) -
     let least = loads.iter().copied().fold(f64::MAX, f64::min);
     let mut gained = 0.0;
     for (key, load) in seen.loads() {
-        let (held, holds) = (before.get(*key).1, after.get(*key).1);
+        let held = before.get(*key).1;
+        let holds = after.get(*key).1;
         for id in holds.iter() {
             let had = if held.contains(id) { 1.0 / held.len() as f64 } else { 0.0 };
             gained += (1.0 / holds.len() as f64 - had).max(0.0) * *load as f64;
@@ -125,18 +126,21 @@ fn recorded_answers_are_like_those_of_the_original() {
     let path = crate::recorded_traces::trace("dicer_chaos_seed1.jsonl.zst");
     let text = zstd::decode_all(std::fs::File::open(path).unwrap()).unwrap();
     let text = String::from_utf8(text).unwrap();
-    let (mut ours, mut theirs): (Vec<Figures>, Vec<Figures>) = (Vec::new(), Vec::new());
+    let mut ours: Vec<Figures> = Vec::new();
+    let mut theirs: Vec<Figures> = Vec::new();
     let mut dicer = Dicer::new(DicerConfig::default());
     // All thousand rounds give the same picture, but take a minute in a debug build. Their medians are .0160 and .0137
     // over the mean, and a churn of .546 and .552.
     for line in text.lines().take(60) {
         let round: Recorded = serde_json::from_str(line).unwrap();
-        let (members, seen) = (round.members(), round.interval());
+        let members = round.members();
+        let seen = round.interval();
         dicer.config = round.config();
         let before = dicer.layout.take().unwrap_or_else(|| first(&dicer.config, &members));
         dicer.loads.resize(before.count(), 0.0);
         dicer.layout = Some(before.clone());
-        let (silent, next) = (&[][..], &seen);
+        let silent = &[][..];
+        let next = &seen;
         let asked = PolicyRound { members: &members, seen: Some(&seen), silent, next, interval: 1 };
         dicer.observe(&asked);
         dicer.plan(&asked);
@@ -151,7 +155,8 @@ fn recorded_answers_are_like_those_of_the_original() {
         let percentiles = |figures: &[Figures]| {
             Percentiles::of(figures.iter().map(|figures| figures[at]).collect()).unwrap()
         };
-        let (ours, theirs) = (percentiles(&ours), percentiles(&theirs));
+        let ours = percentiles(&ours);
+        let theirs = percentiles(&theirs);
         println!("{name}: {ours:?}, theirs {theirs:?}");
         assert!((ours.p50 - theirs.p50).abs() <= allowed, "{name}: {ours:?}, theirs {theirs:?}");
     }
