@@ -27,6 +27,8 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 pub(crate) enum PauseCommand {
     /// Makes all proxies hold the requests that match every given option, until `pause end` or until --for is over
     ///
+    /// Give at least one of --job, --slice, --key, --host, --path and --method. Exits with 2 for an unknown job, or if there are 1,000 pauses already.
+    ///
     /// Examples:
     ///   mandoline pause add --job kv --for 30s --why 'schema change'
     ///   mandoline pause add --job kv --slice 0000000000000000..3fffffffffffffff --for 1m --release-over 10s
@@ -52,8 +54,12 @@ pub(crate) enum PauseCommand {
         ask: AdminArgs,
     },
     /// Lists the pauses, with their numbers of held requests and requests in flight
+    ///
+    /// `mandoline status` shows them too.
     List(AdminArgs),
     /// Ends a pause and releases its requests; run it again with another --over to change the speed
+    ///
+    /// Exits with 2 if the pause is over.
     ///
     /// Examples:
     ///   mandoline pause end p7 --over 10s
@@ -75,7 +81,7 @@ pub(crate) enum PauseCommand {
     /// Waits until no proxy has requests in flight that match a pause; exits with 1 if --within is over first
     ///
     /// By then, the pause is in force in all proxies that are connected to the leader. A new leader waits ten seconds
-    /// for reports from all proxies.
+    /// for reports from all proxies. A proxy that stops says so, and is not waited for. A silent one is waited for ten seconds.
     ///
     /// Example: mandoline pause wait p7 --within 20s && ./maintenance.sh
     #[command(verbatim_doc_comment)]

@@ -5,7 +5,7 @@
 //! load is not evened out, because slices moved now would move again when their task restarts.
 //!
 //! A restarted task stays empty and is the first to get slices from the next leaving one. So each slice moves once;
-//! only those of the first task move twice. The last task is filled after the rollout.
+//! only those of the first task move twice. The last task is filled after the rollout. In a rollout of 20 tasks, 1.10 of all load moves, and the least possible is 1.05. But until a job has its first load report, moves count as free, so the leader evens the keys out after each step.
 //!
 //! The end of a rollout is guessed from the time without any change. That is three rounds if no task is away, and
 //! `STALLED_AFTER` if one is away or revisions differ. An endless rollout, such as one of a crashing revision, holds

@@ -117,6 +117,10 @@ const DEPTH_MAX: usize = 8;
 /// The recipe behind `llm-session`. A change moves sessions, and lets routers of two versions disagree.
 ///
 /// `x-session-token` is no id of the client's: it returns a key that a picker has made, so it is not hashed again.
+///
+/// `user` is left out because many sessions share it, and `x-correlation-id` and
+/// `previous_response_id` because they change with each request. If a field of the body is empty,
+/// `null`, of another type or there twice, the next place counts.
 pub const LLM_SESSION: &str = "any(
   hash(any(
     header:x-parent-session-id, json(/session_id, header:x-codex-turn-metadata),

@@ -29,7 +29,9 @@ impl Key {
 }
 
 /// The place of the key in a request. A duplicate, empty or too long key is refused, because two programs might read it
-/// differently.
+/// differently. So is a key with a broken `%` code.
+///
+/// `json(/items/0/id)` takes a pointer of RFC 6901, and needs the feature `json`. `prefix(.., N)` takes 1B to 8KiB. `first(..)` fails if a part is empty or ambiguous.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyFrom(KeyRule);
 
