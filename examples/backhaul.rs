@@ -1,4 +1,5 @@
-//! A web application that forwards requests between its tasks: clients may send any user's request to any task.
+//! A web application that forwards requests between its tasks: clients may send any user's request
+//! to any task.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!

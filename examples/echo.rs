@@ -1,4 +1,5 @@
-//! A sharded server and its client, with a protocol of one line: the client sends a key, and its owner answers.
+//! A sharded server and its client, with a protocol of one line: the client sends a key, and its
+//! owner answers.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
@@ -51,7 +52,8 @@ async fn serve(name: &str, address: &str, assigners: &[&str]) -> Result<(), Box<
     Ok(())
 }
 
-/// Asks the owner of each key. A refusal names the task's generation, so the client knows when to try which task next.
+/// Asks the owner of each key. A refusal names the task's generation, so the client knows when to
+/// try which task next.
 async fn ask(keys: &[&str], assigners: &[&str]) -> Result<(), Box<dyn Error>> {
     let clerk = Clerk::builder("echo").sources(assigners).start()?;
     clerk.ready().await;

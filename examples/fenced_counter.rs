@@ -1,8 +1,8 @@
-//! Counters in PostgreSQL, each with one owner. The owner reads a counter and writes the next value, without a transaction.
-//! A fence in the database refuses the late write of a former owner.
+//! Counters in PostgreSQL, each with one owner. The owner reads a counter and writes the next
+//! value, without a transaction. A fence in the database refuses the late write of a former owner.
 //!
-//! Create the fence of `docs/fencing.md` in a database, and `CREATE TABLE item (key text PRIMARY KEY, value bigint)`. After
-//! `cargo build --workspace --bins --examples`:
+//! Create the fence of `docs/fencing.md` in a database, and `CREATE TABLE item (key text PRIMARY
+//! KEY, value bigint)`. After `cargo build --workspace --bins --examples`:
 //!
 //!     target/debug/mandoline assigner --init --data-dir example-data
 //!     echo '{name: counters, consistency: exclusive}' | target/debug/mandoline job apply -
@@ -57,7 +57,8 @@ async fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Answers with the counter, after one more for a POST. After a 500 the client does not know whether it has counted.
+/// Answers with the counter, after one more for a POST. After a 500 the client does not know
+/// whether it has counted.
 async fn count(
     State(counters): State<Arc<Counters>>,
     Extension(KeyGuard(guard)): Extension<KeyGuard>,
@@ -74,7 +75,8 @@ async fn count(
 
 struct Counters {
     database: Client,
-    /// For each key, the token to which this task has advanced the fence. Its lock lets one request count at a time.
+    /// For each key, the token to which this task has advanced the fence. Its lock lets one request
+    /// count at a time.
     fenced: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Generation>>>>,
 }
 
@@ -106,7 +108,8 @@ impl Counters {
         Err("another task owns this counter by now".into())
     }
 
-    /// Advances the fence for one key, before the first read. With many keys, advance whole slices in `on_added`.
+    /// Advances the fence for one key, before the first read. With many keys, advance whole slices
+    /// in `on_added`.
     async fn advance(&self, place: SliceKey, token: Generation) -> Result<(), Failure> {
         let bytes = |place: SliceKey| place.0.to_be_bytes().to_vec();
         let before = place.previous().map(bytes);

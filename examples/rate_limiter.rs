@@ -1,7 +1,8 @@
-//! A rate limiter. Each user's bucket of tokens has one owner, which decides in memory, and a row in a database.
+//! A rate limiter. Each user's bucket of tokens has one owner, and a row in a database.
 //!
-//! The job is exclusive, so only one task hands out a user's tokens. It writes each grant down first, so the next owner
-//! continues from there. The row knows its newest owner, and so the database rejects late writes (docs/fencing.md).
+//! The job is exclusive, so only one task hands out a user's tokens. It writes each grant down
+//! first, so the next owner continues from there. The row knows its newest owner, and so the
+//! database rejects late writes (docs/fencing.md).
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
@@ -11,7 +12,7 @@
 //!     target/debug/examples/rate_limiter limits-1 127.0.0.1:9021 buckets.db
 //!     curl -i -X POST http://127.0.0.1:9020/take/ann
 //!
-//! Ask either task a dozen times. The database belongs to its cluster: a new cluster needs a new file.
+//! Ask either task a dozen times. A new cluster needs a new database file.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -37,7 +38,7 @@ const PER_SECOND: f64 = 0.5;
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS bucket
     (user TEXT PRIMARY KEY, tokens REAL NOT NULL, at REAL NOT NULL, owner BLOB NOT NULL) STRICT";
-/// Takes a bucket over and reads it in one step. From then on, the database rejects the previous owner's writes.
+/// Takes a bucket over and reads it. From then on, the previous owner's writes are rejected.
 const TAKE_OVER: &str = "INSERT INTO bucket VALUES (?1, ?2, ?3, ?4)
     ON CONFLICT (user) DO UPDATE SET owner = excluded.owner WHERE owner <= excluded.owner
     RETURNING tokens, at";
@@ -63,7 +64,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     slicelet.ready().await?;
     println!("{name} serves at {address}");
 
-    // On SIGTERM or Ctrl-C, the task hands its slices over. Requests for them wait for the next owner.
+    // On SIGTERM or Ctrl-C, the task hands its slices over, and requests wait for the next owner.
     slicelet.shutdown_on_signal().await?;
     serving.abort();
     Ok(())
@@ -79,7 +80,7 @@ async fn take(
         limiter.lock().expect("nobody panics in here").take(&user, owner)
     });
     match taken {
-        // A lease can end at any moment. Then another task may own the bucket, so this one must not answer.
+        // If the lease has ended, another task may own the bucket, so this one must not answer.
         Ok(_) if !guard.still_owned() => again("the lease has ended"),
         Ok(true) => (StatusCode::OK, format!("a token for {user}\n")),
         Ok(false) => (StatusCode::TOO_MANY_REQUESTS, format!("{user} has no token left\n")),
@@ -91,7 +92,7 @@ fn again(why: &str) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, format!("try again: {why}\n"))
 }
 
-/// The buckets of this task, as they are on disk. The example never removes them; full ones could be dropped.
+/// This task's buckets, as on disk. The example never removes them, though full ones could go.
 struct Limiter {
     disk: Connection,
     buckets: HashMap<String, Bucket>,

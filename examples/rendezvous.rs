@@ -1,7 +1,9 @@
-//! A meeting point: publishers and subscribers of a topic meet in the memory of its owner, through any task.
+//! A meeting point: publishers and subscribers of a topic meet in the memory of its owner, through
+//! any task.
 //!
-//! A message takes one hop to the owner and one to each listener, and no database lists the listeners. When a topic
-//! moves to another task, its listeners have to reconnect. They miss the messages in between, since no task stores any.
+//! A message takes one hop to the owner and one to each listener, and no database lists the
+//! listeners. When a topic moves to another task, its listeners have to reconnect. They miss the
+//! messages in between, since no task stores any.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
@@ -126,7 +128,8 @@ async fn meet(mut socket: WebSocket, mut said: broadcast::Receiver<String>, guar
     drop(socket.send(Message::Close(Some(again))).await);
 }
 
-/// Prints the messages of a topic. When the task closes the connection, it connects to the next one.
+/// Prints the messages of a topic. When the task closes the connection, it connects to the next
+/// one.
 async fn listen(topic: &str, addresses: &[&str]) {
     for address in addresses.iter().cycle() {
         let Ok((mut socket, _)) = connect_async(format!("ws://{address}/topics/{topic}")).await

@@ -1,6 +1,8 @@
-//! A client that uses reqwest, and sends each request straight to the owner of its key, without a proxy.
+//! A client that uses reqwest, and sends each request straight to the owner of its key, without a
+//! proxy.
 //!
-//! Routing wraps reqwest like any other HTTP client, so its pool, timeouts and other settings still work.
+//! Routing wraps reqwest like any other HTTP client, so its pool, timeouts and other settings still
+//! work.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!

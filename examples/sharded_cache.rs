@@ -1,5 +1,6 @@
-//! A cache in the memory of several tasks, and a front end that sends each request to the owner of its key.
-//! A page takes a while to make. The owner makes it once and keeps it until its slice moves away.
+//! A cache in the memory of several tasks, and a front end that sends each request to the owner of
+//! its key. A page takes a while to make. The owner makes it once and keeps it until its slice
+//! moves away.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!

@@ -1,7 +1,8 @@
-//! A gRPC service whose clients send each call to the owner of its key: a generated stub over a routing channel.
+//! A gRPC service whose clients send each call to the owner of its key: a generated stub over a
+//! routing channel.
 //!
-//! `tonic-prost-build` generates the stub from `kv.proto`, without any knowledge of shards. A layer in the servers
-//! checks that they own the key.
+//! `tonic-prost-build` generates the stub from `kv.proto`, without any knowledge of shards. A layer
+//! in the servers checks that they own the key.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!

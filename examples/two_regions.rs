@@ -1,9 +1,9 @@
-//! A web application in two regions. Each user's profile lives in one of them, and clients use the nearest task of
-//! either.
+//! A web application in two regions. Each user's profile lives in one of them, and clients use the
+//! nearest task of either.
 //!
-//! A task serves its own keys and forwards other requests: straight to the owner in its own region, or to a gateway of
-//! the other region. Any task there is a gateway. It looks the owner up itself, so a task needs to know the owners in
-//! its own region only.
+//! A task serves its own keys and forwards other requests: straight to the owner in its own region,
+//! or to a gateway of the other region. Any task there is a gateway. It looks the owner up itself,
+//! so a task needs to know the owners in its own region only.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
@@ -16,8 +16,8 @@
 //!     curl -i -X PUT -d sailor http://127.0.0.1:9050/profiles/us/ann
 //!     curl -i http://127.0.0.1:9051/profiles/us/ann
 //!
-//! The answer names its task, and the tasks that forwarded the request. A task that reaches no gateway of `us` answers
-//! 503 for users there, and still serves its own.
+//! The answer names its task, and the tasks that forwarded the request. A task that reaches no
+//! gateway of `us` answers 503 for users there, and still serves its own.
 
 use std::collections::HashMap;
 use std::error::Error;

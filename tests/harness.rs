@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::processes::{free_port, memory_kib};
 
-/// After this time something hangs. Nothing here takes that long, even if all tests share two slow cores.
+/// After this time something hangs. Nothing here takes that long, even if all tests share two slow
+/// cores.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A failed test shows this much of each process's log.

@@ -1,6 +1,8 @@
-//! The house rules, as tests: which crate may use which, modules in order of use, openraft in its folder, and so on.
+//! The house rules, as tests: which crate may use which, modules in order of use, openraft in its
+//! folder, and so on.
 //!
-//! A rule that a machine can check is not for people to remember. Each failure names the file, the line and the rule.
+//! A rule that a machine can check is not for people to remember. Each failure names the file, the
+//! line and the rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -8,7 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each other.
+/// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each
+/// other.
 const EDGES: &[(&str, &[&str])] = &[
     ("core", &[]),
     ("proto", &["core"]),

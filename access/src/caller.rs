@@ -50,13 +50,15 @@ impl Caller {
         Self { is_node: true, ..self }
     }
 
-    /// Marks the caller as one whose call a node relays. It cannot act as a node, whatever its rights.
+    /// Marks the caller as one whose call a node relays. It cannot act as a node, whatever its
+    /// rights.
     #[must_use]
     pub fn relayed(self) -> Self {
         Self { is_node: false, ..self }
     }
 
-    /// Returns the caller of a request. Ports that check their callers add them; on others, everybody may do all.
+    /// Returns the caller of a request. Ports that check their callers add them; on others,
+    /// everybody may do all.
     pub fn of(extensions: &Extensions) -> Self {
         let known: Option<&Self> = extensions.get();
         known.cloned().unwrap_or_else(|| Self::unnamed(true, Arc::default()))
@@ -73,7 +75,8 @@ impl Caller {
         rights(self) == rights(other)
     }
 
-    /// Returns true if the call came from a node that has proved to be one, or if no node can prove that here.
+    /// Returns true if the call came from a node that has proved to be one, or if no node can prove
+    /// that here.
     pub const fn is_node(&self) -> bool {
         self.is_node
     }
@@ -128,7 +131,8 @@ pub struct CallCounts {
 #[derive(Debug, Default)]
 struct SharedTokenUses {
     latest: Option<(Instant, Option<IpAddr>)>,
-    /// The number of calls in progress of each client. A task shows its token only when it connects.
+    /// The number of calls in progress of each client. A task shows its token only when it
+    /// connects.
     open: BTreeMap<Option<IpAddr>, usize>,
 }
 
@@ -177,7 +181,8 @@ struct LoggedRefusals {
     refused: u64,
 }
 
-/// Drops the oldest kind of the caller with the most kinds, so that no caller hides the refusals of others.
+/// Drops the oldest kind of the caller with the most kinds, so that no caller hides the refusals of
+/// others.
 fn drop_oldest(kinds: &mut BTreeMap<(String, String), CallCount>) {
     let mut callers: BTreeMap<&str, usize> = BTreeMap::new();
     for (caller, _) in kinds.keys() {
@@ -205,8 +210,8 @@ impl CallCounts {
         self.kinds.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the latest time of a call by the token that all share, and the address of its client. A call in progress
-    /// counts as one of this moment.
+    /// Returns the latest time of a call by the token that all share, and the address of its
+    /// client. A call in progress counts as one of this moment.
     pub fn latest_shared_token(&self) -> Option<(Instant, Option<IpAddr>)> {
         let uses = self.shared_token.lock().unwrap_or_else(PoisonError::into_inner);
         let latest = uses.latest.filter(|(_, client)| uses.open.contains_key(client));

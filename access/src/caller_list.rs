@@ -1,7 +1,7 @@
 //! The callers of a cluster by name, and what each of them may do.
 //!
-//! A caller proves its name by a token or by a certificate. Without an access file there are no names: whoever has the
-//! cluster's token may do what it allows.
+//! A caller proves its name by a token or by a certificate. Without an access file there are no
+//! names: whoever has the cluster's token may do what it allows.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -107,8 +107,8 @@ impl CallerList {
         self.tokens.get(&TokenDigest::of(token)).cloned()
     }
 
-    /// Finds the caller by the token or the certificate that it shows. Returns `None` if it shows neither, or only a token
-    /// that is not here.
+    /// Finds the caller by the token or the certificate that it shows. Returns `None` if it shows
+    /// neither, or only a token that is not here.
     pub fn identify(
         &self,
         authorization: Option<&[u8]>,
@@ -173,7 +173,8 @@ impl CallerList {
 
     /// Returns a number that is the same for the same callers, to compare the files of nodes.
     pub fn fingerprint(&self) -> u64 {
-        // Nodes of different versions compare it, so it takes the words of the file, and not those of `Debug`.
+        // Nodes of different versions compare it, so it takes the words of the file, and not those
+        // of `Debug`.
         let lines = self.all().flat_map(|caller| {
             let tokens = caller.tokens.iter().map(|token| format!("token {token}"));
             let certificates = caller.certificates.iter().map(|name| format!("certificate {name}"));

@@ -1,7 +1,7 @@
 //! Reads the facts of a certificate that rustls does not expose: validity, names and subject.
 //!
-//! This is no verification; rustls does that. Rights depend only on [`proven_names`], which asks the
-//! parser that verified the certificate. [`parse`] is for warnings and display.
+//! This is no verification; rustls does that. Rights depend only on [`proven_names`], which asks
+//! the parser that verified the certificate. [`parse`] is for warnings and display.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -31,8 +31,8 @@ impl Certificate {
         (self.not_after - now).div_euclid(86_400)
     }
 
-    /// Returns true if the certificate should have been renewed by now: two weeks before its end. With a validity under
-    /// ten weeks, it is when a fifth of that is left.
+    /// Returns true if the certificate should have been renewed by now: two weeks before its end.
+    /// With a validity under ten weeks, it is when a fifth of that is left.
     pub fn is_running_out(&self, now: i64) -> bool {
         let life = self.not_after - self.not_before;
         self.not_after - now < (life / 5).min(14 * 86_400)
@@ -202,8 +202,8 @@ const ATTRIBUTES: [(&[u8], &str); 7] = [
     (&[0x55, 4, 5], "serialNumber"),
 ];
 
-/// Makes a value safe for headers and lists. Special characters are escaped as in RFC 4514, and anything but printable
-/// ASCII becomes `?`.
+/// Makes a value safe for headers and lists. Special characters are escaped as in RFC 4514, and
+/// anything but printable ASCII becomes `?`.
 fn escape(value: &[u8]) -> String {
     let mut text = String::new();
     for &byte in value {
@@ -250,8 +250,8 @@ pub fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Removes the byte-order mark that some editors put before a PEM file. With it, the first certificate would not be
-/// found.
+/// Removes the byte-order mark that some editors put before a PEM file. With it, the first
+/// certificate would not be found.
 pub fn strip_byte_order_mark(mut pem: Vec<u8>) -> Vec<u8> {
     if pem.starts_with(b"\xef\xbb\xbf") {
         pem.drain(..3);

@@ -1,9 +1,9 @@
-//! Refuses requests from web pages to a control port. Otherwise any page could command the cluster, because browsers
-//! send a page's requests to any address that they can reach, including loopback.
+//! Refuses requests from web pages to a control port. Otherwise any page could command the cluster,
+//! because browsers send a page's requests to any address that they can reach, including loopback.
 //!
-//! Two headers reveal such requests, and no page can forge them. `Origin` names the site of the page. `Host` names it
-//! too if the site's own name was pointed at this port (DNS rebinding). So a host name must be a known name of this
-//! port.
+//! Two headers reveal such requests, and no page can forge them. `Origin` names the site of the
+//! page. `Host` names it too if the site's own name was pointed at this port (DNS rebinding). So a
+//! host name must be a known name of this port.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -70,8 +70,8 @@ fn is_address(host: &str) -> bool {
     bare.unwrap_or(host).parse::<IpAddr>().is_ok()
 }
 
-/// Returns true if nobody can own this name in the public DNS. It has a single label, such as a service name in
-/// Kubernetes or Compose, or ends in a private domain.
+/// Returns true if nobody can own this name in the public DNS. It has a single label, such as a
+/// service name in Kubernetes or Compose, or ends in a private domain.
 fn is_private(host: &str) -> bool {
     match host.rsplit_once('.') {
         None => !host.is_empty(),
@@ -80,8 +80,8 @@ fn is_private(host: &str) -> bool {
     }
 }
 
-/// Top-level domains that nobody can register. They are reserved (RFC 6761, RFC 6762, ICANN's `internal`) or common in
-/// private networks.
+/// Top-level domains that nobody can register. They are reserved (RFC 6761, RFC 6762, ICANN's
+/// `internal`) or common in private networks.
 const PRIVATE: [&str; 9] =
     ["corp", "home", "internal", "lan", "local", "localdomain", "localhost", "svc", "test"];
 

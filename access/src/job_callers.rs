@@ -1,4 +1,5 @@
-//! The callers that may follow one job. The leader tells them to the tasks of the job, which have no access file.
+//! The callers that may follow one job. The leader tells them to the tasks of the job, which have
+//! no access file.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use crate::rights::{Need, Right};
 /// The name of callers that show a token of all callers.
 const SHARED_TOKEN: &str = "shared-token";
 
-/// Describes the callers that may follow a job, by their own tokens and certificates or by a `shared` token. Other callers
-/// are left out, unless a wildcard would take them for one of these.
+/// Describes the callers that may follow a job, by their own tokens and certificates or by a
+/// `shared` token. Other callers are left out, unless a wildcard would take them for one of these.
 pub fn job_callers_message(
     callers: &CallerList,
     shared: BTreeSet<TokenDigest>,

@@ -1,8 +1,8 @@
-//! The token of a cluster. Callers show it, and servers compare it in constant time, so that the duration of a rejection
-//! reveals nothing about a guess.
+//! The token of a cluster. Callers show it, and servers compare it in constant time, so that the
+//! duration of a rejection reveals nothing about a guess.
 //!
-//! A file may have two tokens, one a line: callers show the first, and servers accept both. A process reads its file
-//! again while it runs. So a token can change without an outage.
+//! A file may have two tokens, one a line: callers show the first, and servers accept both. A
+//! process reads its file again while it runs. So a token can change without an outage.
 
 use std::fmt;
 use std::fs::File;
@@ -72,7 +72,8 @@ const TOKENS_MAX: usize = 2;
 /// The largest file: far more than two tokens need in any encoding.
 const FILE_MAX_BYTES: usize = 64 << 10;
 
-/// Reads a file of tokens, without its byte order mark. Of a wrong file it reads only the beginning.
+/// Reads a file of tokens, without its byte order mark. Of a wrong file it reads only the
+/// beginning.
 pub fn read_token_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     File::open(path)?.take(FILE_MAX_BYTES as u64 + 1).read_to_end(&mut content)?;
@@ -129,8 +130,8 @@ impl JoinToken {
         self.headers().iter().any(|header| other.is_shown(header.as_bytes()))
     }
 
-    /// Returns the proof that a process knows this token. It admits nobody as an operator, because the process shows it to
-    /// each node that it calls.
+    /// Returns the proof that a process knows this token. It admits nobody as an operator, because
+    /// the process shows it to each node that it calls.
     pub fn proof(&self) -> MetadataValue<Ascii> {
         let mut proof: MetadataValue<Ascii> =
             proof_of(&self.headers()[0]).parse().expect("hexadecimal digits fit into a header");
@@ -156,7 +157,8 @@ impl JoinToken {
 }
 
 impl TokenFile {
-    /// Returns the tokens if the file has changed. A file that is missing or invalid changes nothing.
+    /// Returns the tokens if the file has changed. A file that is missing or invalid changes
+    /// nothing.
     fn read_if_due(&self) -> Option<Vec<TokenHeader>> {
         // If another thread reads the file, this one goes on with the tokens from before.
         let mut latest = self.latest.try_lock().ok()?;

@@ -1,13 +1,13 @@
-//! The server as a child process of the agent. The agent forwards signals to the child, and stops it after its slices
-//! have moved away.
+//! The server as a child process of the agent. The agent forwards signals to the child, and stops
+//! it after its slices have moved away.
 //!
-//! The child has its own process group. So Ctrl-C reaches only the agent, and the drain comes first. The agent reaps
-//! only the child itself. If the agent is the first process of a container and the server leaves grandchildren behind,
-//! give the container an init.
+//! The child has its own process group. So Ctrl-C reaches only the agent, and the drain comes
+//! first. The agent reaps only the child itself. If the agent is the first process of a container
+//! and the server leaves grandchildren behind, give the container an init.
 //!
-//! A server behind a gate must not outlive the agent's lease. Linux can kill a process when its parent
-//! ends, but the process has to ask for that itself. So this program starts a second time, asks, and
-//! then becomes the server.
+//! A server behind a gate must not outlive the agent's lease. Linux can kill a process when its
+//! parent ends, but the process has to ask for that itself. So this program starts a second time,
+//! asks, and then becomes the server.
 
 use std::ffi::OsString;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -75,8 +75,9 @@ impl Child {
         }
     }
 
-    /// Stops the server, unless it has `ended` by itself, and returns the agent's exit code. Sends SIGTERM, and kills the
-    /// server if it has not ended in time. An end by SIGTERM counts as success then.
+    /// Stops the server, unless it has `ended` by itself, and returns the agent's exit code. Sends
+    /// SIGTERM, and kills the server if it has not ended in time. An end by SIGTERM counts as
+    /// success then.
     pub(crate) async fn stop(
         mut self,
         ended: Option<ExitStatus>,
@@ -134,8 +135,8 @@ fn cannot_start(program: &OsString, error: &std::io::Error) -> UserError {
         .try_this("check the command after `--`")
 }
 
-/// Returns the agent's exit code after the server has ended by itself: the server's own, or 128 plus the signal, as in
-/// a shell.
+/// Returns the agent's exit code after the server has ended by itself: the server's own, or 128
+/// plus the signal, as in a shell.
 fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
@@ -152,7 +153,8 @@ pub(crate) enum AgentSignal {
 
 /// Listens for signals, for as long as the process lives.
 pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
-    // More than one place for each kind of signal. If the queue is full, the system merges further signals of a kind.
+    // More than one place for each kind of signal. If the queue is full, the system merges further
+    // signals of a kind.
     let (tell, told) = mpsc::channel(8);
     let heard = [
         (SignalKind::terminate(), AgentSignal::Stop),
@@ -173,8 +175,8 @@ pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
     Ok(told)
 }
 
-/// Returns the process to stop after the drain, which is not a child of the agent. Checks that it exists and that this
-/// user may signal it.
+/// Returns the process to stop after the drain, which is not a child of the agent. Checks that it
+/// exists and that this user may signal it.
 pub(crate) fn find_process(pid: u32) -> Result<Pid, UserError> {
     let cannot =
         || UserError::new(format!("--then-stop: process {pid} cannot be stopped after the drain"));

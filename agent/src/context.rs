@@ -23,12 +23,13 @@ use tracing::warn;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
 
-/// The shortest time between two checks or reads. It prevents a flood of them after a typo in an option.
+/// The shortest time between two checks or reads. It prevents a flood of them after a typo in an
+/// option.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The kernel accepts a connection at once, however busy the server is.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// A late server is not dead, and the busiest one would lose its keys. SGLang's check always takes over a second, and vLLM's
-/// takes some under load.
+/// A late server is not dead, and the busiest one would lose its keys. SGLang's check always takes
+/// over a second, and vLLM's takes some under load.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Timeout for questions to assigners.
 const ASK_WITHIN: Duration = Duration::from_secs(5);
@@ -63,7 +64,8 @@ pub(crate) enum LastCheck {
 /// What assigners learn of the tasks.
 #[derive(Debug, Args)]
 pub(crate) struct TaskInfoArgs {
-    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its own: capacity=3
+    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its
+    /// own: capacity=3
     ///
     /// If a capacity in the file is not a number from 0.001 to 1000000, the agent warns and uses
     /// this one.
@@ -99,8 +101,9 @@ pub(crate) enum SocketsOnMove {
 /// The health checks.
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// Health check: tcp (the server accepts a connection), /PATH or http://HOST:PORT/PATH (it answers 2xx), grpc or
-    /// grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a grpc:// server, else tcp]
+    /// Health check: tcp (the server accepts a connection), /PATH or http://HOST:PORT/PATH (it
+    /// answers 2xx), grpc or grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a
+    /// grpc:// server, else tcp]
     #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
     health: Option<HealthCheck>,
     /// Time between two health checks of a server
@@ -127,7 +130,8 @@ pub(crate) struct HealthArgs {
 }
 
 impl HealthArgs {
-    /// Returns the schedule. A gRPC server answers its own health check, if the user names no other.
+    /// Returns the schedule. A gRPC server answers its own health check, if the user names no
+    /// other.
     pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
         let usual = match is_grpc {
             true => HealthCheck::Grpc(String::new()),
@@ -219,8 +223,8 @@ impl AgentContext {
         self.serving.lock().expect("no holder of this lock panics")
     }
 
-    /// Returns true if an unhealthy server may leave. The last check of the others decides, since servers that fail
-    /// together reach the threshold one after the other.
+    /// Returns true if an unhealthy server may leave. The last check of the others decides, since
+    /// servers that fail together reach the threshold one after the other.
     pub(crate) fn may_leave(&self) -> bool {
         self.listed.load(Ordering::Relaxed) == 1
             || self.serving().values().any(|check| *check == LastCheck::Passed)

@@ -1,8 +1,8 @@
 //! Chooses between the IPv4 and the IPv6 addresses of a DNS name.
 //!
-//! A server may have an address of each family, but it is only one task. DNS does not tell how the addresses pair up.
-//! So the agent uses only one family: IPv4 if a server answers there at the start, otherwise IPv6. It switches when
-//! none of the family's servers answers.
+//! A server may have an address of each family, but it is only one task. DNS does not tell how the
+//! addresses pair up. So the agent uses only one family: IPv4 if a server answers there at the
+//! start, otherwise IPv6. It switches when none of the family's servers answers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,7 +30,8 @@ impl FamilyChooser {
         Self { check, within, is_v6: false, last: Vec::new(), other_answers: 0 }
     }
 
-    /// Returns the addresses to use. It probes servers only if the name has addresses of both families.
+    /// Returns the addresses to use. It probes servers only if the name has addresses of both
+    /// families.
     pub(crate) async fn choose(&mut self, known: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let is_chosen = !self.last.is_empty();
         let (mut own, others): (Vec<_>, Vec<_>) =
@@ -66,7 +67,8 @@ impl FamilyChooser {
     }
 }
 
-/// The number of checks in a row that only the other family has to answer before the agent switches to it.
+/// The number of checks in a row that only the other family has to answer before the agent switches
+/// to it.
 const SWITCH_AFTER: u32 = 3;
 
 #[cfg(test)]
@@ -81,7 +83,8 @@ mod tests {
         (listener, address)
     }
 
-    /// Returns an address that refuses connections. While the socket lives, no other test gets its port.
+    /// Returns an address that refuses connections. While the socket lives, no other test gets its
+    /// port.
     fn refuse(address: &str) -> (TcpSocket, SocketAddr) {
         let address: SocketAddr = address.parse().unwrap();
         let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };

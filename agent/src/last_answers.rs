@@ -1,4 +1,5 @@
-//! Waits until a model server has ended its answers. Most of them cut their streams when they get SIGTERM.
+//! Waits until a model server has ended its answers. Most of them cut their streams when they get
+//! SIGTERM.
 
 use std::time::Duration;
 

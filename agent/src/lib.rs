@@ -1,9 +1,12 @@
-//! `mandoline agent`: registers servers that do not use the library, for as long as they are healthy.
+//! `mandoline agent`: registers servers that do not use the library, for as long as they are
+//! healthy.
 //!
-//! The agent runs a slicelet for each server. It registers the server, sends its heartbeats and drains it. It measures
-//! no load, because requests do not pass through it. The balancer uses the load reports of proxies and clerks instead.
+//! The agent runs a slicelet for each server. It registers the server, sends its heartbeats and
+//! drains it. It measures no load, because requests do not pass through it. The balancer uses the
+//! load reports of proxies and clerks instead.
 //!
-//! With a `gate`, requests do pass through it. It then holds the lease for its server, and counts its load.
+//! With a `gate`, requests do pass through it. It then holds the lease for its server, and counts
+//! its load.
 
 mod problems;
 mod ip_family;
@@ -54,7 +57,7 @@ use crate::server_list::{ServerArgs, ServerSource, ServerUrl, default_name};
 
 pub use crate::child::{TIED_COMMAND, TiedArgs};
 
-/// Registers servers that do not use the library as tasks: any HTTP or gRPC server with a health check
+/// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
 ///
 /// One server, started by you or by the agent:
 ///   mandoline agent --job kv --for http://127.0.0.1:9000 --health /livez
@@ -69,16 +72,19 @@ pub use crate::child::{TIED_COMMAND, TiedArgs};
 ///   mandoline agent --job kv --file tasks.txt         # one task per line: NAME=HOST:PORT zone=a
 ///   mandoline agent --job kv --endpoint-slices default/kv  # the pods of a Kubernetes service
 ///
-/// A server gets keys once it is healthy. The agent moves them to other tasks when the server becomes unhealthy, when
-/// it leaves the list, and when the agent stops. On SIGTERM the agent waits until this is done. A server that is
-/// missing in a DNS answer stays while it is healthy. With --endpoint-slices, the pods keep their keys when the agent
-/// stops, and the next agent takes them over.
+/// A server gets keys once it is healthy. The agent moves them to other tasks when the server
+/// becomes unhealthy, when it leaves the list, and when the agent stops. On SIGTERM the agent waits
+/// until this is done. A server that is missing in a DNS answer stays while it is healthy. With
+/// --endpoint-slices, the pods keep their keys when the agent stops, and the next agent takes them
+/// over.
 ///
-/// Send requests through `mandoline proxy` or a clerk: they also report the load of each server. With `-- COMMAND` the
-/// agent starts the server, forwards signals to it, and stops it after the drain.
+/// Send requests through `mandoline proxy` or a clerk: they also report the load of each server.
+/// With `-- COMMAND` the agent starts the server, forwards signals to it, and stops it after the
+/// drain.
 ///
-/// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost. A server behind a
-/// gate listens at --for, or without it at the address in its variables HOST and PORT.
+/// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost.
+/// A server behind a gate listens at --for, or without it at the address in its variables HOST and
+/// PORT.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct AgentArgs {
@@ -114,7 +120,8 @@ pub struct AgentArgs {
     /// Send SIGTERM to this process after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     then_stop: Option<u32>,
-    /// After the drain, wait this long at most until a model server has ended its answers, by its /metrics
+    /// After the drain, wait this long at most until a model server has ended its answers, by its
+    /// /metrics
     ///
     /// The agent reads that page without TLS. If it cannot use the page, it warns and does not
     /// wait.
@@ -142,8 +149,9 @@ pub struct AgentArgs {
 }
 
 impl AgentArgs {
-    /// Checks that options for one server come with `--for`, and `--port` with `--endpoint-slices`. `requires` of clap
-    /// does not do this: clap ignores it if the required option conflicts with a given one.
+    /// Checks that options for one server come with `--for`, and `--port` with `--endpoint-slices`.
+    /// `requires` of clap does not do this: clap ignores it if the required option conflicts with a
+    /// given one.
     fn check_combination(&self) -> Result<(), UserError> {
         if self.kubernetes.port.is_some() && self.servers.endpoint_slices.is_none() {
             return Err(UserError::new("--port goes with --endpoint-slices")
@@ -184,7 +192,8 @@ impl AgentArgs {
         }
     }
 
-    /// Opens the gate's port, if there is a gate. It becomes the task's address and its default name.
+    /// Opens the gate's port, if there is a gate. It becomes the task's address and its default
+    /// name.
     fn open_gate(&mut self) -> Result<Option<GateSetup>, UserError> {
         let Some(address) = self.gate.gate else { return Ok(None) };
         let listener = ports::bind(address, "callers", "--gate")?;
@@ -285,9 +294,10 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     }
 }
 
-/// Runs the agent with a child process. It drains before it stops the child, and also if the child ends by itself. The
-/// second signal cuts the drain short. If the child has ended, the first one does not: it may have gone to the whole
-/// control group and ended the child too. `stop` begins the drain, and is a child of `server_ended`.
+/// Runs the agent with a child process. It drains before it stops the child, and also if the child
+/// ends by itself. The second signal cuts the drain short. If the child has ended, the first one
+/// does not: it may have gone to the whole control group and ended the child too. `stop` begins the
+/// drain, and is a child of `server_ended`.
 async fn run_with_child(
     registered: impl Future<Output = Result<(), UserError>>,
     last_requests: impl Future<Output = ()>,

@@ -1,5 +1,5 @@
-//! Follows the list of servers, and keeps each of them registered with a tokio task of its own. Waits for the job first,
-//! because only an agent with a gate can serve an exclusive job.
+//! Follows the list of servers, and keeps each of them registered with a tokio task of its own.
+//! Waits for the job first, because only an agent with a gate can serve an exclusive job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,8 +23,9 @@ use crate::registrar::{exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
 use crate::server_list::ServerSource;
 
-/// Registers the servers until `stop` is cancelled or one fails, then drains all. Pods of Kubernetes keep their slices.
-/// Begins with `entries`, and reads the list again at the interval `every`.
+/// Registers the servers until `stop` is cancelled or one fails, then drains all. Pods of
+/// Kubernetes keep their slices. Begins with `entries`, and reads the list again at the interval
+/// `every`.
 pub(crate) async fn register_all(
     setup: AgentContext,
     mut list: ServerSource,
@@ -123,7 +124,8 @@ async fn consistency(
 /// The servers of the list.
 struct ManagedServers {
     setup: Arc<AgentContext>,
-    /// True if servers that are missing in the list have to leave. A DNS answer may hold only some of the addresses.
+    /// True if servers that are missing in the list have to leave. A DNS answer may hold only some
+    /// of the addresses.
     is_list_complete: bool,
     failures: mpsc::Sender<UserError>,
     servers: BTreeMap<TaskName, ManagedServer>,
@@ -141,8 +143,8 @@ struct ManagedServer {
 }
 
 impl ManagedServers {
-    /// Applies a list that was read again. If one entry is invalid, all servers stay as they are, so a typo in a file
-    /// takes no task down.
+    /// Applies a list that was read again. If one entry is invalid, all servers stay as they are,
+    /// so a typo in a file takes no task down.
     fn update(&mut self, read: Result<Option<Vec<ServerEntry>>, String>) {
         let checked = read.and_then(|entries| {
             self.setup.check(entries.iter().flatten()).map_err(|failure| failure.line())?;
@@ -161,8 +163,9 @@ impl ManagedServers {
         }
     }
 
-    /// Starts new servers and drains those that left the list. A server with a new address or new labels is drained
-    /// first and then started again, because a task's name can be registered only once.
+    /// Starts new servers and drains those that left the list. A server with a new address or new
+    /// labels is drained first and then started again, because a task's name can be registered only
+    /// once.
     fn reconcile(&mut self, entries: Vec<ServerEntry>) {
         self.leaving.retain(|_, handle| !handle.is_finished());
         let mut listed: BTreeMap<TaskName, ServerEntry> =
@@ -220,7 +223,8 @@ impl ManagedServers {
     }
 }
 
-/// Time between two questions to the assigners: short compared to the time that a person needs to create a job.
+/// Time between two questions to the assigners: short compared to the time that a person needs to
+/// create a job.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Registers one server as a task while it is healthy.
 //!
-//! If enough health checks fail, the agent drains the server like a task that shuts down. If the checks of several
-//! servers all fail, a fault of the agent's own network is likelier than a failure of all servers. So they stay registered
-//! until one of them passes a check.
+//! If enough health checks fail, the agent drains the server like a task that shuts down. If the
+//! checks of several servers all fail, a fault of the agent's own network is likelier than a
+//! failure of all servers. So they stay registered until one of them passes a check.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use crate::gate::options::check_server_is_private;
 use crate::last_sockets::wait_for_sockets;
 use crate::server_entry::ServerEntry;
 
-/// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the server.
+/// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
+/// server.
 pub(crate) async fn keep_registered(
     setup: Arc<AgentContext>,
     entry: ServerEntry,
@@ -154,7 +155,8 @@ impl Registrar {
         Ok(())
     }
 
-    /// Logs a change of the registration once. If the job has come to need a gate, it fails, and the agent ends.
+    /// Logs a change of the registration once. If the job has come to need a gate, it fails, and
+    /// the agent ends.
     fn check_session(&mut self) -> Result<(), UserError> {
         let Some(slicelet) = &self.slicelet else {
             self.last_session = None;
@@ -220,7 +222,8 @@ impl Registrar {
     }
 }
 
-/// How long a task may be without an assigner before the agent says so. Most starts and elections are over by then.
+/// How long a task may be without an assigner before the agent says so. Most starts and elections
+/// are over by then.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
 /// Returns whether a task is registered, or why not. `None` if that may change in a moment.

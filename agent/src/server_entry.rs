@@ -13,7 +13,8 @@ pub(crate) struct ServerEntry {
     pub(crate) name: TaskName,
     pub(crate) address: Address,
     pub(crate) labels: Vec<Label>,
-    /// Tells processes apart that follow each other under one name and address, if the source knows that.
+    /// Tells processes apart that follow each other under one name and address, if the source knows
+    /// that.
     pub(crate) process: Option<String>,
 }
 
@@ -64,8 +65,8 @@ impl FromStr for ServerEntry {
     }
 }
 
-/// Splits a word into its labels. Commas may separate labels, as on the command line. A comma inside a value is part of
-/// the value.
+/// Splits a word into its labels. Commas may separate labels, as on the command line. A comma
+/// inside a value is part of the value.
 fn labels_of(word: &str) -> Vec<&str> {
     match word.split(',').all(|label| label.contains('=')) {
         true => word.split(',').collect(),

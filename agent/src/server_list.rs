@@ -1,8 +1,9 @@
-//! The list of servers: one server, a list, a file, the addresses of a DNS name, or the pods of a Kubernetes service.
+//! The list of servers: one server, a list, a file, the addresses of a DNS name, or the pods of a
+//! Kubernetes service.
 //!
-//! The agent polls files and DNS names. A file may be half written, so a change counts only after two equal reads. A
-//! DNS answer may hold only some of the addresses, so a missing server stays while it is healthy
-//! (`ManagedServers::reconcile`).
+//! The agent polls files and DNS names. A file may be half written, so a change counts only after
+//! two equal reads. A DNS answer may hold only some of the addresses, so a missing server stays
+//! while it is healthy (`ManagedServers::reconcile`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +26,8 @@ use crate::server_entry::{ServerEntry, name_from_address};
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct ServerArgs {
-    /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT, tcp://HOST:PORT or HOST:PORT
+    /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT, tcp://HOST:PORT or
+    /// HOST:PORT
     #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate"])]
     pub(crate) server: Option<ServerUrl>,
     /// A list of servers
@@ -42,7 +44,8 @@ pub(crate) struct ServerArgs {
     /// IPv4 and others only IPv6, use --tasks or --file.
     #[arg(long, env = "MANDOLINE_DNS", value_name = "HOST:PORT")]
     dns: Option<Address>,
-    /// A file with one server per line: NAME=HOST:PORT, then labels such as zone=a; the agent follows changes
+    /// A file with one server per line: NAME=HOST:PORT, then labels such as zone=a; the agent
+    /// follows changes
     ///
     /// `#` starts a comment. A change counts once the agent has read it twice, so a half-written
     /// file does no harm. If the file becomes unreadable, has a bad line or names no task, the
@@ -50,7 +53,8 @@ pub(crate) struct ServerArgs {
     /// so its keys move.
     #[arg(long, env = "MANDOLINE_FILE", value_name = "FILE")]
     file: Option<PathBuf>,
-    /// A Kubernetes service: each of its pods is a task, named after the pod; the agent follows changes
+    /// A Kubernetes service: each of its pods is a task, named after the pod; the agent follows
+    /// changes
     ///
     /// A pod becomes a task when it is ready and healthy, and its zone becomes the label `zone`. It
     /// drains when it is unready or terminates, unless no other pod is ready. A pod that disappears
@@ -116,7 +120,8 @@ fn take_names(taken: &mut BTreeMap<String, String>, entry: &ServerEntry) -> Resu
     Ok(())
 }
 
-/// Reads a file with one task per line, each followed by its labels. Skips blank lines and comments after `#`.
+/// Reads a file with one task per line, each followed by its labels. Skips blank lines and comments
+/// after `#`.
 fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
     let mut entries = Vec::new();
     let mut taken = BTreeMap::new();
@@ -184,7 +189,8 @@ impl ServerSource {
         Ok((Self::Dns(DnsServers { name, known: BTreeMap::new(), choice }), Vec::new()))
     }
 
-    /// Reads the source again. Returns the list if it may have changed, or the reason why the tasks stay as they were.
+    /// Reads the source again. Returns the list if it may have changed, or the reason why the tasks
+    /// stay as they were.
     pub(crate) async fn poll(&mut self) -> Result<Option<Vec<ServerEntry>>, String> {
         match self {
             Self::Fixed => std::future::pending().await,
@@ -259,8 +265,8 @@ impl DnsServers {
     }
 }
 
-/// Returns the task at an address. IPv6 addresses with a scope have none, because the scope has no meaning on other
-/// machines.
+/// Returns the task at an address. IPv6 addresses with a scope have none, because the scope has no
+/// meaning on other machines.
 fn entry_at(address: &SocketAddr) -> Option<ServerEntry> {
     let address: Address = address.to_string().parse().ok()?;
     let name = name_from_address(&address).ok()?;

@@ -1,7 +1,8 @@
-//! Alarms: what needs an operator's attention. They are on the metrics page, in `mandoline check`, and on the web page.
+//! Alarms: what needs an operator's attention. They are on the metrics page, in `mandoline check`,
+//! and on the web page.
 //!
-//! A finding is a condition at this moment. If it lasts for the time of its kind, it becomes an alarm. Findings about the
-//! same job or node become one alarm.
+//! A finding is a condition at this moment. If it lasts for the time of its kind, it becomes an
+//! alarm. Findings about the same job or node become one alarm.
 
 mod job_findings;
 pub(crate) mod rejected_documents;
@@ -83,7 +84,8 @@ named_enum! {
 }
 
 impl AlarmKind {
-    /// Returns how long a condition lasts before it is an alarm. Elections, restarts and moves take a moment.
+    /// Returns how long a condition lasts before it is an alarm. Elections, restarts and moves take
+    /// a moment.
     const fn after(self) -> Duration {
         Duration::from_secs(match self {
             Self::NoLeader | Self::MemberUnreachable | Self::ClocksDiffer => 5,

@@ -1,5 +1,5 @@
-//! One node, assembled: consensus, the hub that it feeds, the leader's loop and two ports. This file also has the order
-//! of the shutdown.
+//! One node, assembled: consensus, the hub that it feeds, the leader's loop and two ports. This
+//! file also has the order of the shutdown.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
@@ -51,8 +51,8 @@ use crate::raft::{self, Consensus, RaftRole};
 use crate::sessions::Sessions;
 use crate::status_pages::{self, ReadinessCheck, StatusPages};
 
-/// The sockets of a node. The starting program binds them, because it can best explain what to do about a port that is
-/// taken.
+/// The sockets of a node. The starting program binds them, because it can best explain what to do
+/// about a port that is taken.
 #[derive(Debug)]
 pub struct Listeners {
     /// For callers and operators.
@@ -108,7 +108,8 @@ pub enum RunError {
 }
 
 impl Assigner {
-    /// Starts a node. The node serves as soon as the future is ready, but it may take a while to become a member. Boxed, so this crate compiles it.
+    /// Starts a node. The node serves as soon as the future is ready, but it may take a while to
+    /// become a member. Boxed, so this crate compiles it.
     pub fn start(
         config: AssignerConfig,
         listeners: Listeners,
@@ -268,8 +269,8 @@ impl Assigner {
         &self.hub
     }
 
-    /// Waits until the node has stopped, after a request or a failure. Leadership ends first, then the streams, then
-    /// the ports.
+    /// Waits until the node has stopped, after a request or a failure. Leadership ends first, then
+    /// the streams, then the ports.
     pub async fn finished(self) -> Result<(), RunError> {
         let Self { consensus, stop, closing, servers, mut leader, streams, .. } = self;
         let [mut callers, mut peers] = servers;
@@ -278,7 +279,8 @@ impl Assigner {
             failure = consensus.failed() => Some(RunError::Raft(failure)),
             ended = &mut callers => Some(run_error(ended)),
             ended = &mut peers => Some(run_error(ended)),
-            // The loop ends with the role that it follows, a moment before the node reports the reason.
+            // The loop ends with the role that it follows, a moment before the node reports the
+            // reason.
             ended = &mut leader => Some(match timeout(SHUTDOWN_TIMEOUT, consensus.failed()).await {
                 Ok(failure) if ended.is_ok() => RunError::Raft(failure),
                 Ok(_) | Err(_) => RunError::Panicked,
@@ -307,8 +309,8 @@ impl Assigner {
     }
 }
 
-/// Starts the node's part in the consensus. Nothing cancels its token: `Assigner::finished` calls `Consensus::stop`, so
-/// leadership is transferred before anything else ends.
+/// Starts the node's part in the consensus. Nothing cancels its token: `Assigner::finished` calls
+/// `Consensus::stop`, so leadership is transferred before anything else ends.
 async fn start_consensus(
     config: &AssignerConfig,
     seat: &NodeAddress,

@@ -1,5 +1,5 @@
-//! The configuration of a node: its addresses, its data directory, its way into a cluster, and access. Values are
-//! checked here, once. Flags and files belong to the command line.
+//! The configuration of a node: its addresses, its data directory, its way into a cluster, and
+//! access. Values are checked here, once. Flags and files belong to the command line.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ pub struct AssignerConfig {
     pub listen: SocketAddr,
     /// The address for peers.
     pub peer_listen: SocketAddr,
-    /// The address that callers and peers are given, if it differs from the address that the node listens on.
+    /// The address that callers and peers are given, if it differs from the address that the node
+    /// listens on.
     pub advertise: Option<NodeAddress>,
     /// The directory of the log and the snapshots.
     pub data: PathBuf,
@@ -35,7 +36,8 @@ pub struct AssignerConfig {
 pub enum StartMode {
     /// The node founds a cluster of one. Others may join it.
     Init,
-    /// The node founds a cluster with these nodes, itself among them. Each of them needs the same list.
+    /// The node founds a cluster with these nodes, itself among them. Each of them needs the same
+    /// list.
     Peers(Vec<NodeAddress>),
     /// The node joins the cluster of this peer address.
     Join(Address),

@@ -66,7 +66,8 @@ impl HeatRecorder {
     }
 }
 
-/// Returns the load of the busiest task over the mean, both relative to capacity. Too few requests give none.
+/// Returns the load of the busiest task over the mean, both relative to capacity. Too few requests
+/// give none.
 pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
     let mut load = 0.0;
     let mut capacity = 0.0;
@@ -82,7 +83,8 @@ pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Op
     is_telling.then(|| Ratio::from_millionths((most * capacity / load * 1e6) as u32))
 }
 
-/// Returns the load of each slice, as the leader forecasts it. Without a forecast, returns the stored loads.
+/// Returns the load of each slice, as the leader forecasts it. Without a forecast, returns the
+/// stored loads.
 pub fn slice_loads(job: &Job, next: Option<&NextRound>) -> Vec<(Slice, Load)> {
     match next.and_then(|next| next.round.as_ref()) {
         Some(round) => {

@@ -1,7 +1,7 @@
 //! The leader's loop: it hands events to `core::leader` and carries out the leader's actions.
 //!
-//! The loop waits for nothing but its next event. Proposals and plans run beside it and come back as events. While
-//! another node leads, the loop only listens.
+//! The loop waits for nothing but its next event. Proposals and plans run beside it and come back
+//! as events. While another node leads, the loop only listens.
 
 mod changes;
 mod job_stats;
@@ -72,7 +72,8 @@ impl LeaderLoop {
         }
     }
 
-    /// Starts or ends a leadership, after Raft's role. A new term starts from nothing, even on the same node.
+    /// Starts or ends a leadership, after Raft's role. A new term starts from nothing, even on the
+    /// same node.
     fn follow_role(&mut self) {
         let term = self.role.borrow_and_update().leader_term();
         if term == self.leading.as_ref().map(|leading| leading.term) {
@@ -159,8 +160,8 @@ impl LeaderLoop {
         }
     }
 
-    /// Hands events to the leader together: after each read of the state, Raft may have to copy it for the next
-    /// command.
+    /// Hands events to the leader together: after each read of the state, Raft may have to copy it
+    /// for the next command.
     fn handle_events(&mut self, events: impl IntoIterator<Item = LeaderEvent>) {
         // An event may arrive before the news that this node leads.
         self.follow_role();
@@ -223,8 +224,9 @@ impl LeaderLoop {
     }
 }
 
-/// Returns false for the frequent events, which can only postpone the leader's next `tick`. A heartbeat also gives a
-/// missing task a deadline again. But then the brake holds, and its next `tick` comes earlier.
+/// Returns false for the frequent events, which can only postpone the leader's next `tick`. A
+/// heartbeat also gives a missing task a deadline again. But then the brake holds, and its next
+/// `tick` comes earlier.
 const fn may_advance_deadline(event: &LeaderEvent) -> bool {
     !matches!(
         event,

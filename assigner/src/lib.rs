@@ -1,8 +1,8 @@
 //! The replicated control plane of Mandoline: it decides on the tasks for every slice.
 //!
-//! This crate is the shell around the leader in `core`. `raft` replicates the leader's decisions, `leader_loop` runs
-//! the leader, `alarms` watches both, `api` answers tasks and operators, and `assigner` assembles one node. Read
-//! downward: a module uses only modules above it.
+//! This crate is the shell around the leader in `core`. `raft` replicates the leader's decisions,
+//! `leader_loop` runs the leader, `alarms` watches both, `api` answers tasks and operators, and
+//! `assigner` assembles one node. Read downward: a module uses only modules above it.
 
 pub mod wall_clock;
 pub mod config;

@@ -1,5 +1,5 @@
-//! The metrics of a node, every name in one place: `mandoline_assigner_<noun>_<unit>`. Labels are few and bounded.
-//! There are at most a thousand jobs, and a key, slice or task is never a label.
+//! The metrics of a node, every name in one place: `mandoline_assigner_<noun>_<unit>`. Labels are
+//! few and bounded. There are at most a thousand jobs, and a key, slice or task is never a label.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use crate::leader_loop::RoundStats;
 /// The metrics of a node. Clones share their counters.
 #[derive(Clone, Debug)]
 pub struct AssignerMetrics {
-    // Only counts of events. Each page reads the rest anew, so a deleted job leaves no series behind.
+    // Only counts of events. Each page reads the rest anew, so a deleted job leaves no series
+    // behind.
     events: OpenMetricsRecorder,
     admin_forwarded: Counter,
 }

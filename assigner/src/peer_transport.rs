@@ -1,5 +1,5 @@
-//! The connection of a node to its peers: with the TLS and the token of the cluster, and the proof of the operators'
-//! token.
+//! The connection of a node to its peers: with the TLS and the token of the cluster, and the proof
+//! of the operators' token.
 
 use std::sync::Arc;
 

@@ -24,8 +24,8 @@ pub struct ConnectionSignals {
     pub relay: Option<NodeId>,
     /// Cancelled when another connection takes the session.
     pub replaced: CancellationToken,
-    /// Notified when the task needs a message: its last slice is gone, the spec of its job has changed, or it has a new
-    /// grant.
+    /// Notified when the task needs a message: its last slice is gone, the spec of its job has
+    /// changed, or it has a new grant.
     pub refresh: Notify,
     /// The newest grant that the task has not been sent yet.
     granted: Mutex<Option<Grant>>,
@@ -72,7 +72,8 @@ impl Sessions {
         }
     }
 
-    /// Hands a grant to a session, if it is connected to this node. A newer grant replaces an older one.
+    /// Hands a grant to a session, if it is connected to this node. A newer grant replaces an older
+    /// one.
     pub fn grant(&self, job: &JobName, session: SessionId, grant: Grant) {
         if let Some(signals) = self.lock().get(&(job.clone(), session)) {
             *signals.granted.lock().unwrap_or_else(PoisonError::into_inner) = Some(grant);
@@ -113,8 +114,9 @@ impl ConnectionSignals {
 }
 
 impl SessionAttachment {
-    /// Ends the connection. If it is still the newest of its session, `if_newest` runs before another connection can
-    /// take the session. So the loop receives the event of `if_newest` before any event of the next connection.
+    /// Ends the connection. If it is still the newest of its session, `if_newest` runs before
+    /// another connection can take the session. So the loop receives the event of `if_newest`
+    /// before any event of the next connection.
     pub fn detach(self, if_newest: impl FnOnce()) {
         self.remove_if_newest(if_newest);
     }

@@ -1,4 +1,5 @@
-//! The clock of the machine, for people and for the order of clusters. Decisions of the leader use another clock.
+//! The clock of the machine, for people and for the order of clusters. Decisions of the leader use
+//! another clock.
 
 use std::time::SystemTime;
 

@@ -90,7 +90,8 @@ func (a *assignment) ownersOf(key SliceKey) []*Task {
 	return a.owners[a.table.find(key)]
 }
 
-// route returns one of the key's owners at random. If the key has several, the result is never avoid.
+// route returns one of the key's owners at random. If the key has several, the result is never
+// avoid.
 func (a *assignment) route(key SliceKey, avoid *Task) (*Task, error) {
 	owners := a.ownersOf(key)
 	switch {
@@ -109,7 +110,8 @@ func (a *assignment) route(key SliceKey, avoid *Task) (*Task, error) {
 	}
 }
 
-// isReleasing reports whether the owner is handing the key's slice over, and so refuses its requests.
+// isReleasing reports whether the owner is handing the key's slice over, and so refuses its
+// requests.
 func (a *assignment) isReleasing(key SliceKey) bool {
 	return a.slices[a.table.find(key)].releasing
 }
@@ -131,7 +133,8 @@ func coversAllKeys(slices []slice) bool {
 	return len(slices) > 0 && next == 0
 }
 
-// overlay lets each changed slice replace everything in its range. It cuts the old slices at the edges.
+// overlay lets each changed slice replace everything in its range. It cuts the old slices at the
+// edges.
 func overlay(old, changed []slice) []slice {
 	merged := make([]slice, 0, len(old)+2*len(changed))
 	for next := SliceKey(0); ; {

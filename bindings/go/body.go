@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// discardTimeout keeps a task that stalls within a refusal from holding up the request. The body normally arrives with
-// the header.
+// discardTimeout keeps a task that stalls within a refusal from holding up the request. The body
+// normally arrives with the header.
 const discardTimeout = 100 * time.Millisecond
 
 // requestBody gives each attempt a body of its own. The attempt closes it.
@@ -27,7 +27,8 @@ func (b *requestBody) open() (io.ReadCloser, error) {
 	return b.request.Body, nil
 }
 
-// closeIfUnused keeps the promise of a RoundTripper to close the body, also if there was no attempt.
+// closeIfUnused keeps the promise of a RoundTripper to close the body, also if there was no
+// attempt.
 func (b *requestBody) closeIfUnused() {
 	if !b.used && b.request.Body != nil {
 		b.request.Body.Close()

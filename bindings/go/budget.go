@@ -1,4 +1,5 @@
-// Limits the retries of requests that broke off to a fifth of all requests, so that they do not multiply an overload.
+// Limits the retries of requests that broke off to a fifth of all requests, so that they do not
+// multiply an overload.
 
 package mandoline
 

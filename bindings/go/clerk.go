@@ -11,7 +11,8 @@ import (
 	"sync/atomic"
 )
 
-// Clerk follows the assignment of one job. While no source answers, it routes by the last assignment.
+// Clerk follows the assignment of one job. While no source answers, it routes by the last
+// assignment.
 type Clerk struct {
 	current atomic.Pointer[assignment]
 	sources *sources
@@ -31,14 +32,15 @@ type Clerk struct {
 type State struct {
 	// Generation is zero before the first assignment.
 	Generation Generation
-	// Source is the address of the source that sends updates. If it is empty, the assignment may be outdated.
+	// Source is the address of the source that sends updates. If it is empty, the assignment may be
+	// outdated.
 	Source string
 	// Err has the last error of each source that failed. It is nil while a source sends updates.
 	Err error
 }
 
-// NewClerk starts to follow a job, and returns at once. Each address is the HOST:PORT of a source: an assigner, a
-// distributor, or a proxy's --watch-listen. Call [Clerk.Close] to end the clerk.
+// NewClerk starts to follow a job, and returns at once. Each address is the HOST:PORT of a source:
+// an assigner, a distributor, or a proxy's --watch-listen. Call [Clerk.Close] to end the clerk.
 func NewClerk(job string, addresses []string, opts ...Option) (*Clerk, error) {
 	var o options
 	for _, set := range opts {
@@ -59,7 +61,8 @@ func NewClerk(job string, addresses []string, opts ...Option) (*Clerk, error) {
 	return c, nil
 }
 
-// Ready waits for the first assignment. If ctx ends before, the error says what each source answered.
+// Ready waits for the first assignment. If ctx ends before, the error says what each source
+// answered.
 func (c *Clerk) Ready(ctx context.Context) error {
 	err := c.await(ctx, func(a *assignment) bool { return !a.generation.IsZero() })
 	if err != nil {
@@ -68,8 +71,8 @@ func (c *Clerk) Ready(ctx context.Context) error {
 	return nil
 }
 
-// Route returns a task that has the key. Among several replicas it chooses at random. It takes no lock and allocates
-// nothing. The error is [ErrNoAssignment] or [ErrNoTask].
+// Route returns a task that has the key. Among several replicas it chooses at random. It takes no
+// lock and allocates nothing. The error is [ErrNoAssignment] or [ErrNoTask].
 func (c *Clerk) Route(key string) (*Task, error) {
 	return c.RouteAt(Hash(key))
 }
@@ -91,8 +94,8 @@ func (c *Clerk) State() State {
 	return state
 }
 
-// Close ends the watch and waits for its goroutines. Calls that wait for an assignment fail with [ErrClosed]. Close may
-// be called twice, and always returns nil.
+// Close ends the watch and waits for its goroutines. Calls that wait for an assignment fail with
+// [ErrClosed]. Close may be called twice, and always returns nil.
 func (c *Clerk) Close() error {
 	c.stop()
 	c.running.Wait()
@@ -133,8 +136,8 @@ func (c *Clerk) attach(o *Ownership) {
 	c.ownerships = append(c.ownerships, o)
 }
 
-// install updates the ownerships first, so that they are never behind the clerk. It runs their callbacks last, so that
-// a callback can look up the new owner of a key.
+// install updates the ownerships first, so that they are never behind the clerk. It runs their
+// callbacks last, so that a callback can look up the new owner of a key.
 func (c *Clerk) install(source string, next *assignment) {
 	c.mu.Lock()
 	ownerships := c.ownerships

@@ -9,7 +9,8 @@ import (
 	"io"
 )
 
-// eventBytesMax bounds the memory that a broken source can take. The Rust library has the same limit.
+// eventBytesMax bounds the memory that a broken source can take. The Rust library has the same
+// limit.
 const eventBytesMax = 256 << 20
 
 type event struct {

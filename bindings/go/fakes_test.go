@@ -19,7 +19,8 @@ const allKeys = "0000000000000000..ffffffffffffffff"
 // tasksJSON has the tasks a and b, with the sessions 1 and 2.
 const tasksJSON = `[{"session":1,"task":"a","address":"a:1"},{"session":2,"task":"b","address":"b:1"}]`
 
-// full returns an event that gives all keys to these sessions. Its extra fields replace the usual ones.
+// full returns an event that gives all keys to these sessions. Its extra fields replace the usual
+// ones.
 func full(generation string, sessions []int, extra ...string) string {
 	var replicas []string
 	for _, session := range sessions {

@@ -22,8 +22,8 @@ type sourceHealth struct {
 	logged   []failureKind    // since a source was live
 }
 
-// failureKind tells apart the failures that need different remedies. The text of an error cannot, because it may name a
-// new local port each time.
+// failureKind tells apart the failures that need different remedies. The text of an error cannot,
+// because it may name a new local port each time.
 type failureKind int
 
 const (
@@ -55,7 +55,8 @@ func (h *sourceHealth) setFailed(source string, err error) {
 	}
 }
 
-// markLogged notes the kinds of all current problems, and reports whether one is new. The caller holds mu.
+// markLogged notes the kinds of all current problems, and reports whether one is new. The caller
+// holds mu.
 func (h *sourceHealth) markLogged() bool {
 	before := len(h.logged)
 	for _, err := range h.problems {

@@ -7,7 +7,8 @@ import (
 	"sort"
 )
 
-// RemovedKeys is the set of keys that left a task with one assignment. It never changes, so you may keep it.
+// RemovedKeys is the set of keys that left a task with one assignment. It never changes, so you may
+// keep it.
 type RemovedKeys struct {
 	runs runs
 }
@@ -22,14 +23,16 @@ func (k RemovedKeys) ContainsAt(key SliceKey) bool {
 	return k.runs.find(key).removed
 }
 
-// holdings is an assignment from the point of view of one task. It never changes, so readers need no lock.
+// holdings is an assignment from the point of view of one task. It never changes, so readers need
+// no lock.
 type holdings struct {
 	*assignment
 	runs     runs
 	removing bool // the callbacks for the removed keys have not returned yet
 }
 
-// runs cover all keys, in order. They do not follow the borders of slices, so a merge changes no key's since.
+// runs cover all keys, in order. They do not follow the borders of slices, so a merge changes no
+// key's since.
 type runs []run
 
 // run is a range of keys that ends where the next run begins.
@@ -82,14 +85,16 @@ func (h *holdings) next(a *assignment, isSelf func(*Task) bool) *holdings {
 	return next
 }
 
-// next takes a holding from generation known to generation now, in which the task has this replica or none.
+// next takes a holding from generation known to generation now, in which the task has this replica
+// or none.
 func (h holding) next(own *replica, known, now Generation) holding {
 	had := !h.since.IsZero()
 	if own == nil {
 		return holding{removed: had}
 	}
-	// A slice that moves and merges in one step has a new since, even for the keys that stayed. So since counts only
-	// if the clerk missed a generation. A restored cluster has forgotten the moves after its backup.
+	// A slice that moves and merges in one step has a new since, even for the keys that stayed. So
+	// since counts only if the clerk missed a generation. A restored cluster has forgotten the moves
+	// after its backup.
 	stayed := now.Incarnation == known.Incarnation && (now.Number == known.Number+1 || !own.Since.after(known))
 	if had && stayed && own.Session == h.session {
 		return holding{session: h.session, since: h.since}

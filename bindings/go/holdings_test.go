@@ -17,8 +17,8 @@ const (
 	highHalf        = "8000000000000000..ffffffffffffffff"
 )
 
-// layout returns a full assignment with one slice, or with two halves. Each replica is SESSION@SINCE. The sessions 1
-// and 3 belong to the task a.
+// layout returns a full assignment with one slice, or with two halves. Each replica is
+// SESSION@SINCE. The sessions 1 and 3 belong to the task a.
 func layout(generation string, replicas ...string) string {
 	ranges := map[int][]string{1: {allKeys}, 2: {lowHalf, highHalf}}[len(replicas)]
 	var slices []string
@@ -30,7 +30,8 @@ func layout(generation string, replicas ...string) string {
 	return full(generation, nil, `"tasks":`+tasks, `"slices":[`+strings.Join(slices, ",")+"]")
 }
 
-// withKeys gives all keys to the task a at generation 1.5: the low half since 1.2, and the high half since 1.3.
+// withKeys gives all keys to the task a at generation 1.5: the low half since 1.2, and the high
+// half since 1.3.
 func withKeys(t *testing.T, test func(*testing.T, fixture, fakeStream, *Ownership)) {
 	t.Helper()
 	withClerk(t, oneSource, func(t *testing.T, f fixture) {
@@ -41,7 +42,8 @@ func withKeys(t *testing.T, test func(*testing.T, fixture, fakeStream, *Ownershi
 	})
 }
 
-// checkMoves compares what the callback got, and then since of both keys, with a text such as "[true false] 0.0 1.3".
+// checkMoves compares what the callback got, and then since of both keys, with a text such as
+// "[true false] 0.0 1.3".
 func checkMoves(t *testing.T, want string, events ...string) {
 	t.Helper()
 	withKeys(t, func(t *testing.T, _ fixture, stream fakeStream, o *Ownership) {

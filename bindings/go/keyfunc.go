@@ -18,12 +18,13 @@ var (
 	errKeyTooLong = fmt.Errorf("the key is longer than %d bytes", keyBytesMax)
 )
 
-// KeyFunc returns the slice key of a request. A job's callers and servers must find the same key. The function must not
-// read the body.
+// KeyFunc returns the slice key of a request. A job's callers and servers must find the same key.
+// The function must not read the body.
 type KeyFunc func(*http.Request) (SliceKey, error)
 
-// KeyFromPath takes the key from a segment of the path, without its percent-encoding. The first segment is 0, so
-// KeyFromPath(1) finds "ann" in "/users/ann". A proxy does the same with --key path:1.
+// KeyFromPath takes the key from a segment of the path, without its percent-encoding. The first
+// segment is 0, so KeyFromPath(1) finds "ann" in "/users/ann". A proxy does the same with --key
+// path:1.
 func KeyFromPath(segment int) KeyFunc {
 	return func(r *http.Request) (SliceKey, error) {
 		segments := strings.Split(strings.TrimPrefix(r.URL.EscapedPath(), "/"), "/")

@@ -11,15 +11,17 @@ import (
 	"slices"
 )
 
-// Middleware passes the requests for this task's keys to next, and counts them as load. It answers the others itself:
+// Middleware passes the requests for this task's keys to next, and counts them as load. It answers
+// the others itself:
 //
 //   - 421 if another task owns the key. A [Transport] or a proxy then finds the owner.
 //   - 400 if the request has no usable key, or 431 if the key is too long.
-//   - 503 before the first assignment, or if the key is back and [Ownership.OnRemoved] still runs for it.
+//   - 503 before the first assignment, or if the key is back and [Ownership.OnRemoved] still runs
+//     for it.
 //   - 500 if the job is exclusive.
 //
-// If the job spills, it also accepts the requests that a caller has spilled to this task. Keep the health check outside
-// of the middleware.
+// If the job spills, it also accepts the requests that a caller has spilled to this task. Keep the
+// health check outside of the middleware.
 func (o *Ownership) Middleware(keyOf KeyFunc, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key, err := keyOf(r)
@@ -50,8 +52,9 @@ func (o *Ownership) Middleware(keyOf KeyFunc, next http.Handler) http.Handler {
 	})
 }
 
-// SinceFromContext returns [Ownership.Since] for the key of a request, as of the moment when [Ownership.Middleware]
-// accepted the request. It returns false for a spilled request, whose key belongs to another task.
+// SinceFromContext returns [Ownership.Since] for the key of a request, as of the moment when
+// [Ownership.Middleware] accepted the request. It returns false for a spilled request, whose key
+// belongs to another task.
 func SinceFromContext(ctx context.Context) (Generation, bool) {
 	since, owns := ctx.Value(sinceKey{}).(Generation)
 	return since, owns
@@ -75,8 +78,8 @@ func refuse(w http.ResponseWriter, generation Generation, owners []*Task) {
 	http.Error(w, text, http.StatusMisdirectedRequest)
 }
 
-// acceptedWriter removes the headers of a refusal from a handler's response. If a handler passed on a refusal from
-// another job, the caller would otherwise repeat the handler's work.
+// acceptedWriter removes the headers of a refusal from a handler's response. If a handler passed on
+// a refusal from another job, the caller would otherwise repeat the handler's work.
 type acceptedWriter struct {
 	http.ResponseWriter
 }

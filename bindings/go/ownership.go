@@ -14,14 +14,15 @@ import (
 	"time"
 )
 
-// registrationTimeout is the wait before a task that is not in the assignment gets a warning. An agent registers a
-// healthy server within about a second.
+// registrationTimeout is the wait before a task that is not in the assignment gets a warning. An
+// agent registers a healthy server within about a second.
 const registrationTimeout = 10 * time.Second
 
-// Ownership tells a server which keys it owns, and reports its load. It does not register the server: `mandoline agent`
-// does that.
+// Ownership tells a server which keys it owns, and reports its load. It does not register the
+// server: `mandoline agent` does that.
 //
-// While a change spreads, two tasks may both take a key for theirs. So an Ownership owns no key of an exclusive job.
+// While a change spreads, two tasks may both take a key for theirs. So an Ownership owns no key of
+// an exclusive job.
 type Ownership struct {
 	clerk   *Clerk
 	task    string
@@ -34,8 +35,9 @@ type Ownership struct {
 	callbacks []func(RemovedKeys)
 }
 
-// NewOwnership follows the keys of one task, and returns at once. The task is given by its address (HOST:PORT) or its
-// name, exactly as the agent registers them. Call [Ownership.Close] before you close the clerk.
+// NewOwnership follows the keys of one task, and returns at once. The task is given by its address
+// (HOST:PORT) or its name, exactly as the agent registers them. Call [Ownership.Close] before you
+// close the clerk.
 func NewOwnership(clerk *Clerk, task string) *Ownership {
 	ctx, stop := context.WithCancel(context.Background())
 	o := &Ownership{clerk: clerk, task: task, stop: stop}
@@ -46,8 +48,9 @@ func NewOwnership(clerk *Clerk, task string) *Ownership {
 	return o
 }
 
-// Ready waits until the clerk has an assignment. It fails with [ErrExclusive] if the job is exclusive. It does not wait
-// for keys, since the agent registers only a server that is already healthy.
+// Ready waits until the clerk has an assignment. It fails with [ErrExclusive] if the job is
+// exclusive. It does not wait for keys, since the agent registers only a server that is already
+// healthy.
 func (o *Ownership) Ready(ctx context.Context) error {
 	if err := o.clerk.Ready(ctx); err != nil {
 		return err
@@ -69,9 +72,10 @@ func (o *Ownership) OwnsAt(key SliceKey) bool {
 	return owns
 }
 
-// Since returns the generation since which this task has had the key, or false if it does not have the key. The value
-// grows whenever the key has left in between, as [Ownership.OnRemoved] describes. So state that was made under another
-// value is stale. Behind the middleware, use [SinceFromContext].
+// Since returns the generation since which this task has had the key, or false if it does not have
+// the key. The value grows whenever the key has left in between, as [Ownership.OnRemoved]
+// describes. So state that was made under another value is stale. Behind the middleware, use
+// [SinceFromContext].
 func (o *Ownership) Since(key string) (Generation, bool) {
 	return o.SinceAt(Hash(key))
 }
@@ -81,22 +85,25 @@ func (o *Ownership) SinceAt(key SliceKey) (Generation, bool) {
 	return o.holdings.Load().since(key)
 }
 
-// OnRemoved adds a callback for the keys that leave this task. Add it before the server accepts requests. Keys also
-// count as removed if they may have left and come back unseen: while the watch was broken, when the agent registers
-// anew, or when the cluster is restored. A split or merge of slices removes no key.
+// OnRemoved adds a callback for the keys that leave this task. Add it before the server accepts
+// requests. Keys also count as removed if they may have left and come back unseen: while the watch
+// was broken, when the agent registers anew, or when the cluster is restored. A split or merge of
+// slices removes no key.
 //
-// The task refuses the removed keys from before the call until the callback returns, even if they are back. Requests
-// that it accepted earlier may still run.
+// The task refuses the removed keys from before the call until the callback returns, even if they
+// are back. Requests that it accepted earlier may still run.
 //
-// Callbacks run one at a time, on the goroutine of the clerk's watch. The clerk gets no updates meanwhile, so return
-// soon, and do not call [Clerk.Close]. A panic is logged, and the watch goes on.
+// Callbacks run one at a time, on the goroutine of the clerk's watch. The clerk gets no updates
+// meanwhile, so return soon, and do not call [Clerk.Close]. A panic is logged, and the watch goes
+// on.
 func (o *Ownership) OnRemoved(callback func(RemovedKeys)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.callbacks = append(o.callbacks, callback)
 }
 
-// Count adds one request to the load of a key. [Ownership.Middleware] does this for the requests that it accepts.
+// Count adds one request to the load of a key. [Ownership.Middleware] does this for the requests
+// that it accepts.
 func (o *Ownership) Count(key string) {
 	o.CountAt(Hash(key))
 }
@@ -106,15 +113,16 @@ func (o *Ownership) CountAt(key SliceKey) {
 	o.load.add(key)
 }
 
-// Close ends the load reports, and leaves the clerk open. Look-ups and callbacks follow the clerk until it closes.
-// Close may be called twice, and always returns nil.
+// Close ends the load reports, and leaves the clerk open. Look-ups and callbacks follow the clerk
+// until it closes. Close may be called twice, and always returns nil.
 func (o *Ownership) Close() error {
 	o.stop()
 	o.running.Wait()
 	return nil
 }
 
-// advance takes the next assignment. The task refuses the removed keys until announceRemoved returns.
+// advance takes the next assignment. The task refuses the removed keys until announceRemoved
+// returns.
 func (o *Ownership) advance(next *assignment) {
 	o.holdings.Store(o.holdings.Load().next(next, o.isSelf))
 }

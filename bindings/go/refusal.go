@@ -1,4 +1,5 @@
-// How a task says that it has done nothing with a request, so that the caller may send it elsewhere.
+// How a task says that it has done nothing with a request, so that the caller may send it
+// elsewhere.
 
 package mandoline
 

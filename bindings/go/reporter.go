@@ -15,7 +15,8 @@ const (
 	reportEvery = time.Second
 	// reportTimeout leaves time for the next source, since a report holds for three intervals.
 	reportTimeout = time.Second
-	// reportFailuresMax is the number of lost reports in a row that get a warning. An election loses fewer.
+	// reportFailuresMax is the number of lost reports in a row that get a warning. An election loses
+	// fewer.
 	reportFailuresMax = 5
 )
 

@@ -12,7 +12,8 @@ import (
 // reportKeysMax is the most keys that a load report may have.
 const reportKeysMax = 4096
 
-// loadSample counts the first reportKeysMax keys exactly. Of the requests for further keys it keeps a reservoir sample.
+// loadSample counts the first reportKeysMax keys exactly. Of the requests for further keys it keeps
+// a reservoir sample.
 type loadSample struct {
 	mu        sync.Mutex
 	counts    map[SliceKey]float64
@@ -38,7 +39,8 @@ func (s *loadSample) add(key SliceKey) {
 	}
 }
 
-// take returns the load of at most reportKeysMax keys, and starts anew. The loads add up to the number of requests.
+// take returns the load of at most reportKeysMax keys, and starts anew. The loads add up to the
+// number of requests.
 func (s *loadSample) take() map[SliceKey]float64 {
 	s.mu.Lock()
 	loads, reservoir, overflow := s.counts, s.reservoir, s.overflow
@@ -54,8 +56,8 @@ func (s *loadSample) take() map[SliceKey]float64 {
 	return thin(loads)
 }
 
-// thin draws reportKeysMax equal shares at even steps through the load, in the order of the keys. So each key, and each
-// slice, keeps its load to within one share.
+// thin draws reportKeysMax equal shares at even steps through the load, in the order of the keys.
+// So each key, and each slice, keeps its load to within one share.
 func thin(loads map[SliceKey]float64) map[SliceKey]float64 {
 	total := 0.0
 	for _, load := range loads {

@@ -1,4 +1,5 @@
-// The search for a task that accepts a request: which task to ask next, and what to wait for before that.
+// The search for a task that accepts a request: which task to ask next, and what to wait for before
+// that.
 
 package mandoline
 
@@ -9,7 +10,8 @@ import (
 	"time"
 )
 
-// Tasks and callers get an assignment at the same moment, so the first pause is nearly always enough.
+// Tasks and callers get an assignment at the same moment, so the first pause is nearly always
+// enough.
 const (
 	pauseFirst = 5 * time.Millisecond
 	pauseMax   = 320 * time.Millisecond
@@ -39,7 +41,8 @@ func (s *search) next() (*Task, error) {
 	return task, err
 }
 
-// wait returns when another attempt can succeed after this failure. After the deadline it returns ErrTimeout.
+// wait returns when another attempt can succeed after this failure. After the deadline it returns
+// ErrTimeout.
 func (s *search) wait(ctx context.Context, failure error) error {
 	limited, cancel := context.WithDeadline(ctx, s.deadline)
 	defer cancel()

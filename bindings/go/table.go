@@ -1,11 +1,12 @@
-// Finds a key's slice by the top bits of the key. A binary search over all slices would cost several times as much.
+// Finds a key's slice by the top bits of the key. A binary search over all slices would cost
+// several times as much.
 
 package mandoline
 
 import "math/bits"
 
-// With eight buckets for each slice, most buckets lie within one slice, and the search ends before its first step.
-// The limit keeps the table of a huge job at 4 MiB.
+// With eight buckets for each slice, most buckets lie within one slice, and the search ends before
+// its first step. The limit keeps the table of a huge job at 4 MiB.
 const (
 	bucketsPerSlice = 8
 	bucketBitsMax   = 20

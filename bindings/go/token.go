@@ -1,4 +1,5 @@
-// The token that a clerk shows to its sources. docs/access.md, "A new token", has the rules for a file.
+// The token that a clerk shows to its sources. docs/access.md, "A new token", has the rules for a
+// file.
 
 package mandoline
 

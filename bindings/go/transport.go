@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// DefaultTimeout is the default of [Transport.Timeout]. A crashed task's keys get a new owner well within it.
+	// DefaultTimeout is the default of [Transport.Timeout]. A crashed task's keys get a new owner well
+	// within it.
 	DefaultTimeout = 10 * time.Second
 	// lossCheckAfter spares most requests a goroutine, since their answers come sooner.
 	lossCheckAfter = 100 * time.Millisecond
@@ -23,7 +24,8 @@ const (
 var errLost = errors.New("it left the job before it answered")
 
 var defaultBase = &http.Transport{
-	// A dead host must not use up the time for finding the next owner. Two seconds allow for one lost packet.
+	// A dead host must not use up the time for finding the next owner. Two seconds allow for one lost
+	// packet.
 	DialContext:         (&net.Dialer{Timeout: 2 * time.Second}).DialContext,
 	TLSHandshakeTimeout: 10 * time.Second,
 	MaxIdleConnsPerHost: 256, // the default of 2 makes a busy caller reconnect all the time
@@ -31,14 +33,16 @@ var defaultBase = &http.Transport{
 	ForceAttemptHTTP2:   true,
 }
 
-// Transport is an [http.RoundTripper] that sends each request to a task that has the request's key. The host in the URL
-// only becomes the Host header.
+// Transport is an [http.RoundTripper] that sends each request to a task that has the request's key.
+// The host in the URL only becomes the Host header.
 //
-// If a task refuses the request or is unreachable, the transport sends the request again, to the key's next owner. If a
-// request breaks off, or its task is lost before it answers, the request may have had an effect. It is then sent again
-// only if it is idempotent: by its method, or by an Idempotency-Key header, as in [http.Transport].
+// If a task refuses the request or is unreachable, the transport sends the request again, to the
+// key's next owner. If a request breaks off, or its task is lost before it answers, the request may
+// have had an effect. It is then sent again only if it is idempotent: by its method, or by an
+// Idempotency-Key header, as in [http.Transport].
 //
-// A request with a body is sent again only if it has GetBody. [http.NewRequest] sets that for bodies in memory.
+// A request with a body is sent again only if it has GetBody. [http.NewRequest] sets that for
+// bodies in memory.
 //
 // Do not change or copy a Transport after its first use.
 type Transport struct {
@@ -46,11 +50,12 @@ type Transport struct {
 	Clerk *Clerk
 	// Key finds the key of a request. It is required.
 	Key KeyFunc
-	// Timeout limits the search for a task that accepts a request. Zero means DefaultTimeout. It does not limit the
-	// wait for that task's answer: use the request's context or [http.Client.Timeout].
+	// Timeout limits the search for a task that accepts a request. Zero means DefaultTimeout. It does
+	// not limit the wait for that task's answer: use the request's context or [http.Client.Timeout].
 	Timeout time.Duration
-	// Base sends the requests. The default keeps many connections to each task, and uses no proxy. For TLS, use https
-	// URLs; the certificate must fit the task's address, or the ServerName of Base's TLS configuration.
+	// Base sends the requests. The default keeps many connections to each task, and uses no proxy. For
+	// TLS, use https URLs; the certificate must fit the task's address, or the ServerName of Base's
+	// TLS configuration.
 	Base http.RoundTripper
 
 	budget retryBudget
@@ -95,7 +100,8 @@ func (t *Transport) CloseIdleConnections() {
 	closeIdleConnections(t.base())
 }
 
-// attempt sends the request to one task. A refusal is an error, unless the request cannot be sent again.
+// attempt sends the request to one task. A refusal is an error, unless the request cannot be sent
+// again.
 func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task) (*http.Response, error) {
 	out := request.Clone(request.Context())
 	out.Host = cmp.Or(request.Host, request.URL.Host)
@@ -120,7 +126,8 @@ func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task
 	return response, nil
 }
 
-// sendUnlessLost gives up with errLost if the task leaves the assignment first. A lost task may never answer.
+// sendUnlessLost gives up with errLost if the task leaves the assignment first. A lost task may
+// never answer.
 func (t *Transport) sendUnlessLost(request *http.Request, task *Task) (*http.Response, error) {
 	ctx, cancel := context.WithCancel(request.Context())
 	waiting, stopWaiting := context.WithCancel(ctx)

@@ -1,4 +1,5 @@
-// Decides which source a clerk asks, and when. docs/internals/protocol.md, section 6, has the rules.
+// Decides which source a clerk asks, and when. docs/internals/protocol.md, section 6, has the
+// rules.
 
 package mandoline
 

@@ -1,4 +1,5 @@
-// XXH3-64 with seed 0 and the default secret: https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md
+// XXH3-64 with seed 0 and the default secret:
+// https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md
 
 package mandoline
 

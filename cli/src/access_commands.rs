@@ -30,8 +30,9 @@ pub(crate) enum AccessCommand {
 
 /// Writes an access file, and a token for each caller in it
 ///
-/// The file has the digests of the tokens, so it is no secret. Give it to all assigners, distributors and proxies with
-/// --access-file, and each process its own token with --token-file. Example:
+/// The file has the digests of the tokens, so it is no secret. Give it to all assigners,
+/// distributors and proxies with --access-file, and each process its own token with --token-file.
+/// Example:
 ///
 ///   mandoline access init --dir access --job carts --job sessions
 #[derive(Debug, Args)]

@@ -1,5 +1,5 @@
-//! The commands `status`, `task` and `cluster`. Each asks one assigner and prints the answer. The exit code is 0
-//! for yes, 1 for no and 2 for an error.
+//! The commands `status`, `task` and `cluster`. Each asks one assigner and prints the answer. The
+//! exit code is 0 for yes, 1 for no and 2 for an error.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -33,8 +33,8 @@ impl AdminArgs {
         AssignerClient::new(&self.client)
     }
 
-    /// Returns the status of a job, and a client for more questions. If the job does not exist, prints that and returns
-    /// `None`.
+    /// Returns the status of a job, and a client for more questions. If the job does not exist,
+    /// prints that and returns `None`.
     pub(crate) async fn find_job(
         &self,
         job: &JobName,
@@ -95,8 +95,8 @@ pub(crate) enum TaskCommand {
     },
     /// Asks whether a task may restart now; if not, prints the reason and exits with 1
     ///
-    /// After a yes, the task counts as leaving for ten seconds, so two tasks that ask at the same time do not both get
-    /// a yes.
+    /// After a yes, the task counts as leaving for ten seconds, so two tasks that ask at the same
+    /// time do not both get a yes.
     ///
     /// The answer is no if more than the job's `max_unavailable` tasks would then be away. A task
     /// is away while it drains, is in its grace period, is not heard by the leader or has a yes,
@@ -115,9 +115,9 @@ pub(crate) enum TaskCommand {
     },
     /// Confirms that the missing tasks of a job are lost, and gives their slices to other tasks
     ///
-    /// If too many tasks are missing at once, the job's brake stops all reassignment. `mandoline status` shows the
-    /// missing tasks. Confirm only if you know that they no longer serve. The keys of an exclusive job still wait for
-    /// the leases of their owners to expire.
+    /// If too many tasks are missing at once, the job's brake stops all reassignment.
+    /// `mandoline status` shows the missing tasks. Confirm only if you know that they no longer
+    /// serve. The keys of an exclusive job still wait for the leases of their owners to expire.
     ///
     /// Example: mandoline task believe-lost kv
     #[command(verbatim_doc_comment)]
@@ -178,8 +178,8 @@ pub(crate) enum ClusterCommand {
     Status(AdminArgs),
     /// Makes a running node a voting member
     ///
-    /// A new node adds itself: start it with `mandoline assigner --join HOST:7401`. This command is for a node that was
-    /// removed or has remained a learner.
+    /// A new node adds itself: start it with `mandoline assigner --join HOST:7401`. This command is
+    /// for a node that was removed or has remained a learner.
     ///
     /// It also sets the new address of a member, which a node usually announces by itself.
     Add {

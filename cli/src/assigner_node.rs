@@ -23,7 +23,8 @@ pub(crate) use mandoline_assigner::raft::LOG_TARGET as RAFT_LOG_TARGET;
 
 /// Runs a node of the control plane
 ///
-/// There are two ways to start a cluster. A node that restarts finds its cluster on its disk and needs neither.
+/// There are two ways to start a cluster. A node that restarts finds its cluster on its disk and
+/// needs neither.
 ///
 ///   Start one node, then let others join:
 ///     mandoline assigner --init --data-dir a
@@ -32,7 +33,8 @@ pub(crate) use mandoline_assigner::raft::LOG_TARGET as RAFT_LOG_TARGET;
 ///   Start several nodes at once, each with the same list:
 ///     mandoline assigner --peers 10.0.0.1,10.0.0.2,10.0.0.3 --advertise 10.0.0.1 --listen 10.0.0.1:7400 ..
 ///
-/// Every option can also be set in the environment or in a YAML file (--config). In the file, its name has `_` for `-`:
+/// Every option can also be set in the environment or in a YAML file (--config). In the file, its
+/// name has `_` for `-`:
 ///
 ///   listen: 127.0.0.1:7400
 ///   peer_listen: 127.0.0.1:7401
@@ -53,14 +55,15 @@ pub(crate) struct AssignerArgs {
     /// Address for the other nodes [default: 127.0.0.1:7401]
     #[arg(long, env = "MANDOLINE_PEER_LISTEN", value_name = "IP:PORT")]
     peer_listen: Option<Text<SocketAddr>>,
-    /// Address that others use to reach this node: HOST, HOST:PEER_PORT or HOST:CLIENT_PORT/PEER_PORT [default: the
-    /// listen addresses]
+    /// Address that others use to reach this node: HOST, HOST:PEER_PORT or
+    /// HOST:CLIENT_PORT/PEER_PORT [default: the listen addresses]
     #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "NODE")]
     advertise: Option<Text<NodeAddress>>,
     /// Directory for the log and snapshots [default: mandoline-data]
     #[arg(long, env = "MANDOLINE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Starts a new cluster of these nodes, including this one; give every node the same list in the same order
+    /// Starts a new cluster of these nodes, including this one; give every node the same list in
+    /// the same order
     #[arg(
         long,
         env = "MANDOLINE_PEERS",
@@ -91,9 +94,9 @@ pub(crate) struct AssignerArgs {
         default_missing_value = "true"
     )]
     autosharding: Option<bool>,
-    /// File with the token of operators. With it, tasks and proxies can change nothing by their own token: only callers
-    /// with this one can change jobs, pauses, documents and members, and only nodes with it can join. Give all nodes the
-    /// same file
+    /// File with the token of operators. With it, tasks and proxies can change nothing by their own
+    /// token: only callers with this one can change jobs, pauses, documents and members, and only
+    /// nodes with it can join. Give all nodes the same file
     ///
     /// Operators give this token to commands by --token-file. Distributors, proxies and tasks
     /// accept only the cluster's token. While one member lacks the operators' token, the cluster's
@@ -111,7 +114,8 @@ pub(crate) struct AssignerArgs {
 }
 
 impl AssignerArgs {
-    /// Takes options that are not set by flags or environment from the file, and reads the files that they name.
+    /// Takes options that are not set by flags or environment from the file, and reads the files
+    /// that they name.
     fn load(mut self) -> Result<AssignerConfig, UserError> {
         if let Some(path) = &self.config {
             let from_file: Self = yaml_file::read(path).map_err(|error| {
@@ -120,7 +124,8 @@ impl AssignerArgs {
                     false => error,
                 }
             })?;
-            // These three exclude each other, so a flag for one of them overrides all three in the file.
+            // These three exclude each other, so a flag for one of them overrides all three in the
+            // file.
             if self.peers.is_none() && self.init.is_none() && self.join.is_none() {
                 overlay!(self, from_file; peers, init, join);
             }
@@ -179,8 +184,8 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
             config.listen
         );
     }
-    // The Raft log holds all commands of operators and the names of all tasks, so only this process's user may read its
-    // files.
+    // The Raft log holds all commands of operators and the names of all tasks, so only this
+    // process's user may read its files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if is_world_readable(&config.data) {
         let dir = config.data.display();

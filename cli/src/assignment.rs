@@ -25,9 +25,10 @@ use crate::key_selector::KeySelector;
 /// Assignments: which task serves which keys
 #[derive(Debug, Subcommand)]
 pub(crate) enum AssignmentCommand {
-    /// Shows the slices of a job, with their tasks, load and age; exits with 1 if the job does not exist
+    /// Shows a job's slices with their tasks, load and age; exits with 1 if there is no such job
     ///
-    /// The load is up to a minute old. `mandoline hot kv` shows the keys that have the most load right now.
+    /// The load is up to a minute old. `mandoline hot kv` shows the keys that have the most load
+    /// right now.
     ///
     /// Examples:
     ///   mandoline assignment show kv
@@ -65,8 +66,8 @@ pub(crate) enum AssignmentCommand {
     },
     /// Pins keys to a task, whatever its load; pin the same keys again to change the task
     ///
-    /// The pin refers to the task's name. It survives restarts of the task, and has no effect while no task has that
-    /// name.
+    /// The pin refers to the task's name. It survives restarts of the task, and has no effect while
+    /// no task has that name.
     ///
     /// Examples:
     ///   mandoline assignment pin kv 0000000000000000..3fffffffffffffff kv-3
@@ -202,7 +203,8 @@ async fn show(
 
 async fn fetch(client: &AssignerClient, job: &JobName) -> Result<Assignment, UserError> {
     let request = pb::GetAssignmentRequest { job: job.to_string() };
-    // The closure reads all parts. If the node dies between two of them, the client asks the next node.
+    // The closure reads all parts. If the node dies between two of them, the client asks the next
+    // node.
     let call = async |admin: &mut AdminStub, request| {
         let mut parts = admin.get_assignment(request).await?.into_inner();
         let mut assembler = Assembler::default();

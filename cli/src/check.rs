@@ -26,7 +26,8 @@ pub(crate) struct ClusterCheck {
     nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>,
     /// The alarms, each once.
     alarms: Vec<pb::Alarm>,
-    /// The jobs. Their hints are no alarms, and neither is a job that never had a task: its tasks may start later.
+    /// The jobs. Their hints are no alarms, and neither is a job that never had a task: its tasks
+    /// may start later.
     jobs: Vec<pb::JobStatus>,
 }
 
@@ -38,8 +39,8 @@ struct NodeCheck {
     alarms: Vec<pb::Alarm>,
     /// Refused calls and purges since the node started, by caller.
     calls: Vec<pb::CallCount>,
-    /// The round trip, and how far the node's clock is ahead of this machine's, both in milliseconds. A node whose
-    /// version lacks this call has none.
+    /// The round trip, and how far the node's clock is ahead of this machine's, both in
+    /// milliseconds. A node whose version lacks this call has none.
     measured: Option<(f64, i64)>,
 }
 

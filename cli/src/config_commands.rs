@@ -1,5 +1,5 @@
-//! The commands `config set|get|list|history|rollback|delete`. They change documents, which all proxies get through the
-//! assigners.
+//! The commands `config set|get|list|history|rollback|delete`. They change documents, which all
+//! proxies get through the assigners.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,16 +17,17 @@ use serde_json::{Value, json};
 
 use crate::admin_commands::{self, AdminArgs, time};
 
-/// Configuration of all proxies: documents such as routes, scripts and key files, each with its versions
+/// Configuration of all proxies: versioned documents, such as routes, scripts and key files
 ///
-/// Proxies with `documents` in their file use them within a second. They keep them without assigners, and over a
-/// restart.
+/// Proxies with `documents` in their file use them within a second. They keep them without
+/// assigners, and over a restart.
 #[derive(Debug, Subcommand)]
 #[command(verbatim_doc_comment)]
 pub(crate) enum ConfigCommand {
     /// Creates or replaces a document
     ///
-    /// Warns of a mistake in a configuration (.yaml) or a script (.lua). Proxies may keep the former version for it.
+    /// Warns of a mistake in a configuration (.yaml) or a script (.lua). Proxies may keep the
+    /// former version for it.
     ///
     /// Examples:
     ///   mandoline config set routes/carts.yaml carts.yaml --why 'carts has a new path'
@@ -37,7 +38,8 @@ pub(crate) enum ConfigCommand {
         name: DocumentName,
         /// The file with its new text; `-` reads standard input
         file: PathBuf,
-        /// Refuse a document with a mistake. Only names that end with .yaml, .yml or .lua are checked
+        /// Refuse a document with a mistake. Only names that end with .yaml, .yml or .lua are
+        /// checked
         #[arg(long)]
         strict: bool,
         #[command(flatten)]

@@ -26,9 +26,9 @@ use crate::pause::pauses_json;
 pub(crate) enum DebugCommand {
     /// Collects what a bug report needs in one file, without secrets
     ///
-    /// It has the status, the alarms and the metrics of all nodes, and the specs, moves and changes of all jobs. So it
-    /// shows the names and addresses of tasks and operators, and the paths of pauses. It has no tokens and no text of
-    /// documents.
+    /// It has the status, the alarms and the metrics of all nodes, and the specs, moves and changes
+    /// of all jobs. So it shows the names and addresses of tasks and operators, and the paths of
+    /// pauses. It has no tokens and no text of documents.
     ///
     /// Example: mandoline debug bundle mandoline-debug.tar.gz
     Bundle {

@@ -19,8 +19,8 @@ use crate::moves::{move_json, moves_table};
 
 /// Explains a key: its task, since when, why it moved there, and whether it will stay
 ///
-/// The last move of a key is known however old it is. Older ones are listed if they are among the newest 1,000 moves of
-/// the job.
+/// The last move of a key is known however old it is. Older ones are listed if they are among the
+/// newest 1,000 moves of the job.
 ///
 /// Examples:
 ///   mandoline explain kv user-17

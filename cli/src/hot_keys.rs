@@ -18,10 +18,10 @@ use crate::admin_commands::AdminArgs;
 
 /// Shows the hot keys of a job, hottest first, with their tasks
 ///
-/// The load comes from the latest reports of the tasks, in units per second. A request is one unit unless the
-/// application sets another cost. If no task or proxy reported a key's text, the table shows `@` and the key's hash. A
-/// hot group is shown by its range, with the load of the members that have no row of their own. If no key stands out,
-/// the table shows the busiest slices.
+/// The load comes from the latest reports of the tasks, in units per second. A request is one unit
+/// unless the application sets another cost. If no task or proxy reported a key's text, the table
+/// shows `@` and the key's hash. A hot group is shown by its range, with the load of the members
+/// that have no row of their own. If no key stands out, the table shows the busiest slices.
 ///
 /// A proxy reports the text of a key only if it is the host or a segment of the path, because other
 /// keys are often secrets.
@@ -107,7 +107,8 @@ fn as_text(job: &JobName, found: &pb::ListHotReply) -> String {
     format!("{table}{note}")
 }
 
-/// Returns the name of a key or slice on one line. It escapes characters that would move the cursor.
+/// Returns the name of a key or slice on one line. It escapes characters that would move the
+/// cursor.
 fn name(hot: &pb::Hot) -> String {
     let slice = slice(hot);
     match &hot.text[..] {

@@ -23,8 +23,8 @@ use crate::planning::{apply_plan, show_plan};
 pub(crate) enum JobCommand {
     /// Creates or updates a job from a spec file
     ///
-    /// A spec is YAML or JSON. Fields that you leave out have their defaults. The most important fields, with their
-    /// defaults:
+    /// A spec is YAML or JSON. Fields that you leave out have their defaults. The most important
+    /// fields, with their defaults:
     ///
     ///   name: kv
     ///   band: 2%                # a task may always have this much more load than the mean
@@ -45,8 +45,8 @@ pub(crate) enum JobCommand {
         /// The spec file; `-` reads standard input
         #[arg(required_unless_present = "plan")]
         file: Option<PathBuf>,
-        /// Carry out a plan of `job plan` or `what-if`. Refuses if the spec or the tasks have changed since. Slices that
-        /// the balancer has moved since stay where they are
+        /// Carry out a plan of `job plan` or `what-if`. Refuses if the spec or the tasks have
+        /// changed since. Slices that the balancer has moved since stay where they are
         #[arg(long, value_name = "ID", conflicts_with_all = ["file", "if_version"])]
         plan: Option<String>,
         /// Apply only if the job is at this version (0: only if it does not exist)
@@ -55,10 +55,11 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Shows what `apply` would change and move, why, and the load before and after; changes nothing
+    /// Shows what `apply` would change and move, why, and the effect on load; changes nothing
     ///
-    /// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID` makes them. You have an
-    /// hour for that, while the spec and the tasks stay as they are. The job need not exist yet.
+    /// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID`
+    /// makes them. You have an hour for that, while the spec and the tasks stay as they are. The
+    /// job need not exist yet.
     ///
     /// Example: mandoline job plan kv.yaml
     #[command(verbatim_doc_comment)]
@@ -112,14 +113,15 @@ pub(crate) enum JobCommand {
     },
     /// Deletes a job; refuses while it has tasks, unless --force is given
     ///
-    /// Callers keep the last assignment. If you make the job again, they follow the new one. Tasks that still run join
-    /// it.
+    /// Callers keep the last assignment. If you make the job again, they follow the new one. Tasks
+    /// that still run join it.
     ///
     /// Example: mandoline job delete kv
     Delete {
         /// The job's name
         name: JobName,
-        /// Delete the job though it has tasks: they lose their keys. In an exclusive job this waits for their leases
+        /// Delete the job though it has tasks: they lose their keys. In an exclusive job this waits
+        /// for their leases
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -206,7 +208,8 @@ async fn versions(client: &AssignerClient, job: &str) -> Result<Vec<pb::JobVersi
     Ok(client.ask(request, AdminStub::get_job_history).await?.versions)
 }
 
-/// Applies an earlier spec again. If another operator changes the job meanwhile, the assigner refuses.
+/// Applies an earlier spec again. If another operator changes the job meanwhile, the assigner
+/// refuses.
 async fn rollback(name: &JobName, to: Option<u64>, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let Some((client, _)) = ask.find_job(name).await? else { return Ok(ExitCode::from(1)) };
     let versions = versions(&client, name.as_str()).await?;

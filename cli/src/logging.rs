@@ -1,8 +1,8 @@
 //! Sets up logging to stderr, as text for people or JSON for machines.
 //!
-//! `MANDOLINE_LOG` sets the level, such as `debug` or `mandoline_assigner=debug,info`. Libraries log at `info` at most,
-//! unless the filter names them. The Raft library logs nothing by default, because the assigner itself logs everything
-//! that an operator needs.
+//! `MANDOLINE_LOG` sets the level, such as `debug` or `mandoline_assigner=debug,info`. Libraries
+//! log at `info` at most, unless the filter names them. The Raft library logs nothing by default,
+//! because the assigner itself logs everything that an operator needs.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal as _};
@@ -24,8 +24,8 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Starts logging. `usual` is the filter if `MANDOLINE_LOG` is not set. The target `quiet` is off unless the filter
-/// names it.
+/// Starts logging. `usual` is the filter if `MANDOLINE_LOG` is not set. The target `quiet` is off
+/// unless the filter names it.
 pub(crate) fn start(format: LogFormat, usual: &str, quiet: &str) -> Result<(), UserError> {
     let wanted = std::env::var("MANDOLINE_LOG").ok().filter(|text| !text.trim().is_empty());
     let filter = EnvFilter::builder()
@@ -46,14 +46,16 @@ pub(crate) fn start(format: LogFormat, usual: &str, quiet: &str) -> Result<(), U
     let base = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(move || EscapedLog(escape))
-        // If the reader of stderr is gone, reporting a failed write to stderr would panic and end the process.
+        // If the reader of stderr is gone, reporting a failed write to stderr would panic and end
+        // the process.
         .log_internal_errors(false)
         .with_ansi(terminal);
     let done = if is_json { base.json().try_init() } else { base.try_init() };
     done.map_err(|error| UserError::new("logging was started twice").because(error))
 }
 
-/// Writes events to stderr. It escapes the users' text in them, which could turn the rest of a line round.
+/// Writes events to stderr. It escapes the users' text in them, which could turn the rest of a line
+/// round.
 struct EscapedLog(fn(&str) -> Cow<'_, str>);
 
 impl io::Write for EscapedLog {

@@ -1,5 +1,5 @@
-//! The binary `mandoline`: the servers, the sample task and the commands of operators. A command is a noun, then a
-//! verb.
+//! The binary `mandoline`: the servers, the sample task and the commands of operators. A command is
+//! a noun, then a verb.
 
 mod shell_files;
 mod key_selector;
@@ -35,7 +35,8 @@ use mandoline_core::user_error::UserError;
 use crate::admin_commands::AdminArgs;
 use crate::logging::LogFormat;
 
-/// Spreads the keys of a stateful service over its tasks, and tells every caller which task owns a key
+/// Spreads the keys of a stateful service over its tasks, and tells every caller which task owns a
+/// key
 ///
 /// Start with `mandoline dev`: it runs everything on this machine and suggests commands to try.
 #[derive(Debug, Parser)]
@@ -60,8 +61,8 @@ enum CliCommand {
     Status(AdminArgs),
     /// Asks every node what needs your attention, and says what to do
     ///
-    /// It looks at the nodes, their clocks, certificates, disks and versions, and at the tasks, moves and callers of
-    /// each job. Exits with 1 if there is an alarm.
+    /// It looks at the nodes, their clocks, certificates, disks and versions, and at the tasks,
+    /// moves and callers of each job. Exits with 1 if there is an alarm.
     ///
     /// It also shows hints and jobs that never had a task, which are no alarms. And it lists
     /// refused calls and purges by caller, as each node has counted them since its start.
@@ -143,8 +144,8 @@ impl CliCommand {
     }
 }
 
-/// Makes a command and its subcommands ignore environment variables that are set but empty. Deployment templates set a
-/// variable even if they have no value for it.
+/// Makes a command and its subcommands ignore environment variables that are set but empty.
+/// Deployment templates set a variable even if they have no value for it.
 fn without_empty_variables(command: clap::Command, is_empty: fn(&OsStr) -> bool) -> clap::Command {
     let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
         true => arg.env(Resettable::Reset),
@@ -153,7 +154,8 @@ fn without_empty_variables(command: clap::Command, is_empty: fn(&OsStr) -> bool)
     command.mut_subcommands(|below| without_empty_variables(below, is_empty))
 }
 
-/// Other names that people try for a command. A group has them unless another of its commands has that name.
+/// Other names that people try for a command. A group has them unless another of its commands has
+/// that name.
 const ALIASES: [(&str, &str); 3] = [("list", "ls"), ("get", "show"), ("show", "get")];
 
 fn with_aliases(command: clap::Command) -> clap::Command {
@@ -187,7 +189,8 @@ fn without_wrong_tip(
     error
 }
 
-/// Reads the command line. If it has an error, clap prints the error and exits with 2, as our own errors do.
+/// Reads the command line. If it has an error, clap prints the error and exits with 2, as our own
+/// errors do.
 fn read_arguments() -> Cli {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = with_aliases(without_empty_variables(Cli::command(), is_empty));
@@ -373,8 +376,8 @@ mod tests {
 
     #[test]
     fn a_command_about_one_job_takes_it_as_a_word() {
-        // Servers, commands about a task whose name may exist in several jobs, a filter, several jobs, and the name in a new
-        // spec.
+        // Servers, commands about a task whose name may exist in several jobs, a filter, several
+        // jobs, and the name in a new spec.
         let others = [
             "task drain",
             "task may-restart",

@@ -1,4 +1,5 @@
-//! `mandoline moves` lists the latest moves of a job, and `mandoline audit` the latest changes by operators.
+//! `mandoline moves` lists the latest moves of a job, and `mandoline audit` the latest changes by
+//! operators.
 
 use std::process::ExitCode;
 
@@ -85,8 +86,8 @@ pub(crate) fn moves_table(moves: &[pb::MoveRecord]) -> TextTable {
 
 /// Shows the latest changes by operators, oldest first: who changed what, and when
 ///
-/// The assigners keep the newest 1,000. Their log files have all of them. A name is what the caller said, such as
-/// ann@laptop, followed by the address of the call.
+/// The assigners keep the newest 1,000. Their log files have all of them. A name is what the caller
+/// said, such as ann@laptop, followed by the address of the call.
 ///
 /// With an access file, the name that the caller has proved comes first, in brackets. No caller can
 /// write brackets itself. A node that joins or moves is listed by its id and address.

@@ -25,9 +25,10 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Pauses: proxies hold requests for a while, then release them gradually
 #[derive(Debug, Subcommand)]
 pub(crate) enum PauseCommand {
-    /// Makes all proxies hold the requests that match every given option, until `pause end` or until --for is over
+    /// Makes all proxies hold requests that match every given option, until `pause end` or --for
     ///
-    /// Give at least one of --job, --slice, --key, --host, --path and --method. Exits with 2 for an unknown job, or if there are 1,000 pauses already.
+    /// Give at least one of --job, --slice, --key, --host, --path and --method. Exits with 2 for an
+    /// unknown job, or if there are 1,000 pauses already.
     ///
     /// Examples:
     ///   mandoline pause add --job kv --for 30s --why 'schema change'
@@ -72,16 +73,18 @@ pub(crate) enum PauseCommand {
         /// End all pauses
         #[arg(long, conflicts_with = "id")]
         all: bool,
-        /// Duration of the gradual release of held requests [default: --release-over of `pause add`]
+        /// Duration of the gradual release of held requests [default: --release-over of
+        /// `pause add`]
         #[arg(long, value_name = "DURATION")]
         over: Option<HumanDuration>,
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Waits until no proxy has requests in flight that match a pause; exits with 1 if --within is over first
+    /// Waits until no proxy has requests in flight that match a pause; exits with 1 after --within
     ///
-    /// By then, the pause is in force in all proxies that are connected to the leader. A new leader waits ten seconds
-    /// for reports from all proxies. A proxy that stops says so, and is not waited for. A silent one is waited for ten seconds.
+    /// By then, the pause is in force in all proxies that are connected to the leader. A new leader
+    /// waits ten seconds for reports from all proxies. A proxy that stops says so, and is not
+    /// waited for. A silent one is waited for ten seconds.
     ///
     /// Example: mandoline pause wait p7 --within 20s && ./maintenance.sh
     #[command(verbatim_doc_comment)]

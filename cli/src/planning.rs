@@ -1,4 +1,5 @@
-//! `mandoline what-if`, and the plans of `mandoline job`: what a change would move, and the change itself.
+//! `mandoline what-if`, and the plans of `mandoline job`: what a change would move, and the change
+//! itself.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,8 +26,9 @@ const MOVES_SHOWN: usize = 20;
 
 /// Shows what would move if tasks left, joined, or served more replicas; changes nothing
 ///
-/// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID` makes them. You have an hour
-/// for that, while the spec and the tasks stay as they are. For a change of the spec, use `mandoline job plan`.
+/// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID` makes
+/// them. You have an hour for that, while the spec and the tasks stay as they are. For a change of
+/// the spec, use `mandoline job plan`.
 ///
 /// Examples:
 ///   mandoline what-if kv --drain zone=a

@@ -1,4 +1,5 @@
-//! `mandoline completions` and `mandoline man`: files for shells, from the definitions of the commands.
+//! `mandoline completions` and `mandoline man`: files for shells, from the definitions of the
+//! commands.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -17,14 +17,15 @@ use crate::admin_commands::{AdminArgs, time};
 
 /// Snapshots: backups of the whole cluster
 ///
-/// A snapshot has all jobs with their history, all documents and the running pauses. It has no certificates and no
-/// tokens.
+/// A snapshot has all jobs with their history, all documents and the running pauses. It has no
+/// certificates and no tokens.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Saves the cluster to a file
     ///
-    /// Any node can do it, even if the others are lost. The file is replaced only by a whole one. Only you can read it.
-    /// If the file has a snapshot of another cluster, that is kept as FILE.previous.
+    /// Any node can do it, even if the others are lost. The file is replaced only by a whole one.
+    /// Only you can read it. If the file has a snapshot of another cluster, that is kept as
+    /// FILE.previous.
     ///
     /// Example: mandoline snapshot save "backup-$(date +%F).snapshot"
     Save {
@@ -42,12 +43,12 @@ pub(crate) enum SnapshotCommand {
     },
     /// Prepares an empty data directory, so that its node founds a cluster from a snapshot
     ///
-    /// Use it if a majority of the nodes has lost its disks. Stop all nodes first, and empty their data directories.
-    /// Restore on one node, and start that node with --init. Or restore on the first node of the --peers list, and start
-    /// all nodes.
+    /// Use it if a majority of the nodes has lost its disks. Stop all nodes first, and empty their
+    /// data directories. Restore on one node, and start that node with --init. Or restore on the
+    /// first node of the --peers list, and start all nodes.
     ///
-    /// Tasks and callers go on by themselves. The keys of exclusive jobs have no owner for the first minute, because
-    /// the old owners may still serve them.
+    /// Tasks and callers go on by themselves. The keys of exclusive jobs have no owner for the
+    /// first minute, because the old owners may still serve them.
     ///
     /// Example: mandoline snapshot restore backup.snapshot --data-dir /var/lib/mandoline
     Restore {
@@ -104,7 +105,8 @@ async fn save(file: &Path, ask: &AdminArgs) -> Result<(), UserError> {
     Ok(())
 }
 
-/// Copies a snapshot of another cluster to `FILE.previous`. It may be the last one of a cluster that was lost.
+/// Copies a snapshot of another cluster to `FILE.previous`. It may be the last one of a cluster
+/// that was lost.
 fn keep_other_cluster(file: &Path, new: &Backup) -> Result<(), UserError> {
     // A pipe or a device would make the read wait.
     let Some(Ok((content, old))) = file.is_file().then(|| read(file)) else { return Ok(()) };
@@ -134,7 +136,8 @@ fn decode(content: &[u8]) -> Result<Backup, BackupError> {
 }
 
 async fn fetch(client: &AssignerClient) -> Result<Vec<u8>, UserError> {
-    // The closure reads all parts. If the node dies between two of them, the client asks the next node.
+    // The closure reads all parts. If the node dies between two of them, the client asks the next
+    // node.
     let call = async |admin: &mut AdminStub, request| {
         let mut parts = admin.save_snapshot(request).await?.into_inner();
         let mut content = Vec::new();

@@ -1,4 +1,5 @@
-//! `mandoline top`: the tasks of a job or the jobs of a cluster in the terminal, by load, every other second.
+//! `mandoline top`: the tasks of a job or the jobs of a cluster in the terminal, by load, every
+//! other second.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;

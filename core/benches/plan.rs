@@ -1,9 +1,9 @@
 //! The processor time of planning a round and of applying the plan.
 //!
-//! The first rounds have skewed load and a churn budget of a fifth, or are the first plan of a job, which makes all its
-//! slices. Then come large fleets: steady, one task in a hundred lost, or doubled. Beside each stands one pass over the
-//! slices, the least work of any planner. Last comes a whole round of the leader: the forecast from all reports, and the
-//! plan.
+//! The first rounds have skewed load and a churn budget of a fifth, or are the first plan of a job,
+//! which makes all its slices. Then come large fleets: steady, one task in a hundred lost, or
+//! doubled. Beside each stands one pass over the slices, the least work of any planner. Last comes
+//! a whole round of the leader: the forecast from all reports, and the plan.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -46,7 +46,8 @@ fn with_tasks(tasks: u64) -> ClusterState {
     state
 }
 
-/// Builds a round with one slice in a hundred twenty times as hot as the rest. Without a seed nothing was measured yet.
+/// Builds a round with one slice in a hundred twenty times as hot as the rest. Without a seed
+/// nothing was measured yet.
 fn round(state: &ClusterState, seed: Option<u64>) -> Round {
     let job = &state.jobs[&kv()];
     let mut prng = SplitMix64::seed_from_u64(seed.unwrap_or(0));
@@ -95,7 +96,8 @@ fn fleet(tasks: u64, idle: u64, slices: u64) -> Assignment {
     fleet
 }
 
-/// Builds a round of an even fleet with exponentially distributed slice loads, after `event` has happened to it.
+/// Builds a round of an even fleet with exponentially distributed slice loads, after `event` has
+/// happened to it.
 fn large(tasks: u64, slices: u64, event: Event) -> Round {
     let mut prng = SplitMix64::seed_from_u64(7);
     let load = |_| Load::from_milli((-prng.random::<f64>().max(1e-9).ln() * 1e6) as u64);

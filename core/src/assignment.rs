@@ -20,13 +20,14 @@ use crate::task::{SessionId, Task, TaskPhase};
 pub struct Replica {
     /// The task's session.
     pub session: SessionId,
-    /// The generation since which the task has held the slice without a break. Splits and merges that move nothing keep
-    /// it. After a hand-off it is the generation in which the hand-off began, so the task can tell whether it serves
-    /// the state it prepared.
+    /// The generation since which the task has held the slice without a break. Splits and merges
+    /// that move nothing keep it. After a hand-off it is the generation in which the hand-off
+    /// began, so the task can tell whether it serves the state it prepared.
     pub since: Generation,
 }
 
-/// The replicas of a slice, from none to many. The common case, a single replica, needs no allocation.
+/// The replicas of a slice, from none to many. The common case, a single replica, needs no
+/// allocation.
 #[derive(Clone, Debug, Default)]
 pub enum Replicas {
     /// No task serves the slice, because the job has no task.
@@ -36,7 +37,8 @@ pub enum Replicas {
     One(Replica),
     /// Several tasks serve the slice, in the order in which they were added.
     Many(Arc<[Replica]>),
-    /// The slice belongs to an exclusive job: it has one owner or none. The type cannot express a second owner.
+    /// The slice belongs to an exclusive job: it has one owner or none. The type cannot express a
+    /// second owner.
     Owner(Option<Replica>),
 }
 
@@ -56,8 +58,9 @@ impl Replicas {
         matches!(self, Self::Owner(_))
     }
 
-    /// Returns the replicas after `from` has left, `to` has joined, or both. Returns `None` if `from` is no replica, if
-    /// `to` already is one, or if an exclusive slice would get a second owner.
+    /// Returns the replicas after `from` has left, `to` has joined, or both. Returns `None` if
+    /// `from` is no replica, if `to` already is one, or if an exclusive slice would get a second
+    /// owner.
     #[must_use]
     pub fn moved(&self, from: Option<SessionId>, to: Option<Replica>) -> Option<Self> {
         if from.is_some_and(|from| self.of(from).is_none())
@@ -120,10 +123,11 @@ impl Eq for Replicas {}
 pub struct SliceAssignment {
     /// The tasks that serve the slice.
     pub replicas: Replicas,
-    /// The load as last stored. A new leader starts from it; it is never fresher than the reporting period before it
-    /// was stored.
+    /// The load as last stored. A new leader starts from it; it is never fresher than the reporting
+    /// period before it was stored.
     pub load: Load,
-    /// The fencing token. It grows each time the slice changes hands, so that storage can reject a late writer.
+    /// The fencing token. It grows each time the slice changes hands, so that storage can reject a
+    /// late writer.
     pub token: Generation,
     /// The hand-off in progress, if there is one.
     pub transit: Option<Arc<Transit>>,
@@ -140,7 +144,8 @@ impl SliceAssignment {
         self.transit.as_deref().is_some_and(|transit| transit.step == HandOffPhase::Releasing)
     }
 
-    /// Returns the replicas as they will be after the current hand-off, or `None` if there is no hand-off.
+    /// Returns the replicas as they will be after the current hand-off, or `None` if there is no
+    /// hand-off.
     pub fn settled(&self) -> Option<Replicas> {
         let transit = self.transit.as_ref()?;
         let to = Replica { session: transit.to, since: transit.id.began };
@@ -159,8 +164,8 @@ pub struct Assignment {
     pub tasks: BTreeMap<SessionId, Arc<Task>>,
     /// The slices. Invariant: replicas name tasks in `tasks`, and no slice names a task twice.
     pub slices: SliceMap<SliceAssignment>,
-    /// The spill cap, if the job allows spill: callers may pass over a task when its load exceeds the mean by this
-    /// ratio.
+    /// The spill cap, if the job allows spill: callers may pass over a task when its load exceeds
+    /// the mean by this ratio.
     pub spill: Option<Ratio>,
 }
 
@@ -207,8 +212,9 @@ impl Assignment {
         tasks.filter(|task| task.phase == TaskPhase::Serving)
     }
 
-    /// Iterates over the tasks that would lose state in a drain. They belong to an exclusive job and prepare slices, so
-    /// they have state to move, but no port from which other tasks could fetch it.
+    /// Iterates over the tasks that would lose state in a drain. They belong to an exclusive job
+    /// and prepare slices, so they have state to move, but no port from which other tasks could
+    /// fetch it.
     pub fn losing_by_drain(&self) -> impl Iterator<Item = &Task> {
         let tasks = self.tasks.values().map(Arc::as_ref).filter(|_| self.is_exclusive());
         tasks.filter(|task| task.info.prepares && task.info.watch.is_none())
@@ -224,13 +230,15 @@ impl Assignment {
         self.tasks.keys().map(|session| (*session, T::default())).collect()
     }
 
-    /// Returns a function that finds the position of a session in `tasks`. It pays off in a pass over all slices.
+    /// Returns a function that finds the position of a session in `tasks`. It pays off in a pass
+    /// over all slices.
     pub fn task_positions(&self) -> impl Fn(SessionId) -> Option<u32> + use<> {
         let index = SessionIndex::new(self.tasks.keys().copied().collect());
         move |session| index.find(session)
     }
 
-    /// Returns the share of all keys that each task serves, in the order of `tasks`. Each replica counts in full.
+    /// Returns the share of all keys that each task serves, in the order of `tasks`. Each replica
+    /// counts in full.
     pub fn key_shares(&self) -> Vec<f64> {
         let position = self.task_positions();
         let mut shares = vec![0.0; self.tasks.len()];
@@ -242,14 +250,15 @@ impl Assignment {
         shares
     }
 
-    /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its hand-off does not match
-    /// its replicas, or its kind differs from that of the other slices.
+    /// Finds a slice that breaks an invariant: it names an unknown task or one task twice, its
+    /// hand-off does not match its replicas, or its kind differs from that of the other slices.
     pub fn broken_slice(&self) -> Option<Slice> {
         let position = self.task_positions();
         self.broken_among(self.slices.iter(), |session| position(session).is_some())
     }
 
-    /// Finds a broken slice among `changed` and the slice after each, which may be the rest of one that was cut.
+    /// Finds a broken slice among `changed` and the slice after each, which may be the rest of one
+    /// that was cut.
     pub(crate) fn broken_near(&self, changed: impl Iterator<Item = Slice>) -> Option<Slice> {
         let keys = changed.flat_map(|slice| [Some(slice.first()), slice.last().next()]).flatten();
         self.broken_among(keys.map(|key| self.get(key)), |session| {

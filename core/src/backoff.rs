@@ -35,7 +35,8 @@ impl Backoff {
         self.next = self.first;
     }
 
-    /// Returns the pause that follows a number of earlier ones, for callers that count for themselves.
+    /// Returns the pause that follows a number of earlier ones, for callers that count for
+    /// themselves.
     pub fn after(&self, pauses: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(pauses)).min(self.max)
     }

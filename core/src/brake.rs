@@ -1,17 +1,18 @@
 //! Decides whether to believe the loss of many tasks at once.
 //!
-//! Losing one task of three is normal: its slices go to other tasks within seconds. Losing more than a set share of all
-//! tasks within one lease is not. Mostly the leader itself is cut off, or the tasks will be back soon. Giving all their
-//! slices to the few remaining tasks would bring those down too.
+//! Losing one task of three is normal: its slices go to other tasks within seconds. Losing more
+//! than a set share of all tasks within one lease is not. Mostly the leader itself is cut off, or
+//! the tasks will be back soon. Giving all their slices to the few remaining tasks would bring
+//! those down too.
 //!
-//! So the leader reassigns nothing until it knows more. The tasks may come back, their callers may report success or
-//! failure, or an operator may declare them lost.
+//! So the leader reassigns nothing until it knows more. The tasks may come back, their callers may
+//! report success or failure, or an operator may declare them lost.
 //!
-//! An affinity job of any size also keeps its last tasks. If all are silent, their agent or their link to the assigners
-//! may be down while they serve. Nobody else could take their keys anyway.
+//! An affinity job of any size also keeps its last tasks. If all are silent, their agent or their
+//! link to the assigners may be down while they serve. Nobody else could take their keys anyway.
 //!
-//! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But keys of tasks that
-//! really are gone stay unserved, so the shell must report a hold loudly.
+//! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But
+//! keys of tasks that really are gone stay unserved, so the shell must report a hold loudly.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::spec::{Consistency, JobSpec, Ratio};
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// In a smaller job most tasks may well be gone: two of three are easily stopped by hand or by bad luck.
+/// In a smaller job most tasks may well be gone: two of three are easily stopped by hand or by bad
+/// luck.
 const FROM_TASKS: usize = 4;
 
 /// When to hold.
@@ -30,7 +32,8 @@ pub struct BrakeLimits {
     pub share: Ratio,
     /// The time within which losses are counted together.
     pub lease: Duration,
-    /// Whether to hold while all tasks are silent, however few they are. Silent owners of an exclusive job serve nothing.
+    /// Whether to hold while all tasks are silent, however few they are. Silent owners of an
+    /// exclusive job serve nothing.
     pub keeps_last_tasks: bool,
 }
 
@@ -55,7 +58,8 @@ pub enum CallerVerdict {
 pub struct HeadCount<'a> {
     /// Sessions that were silent long enough to be lost.
     pub missing: &'a BTreeSet<SessionId>,
-    /// The number of quiet sessions, including the missing ones. The others are about to go missing.
+    /// The number of quiet sessions, including the missing ones. The others are about to go
+    /// missing.
     pub quiet: usize,
     /// The number of all sessions.
     pub tasks: usize,
@@ -68,7 +72,8 @@ pub struct HeadCount<'a> {
 pub struct Hold {
     /// When the hold began.
     pub since: Time,
-    /// The missing sessions, each with the verdict of its callers and the start of that verdict, if they report any.
+    /// The missing sessions, each with the verdict of its callers and the start of that verdict, if
+    /// they report any.
     pub missing: BTreeMap<SessionId, Option<(CallerVerdict, Time)>>,
     /// The number of tasks when the hold began, including those lost just before.
     pub tasks: usize,
@@ -95,7 +100,8 @@ impl Brake {
         Self { limits, lost: VecDeque::new(), hold: None }
     }
 
-    /// Returns the missing sessions that are lost. To be called repeatedly while any session is missing.
+    /// Returns the missing sessions that are lost. To be called repeatedly while any session is
+    /// missing.
     pub fn judge(&mut self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         debug_assert!(count.missing.len() <= count.quiet, "missing sessions are quiet");
         debug_assert!(count.quiet <= count.tasks, "quiet sessions are among all");
@@ -141,7 +147,8 @@ impl Brake {
         self.lost.pop_back();
     }
 
-    /// Takes the callers' verdicts on missing sessions. A session without one counts as not reported.
+    /// Takes the callers' verdicts on missing sessions. A session without one counts as not
+    /// reported.
     pub fn hear_callers(&mut self, now: Time, verdicts: &BTreeMap<SessionId, CallerVerdict>) {
         let Some(hold) = &mut self.hold else { return };
         for (session, heard) in &mut hold.missing {
@@ -153,8 +160,8 @@ impl Brake {
         }
     }
 
-    /// Returns the missing sessions that an operator has declared lost, or whose callers have reported failure for a
-    /// whole lease.
+    /// Returns the missing sessions that an operator has declared lost, or whose callers have
+    /// reported failure for a whole lease.
     fn known_lost(&self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         let fails = |session: &SessionId| {
             let heard = self.hold.as_ref().and_then(|hold| hold.missing.get(session)).copied();

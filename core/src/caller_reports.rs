@@ -1,21 +1,24 @@
 //! Load reports of callers, and corrections to the load reports of tasks.
 //!
-//! A task counts only the requests it takes. Only callers know of requests that were refused or never arrived. They
-//! report the load offered to each slice, so an overloaded task does not pass for a merely busy one.
+//! A task counts only the requests it takes. Only callers know of requests that were refused or
+//! never arrived. They report the load offered to each slice, so an overloaded task does not pass
+//! for a merely busy one.
 //!
 //! All reports of a caller since the last round add up. If there is none, its newest one counts.
 //!
-//! Callers count requests, but a task may count something else. So the callers' reports correct a task's only if at
-//! least half of the tasks agree with them within a quarter. They have two uses then:
+//! Callers count requests, but a task may count something else. So the callers' reports correct a
+//! task's only if at least half of the tasks agree with them within a quarter. They have two uses
+//! then:
 //!
-//! * If callers offered clearly more than a task served, the callers' value counts. Differences within chance are
-//!   ignored, because the larger of two noisy values would be no better.
+//! * If callers offered clearly more than a task served, the callers' value counts. Differences
+//!   within chance are ignored, because the larger of two noisy values would be no better.
 //! * If a task reports implausibly much load, its report counts only up to the callers' value.
 //!
 //! Tasks without reports by callers are compared with other tasks (`unit_mismatch`).
 //!
-//! A task is *silent* if it counts nothing although requests are sent to it, such as a server registered by an agent.
-//! On its slices only the callers' reports count, however few requests they have.
+//! A task is *silent* if it counts nothing although requests are sent to it, such as a server
+//! registered by an agent. On its slices only the callers' reports count, however few requests they
+//! have.
 
 mod report_sum;
 mod comparison;
@@ -45,8 +48,8 @@ use crate::unit_mismatch::find_unit_mismatches;
 
 /// The most callers of a job that can report, as many as watchers of a node.
 pub const CALLERS_MAX: usize = 20_000;
-/// The most slices in one report, 200 KB on the wire. Callers report the heaviest. Slices left out count as not
-/// offered, which does no harm.
+/// The most slices in one report, 200 KB on the wire. Callers report the heaviest. Slices left out
+/// count as not offered, which does no harm.
 pub const CALLER_SLICES_MAX: usize = 4_096;
 /// The most texts of keys to keep of one report. `mandoline hot` shows as many keys.
 pub const CALLER_TEXTS_MAX: usize = 20;
@@ -58,8 +61,8 @@ const SLICES_MAX: usize = 1_500_000;
 const WINDOWS_KEPT: u32 = 3;
 /// The requests that a task must have had for a comparison of its counts, in millionths.
 const TELLING: u64 = 20_000_000;
-/// A task counts as failing if more than this share of its requests fails. An overloaded task that still lives fails
-/// less often.
+/// A task counts as failing if more than this share of its requests fails. An overloaded task that
+/// still lives fails less often.
 const FAILING: Ratio = Ratio::percent(90);
 
 /// The identity of a caller, drawn at its start.
@@ -173,8 +176,8 @@ impl CallerReport {
     }
 }
 
-/// A caller's report that is in order and within its limits. The conversion from [`CallerReport`] is the only check on
-/// the way to the leader.
+/// A caller's report that is in order and within its limits. The conversion from [`CallerReport`]
+/// is the only check on the way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedCallerReport(CallerReport);
 
@@ -282,7 +285,8 @@ impl CallerReports {
         Ok(())
     }
 
-    /// Compares the callers' reports with those of tasks, and corrects the load table before a round is planned.
+    /// Compares the callers' reports with those of tasks, and corrects the load table before a
+    /// round is planned.
     pub fn weigh(&mut self, now: Time, assignment: &Assignment, table: &mut LoadTable) {
         let offers = self.end_round(now);
         let mut totals = CallerTotals { callers: offers.len(), ..CallerTotals::default() };
@@ -342,8 +346,8 @@ impl CallerReports {
         offers
     }
 
-    /// Returns the callers' verdict on each of these sessions. There is none if a task got too few requests, or if
-    /// other tasks serve its slices too.
+    /// Returns the callers' verdict on each of these sessions. There is none if a task got too few
+    /// requests, or if other tasks serve its slices too.
     pub fn verdicts(
         &self,
         now: Time,

@@ -1,6 +1,7 @@
 //! The name that somebody meant, if what they wrote is unknown.
 
-/// Returns the known name with the fewest edits to `written`, if it is close enough to be a likely correction.
+/// Returns the known name with the fewest edits to `written`, if it is close enough to be a likely
+/// correction.
 pub fn closest<'a>(written: &str, known: &[&'a str]) -> Option<&'a str> {
     let most = 1 + written.len() / 4;
     // Only names of a similar length can be close. So even a text of a megabyte costs nothing.

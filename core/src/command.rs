@@ -18,7 +18,8 @@ use crate::slice::Slice;
 use crate::spec::JobSpec;
 use crate::task::{SessionId, TaskInfo};
 
-/// The identity of a cluster. The node that founds the cluster draws it, so that nodes of other clusters are refused.
+/// The identity of a cluster. The node that founds the cluster draws it, so that nodes of other
+/// clusters are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -78,14 +79,16 @@ impl fmt::Display for LogEntry {
 /// A decision of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Gives the cluster its identity. Only features are enabled before it; a second one is refused.
+    /// Gives the cluster its identity. Only features are enabled before it; a second one is
+    /// refused.
     FoundCluster {
         /// Drawn by the founding node.
         id: ClusterId,
         /// The highest node id among the first members. New ids begin above it.
         nodes: u64,
-        /// The first incarnation, in milliseconds since 1970, and so greater than that of any earlier cluster. If all
-        /// disks are wiped and the cluster is founded again, running tasks and callers see it as newer.
+        /// The first incarnation, in milliseconds since 1970, and so greater than that of any
+        /// earlier cluster. If all disks are wiped and the cluster is founded again, running tasks
+        /// and callers see it as newer.
         incarnation: u64,
     },
     /// Mints an id for a node that wants to join.
@@ -94,12 +97,12 @@ pub enum Command {
     ApplyJob {
         /// The spec.
         spec: JobSpec,
-        /// The version that the operator has seen. The command is refused if the job has another. Zero: the job must
-        /// not exist.
+        /// The version that the operator has seen. The command is refused if the job has another.
+        /// Zero: the job must not exist.
         if_version: Option<u64>,
     },
-    /// Deletes a job without tasks, or with `force` any job. If tasks own slices, the job stays until the leader has
-    /// waited for their leases to end.
+    /// Deletes a job without tasks, or with `force` any job. If tasks own slices, the job stays
+    /// until the leader has waited for their leases to end.
     DeleteJob {
         /// The job.
         job: JobName,
@@ -111,7 +114,8 @@ pub enum Command {
         /// The job.
         job: JobName,
     },
-    /// Begins a session, after which the task may be given slices. The same process gets its existing session again.
+    /// Begins a session, after which the task may be given slices. The same process gets its
+    /// existing session again.
     Register {
         /// The job.
         job: JobName,
@@ -152,8 +156,8 @@ pub enum Command {
         /// Why the session ends.
         reason: EndReason,
     },
-    /// Declares sessions lost, on behalf of an operator and regardless of how many are missing. The leader ends the
-    /// missing ones once their leases are over. Replaces the previous declaration.
+    /// Declares sessions lost, on behalf of an operator and regardless of how many are missing. The
+    /// leader ends the missing ones once their leases are over. Replaces the previous declaration.
     DeclareLost {
         /// The job.
         job: JobName,
@@ -167,8 +171,8 @@ pub enum Command {
         /// The plan.
         plan: Plan,
     },
-    /// Applies several commands of a job in order, or none of them. An operator has seen what they do to the job at
-    /// this generation and version, so at others they are refused.
+    /// Applies several commands of a job in order, or none of them. An operator has seen what they
+    /// do to the job at this generation and version, so at others they are refused.
     ApplyTogether {
         /// The job.
         job: JobName,
@@ -179,7 +183,8 @@ pub enum Command {
         /// The commands.
         commands: Vec<Self>,
     },
-    /// Advances hand-offs by one step. Steps that do not match the state of their hand-off are skipped.
+    /// Advances hand-offs by one step. Steps that do not match the state of their hand-off are
+    /// skipped.
     HandOff {
         /// The job.
         job: JobName,
@@ -226,8 +231,8 @@ pub enum Command {
         /// The keys, exactly as they were pinned.
         slice: Slice,
     },
-    /// Quarantines ranges of keys that crash tasks: they stay with one task, which serves nothing else. Ranges already
-    /// in quarantine move to the given task.
+    /// Quarantines ranges of keys that crash tasks: they stay with one task, which serves nothing
+    /// else. Ranges already in quarantine move to the given task.
     Quarantine {
         /// The job.
         job: JobName,
@@ -250,8 +255,8 @@ pub enum Command {
         /// The pause as ordered.
         order: PauseOrder,
     },
-    /// Releases the requests held by a pause. A repeated command with another duration restarts the release with that
-    /// duration.
+    /// Releases the requests held by a pause. A repeated command with another duration restarts the
+    /// release with that duration.
     EndPause {
         /// The pause.
         id: PauseId,

@@ -111,7 +111,8 @@ impl Delta {
         let job = old.job.clone();
         let slices = old.slices.patched(&self.slices);
         let new = Assignment { job, generation: self.to, tasks, slices, spill: self.spill };
-        // Any slice may name a task that is gone. Other faults show in a changed slice, or in the one after it.
+        // Any slice may name a task that is gone. Other faults show in a changed slice, or in the
+        // one after it.
         let is_one_gone = self.tasks.iter().any(|change| matches!(change, TaskChange::Gone(_)));
         let broken = if is_one_gone {
             new.broken_slice()

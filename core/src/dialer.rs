@@ -1,7 +1,9 @@
-//! The order in which assigners are asked for the leader: the list, redirects in between, and a pause after each round.
+//! The order in which assigners are asked for the leader: the list, redirects in between, and a
+//! pause after each round.
 //!
-//! A process that cannot reach the leader says so to the other nodes. One that hears the leader then relays its calls. The
-//! process names the leader by its id, so the relays end with that leader.
+//! A process that cannot reach the leader says so to the other nodes. One that hears the leader
+//! then relays its calls. The process names the leader by its id, so the relays end with that
+//! leader.
 
 use std::time::Duration;
 
@@ -18,25 +20,27 @@ const PAUSE_FIRST: Duration = Duration::from_millis(200);
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The longest pause after a refusal.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// The same if another process holds the name. When that one stops, its slices wait for a successor for one heartbeat,
-/// a second by default.
+/// The same if another process holds the name. When that one stops, its slices wait for a successor
+/// for one heartbeat, a second by default.
 const PAUSE_FOR_NAME: Duration = Duration::from_millis(500);
-/// The redirects that a round follows before it continues with the list. Two assigners may point at each other during
-/// an election.
+/// The redirects that a round follows before it continues with the list. Two assigners may point at
+/// each other during an election.
 const MAX_REDIRECTS: u32 = 3;
-/// The time for each assigner of an attempt to accept a connection, before the next one is called too. A task has one
-/// heartbeat to find a relay, and several nodes may be out of its reach.
+/// The time for each assigner of an attempt to accept a connection, before the next one is called
+/// too. A task has one heartbeat to find a relay, and several nodes may be out of its reach.
 pub const HEAD_START: Duration = Duration::from_millis(100);
 /// How often a task with a relay tries the leader itself again.
 pub const RETURN_EVERY: Duration = Duration::from_secs(5);
 
-/// Returns the time without a grant after which a task looks for another way to the leader. It keeps its connection
-/// meanwhile. The task checks at each heartbeat, so this is one heartbeat before the leader would end the session.
+/// Returns the time without a grant after which a task looks for another way to the leader. It
+/// keeps its connection meanwhile. The task checks at each heartbeat, so this is one heartbeat
+/// before the leader would end the session.
 pub fn detour_after(heartbeat: Duration) -> Duration {
     heartbeat * 3 / 2
 }
 
-/// Returns the time without a grant after which a task closes its connection: two heartbeats have no answer then.
+/// Returns the time without a grant after which a task closes its connection: two heartbeats have
+/// no answer then.
 pub fn hang_up_after(heartbeat: Duration) -> Duration {
     heartbeat * 5 / 2
 }
@@ -69,7 +73,8 @@ struct Round<A> {
 /// One call for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt<A> {
-    /// At least one assigner. The first that accepts a connection gets the call: see [`HEAD_START`].
+    /// At least one assigner. The first that accepts a connection gets the call: see
+    /// [`HEAD_START`].
     pub assigners: Vec<A>,
     /// Asks the assigner to relay the call, if this node leads.
     pub unreached_leader: Option<NodeId>,
@@ -123,8 +128,9 @@ impl<A: Clone + PartialEq> Dialer<A> {
         Some(Attempt { assigners: vec![address.clone()], unreached_leader: None })
     }
 
-    /// Records that an assigner was not reached. This round does not ask it again: during an election the others still
-    /// point at the dead leader, and each attempt may last until its timeout.
+    /// Records that an assigner was not reached. This round does not ask it again: during an
+    /// election the others still point at the dead leader, and each attempt may last until its
+    /// timeout.
     pub fn unreached(&mut self, assigner: A) {
         self.round.unreached.push(assigner);
         self.note_unreached_leader();
@@ -143,7 +149,8 @@ impl<A: Clone + PartialEq> Dialer<A> {
         self.note_unreached_leader();
     }
 
-    /// If the leader was not reached, asks all other assigners for a relay, also those that this round has asked.
+    /// If the leader was not reached, asks all other assigners for a relay, also those that this
+    /// round has asked.
     fn note_unreached_leader(&mut self) {
         if let Some((leader, address)) = &self.leader
             && self.round.unreached.contains(address)
@@ -155,14 +162,16 @@ impl<A: Clone + PartialEq> Dialer<A> {
         }
     }
 
-    /// Records that the leader answered at an address of its own. An older leader does not name itself.
+    /// Records that the leader answered at an address of its own. An older leader does not name
+    /// itself.
     pub fn reached(&mut self, leader: Option<NodeId>, address: A) {
         self.leader = leader.map(|leader| (leader, address));
         self.unreached_leader = None;
     }
 
-    /// Records that the leader accepted the session, and its heartbeat interval. A new leader gives each session three
-    /// intervals to come back. An assigner that is silent takes one and a half, so no pause is longer than one.
+    /// Records that the leader accepted the session, and its heartbeat interval. A new leader gives
+    /// each session three intervals to come back. An assigner that is silent takes one and a half,
+    /// so no pause is longer than one.
     pub fn attached(&mut self, heartbeat: Duration) {
         self.round = Round::new();
         self.backoff = Backoff::new(PAUSE_FIRST.min(heartbeat), PAUSE_MAX.min(heartbeat));
@@ -173,7 +182,8 @@ impl<A: Clone + PartialEq> Dialer<A> {
         self.round = Round { hint: Some(attached), ..Round::new() };
     }
 
-    /// Records that an assigner stopped answering. The others are asked for a relay, and that assigner last.
+    /// Records that an assigner stopped answering. The others are asked for a relay, and that
+    /// assigner last.
     pub fn silent(&mut self, attached: &A) {
         if let Some(place) = self.addresses.iter().position(|address| address == attached) {
             self.addresses.rotate_left(place + 1);
@@ -211,7 +221,8 @@ mod tests {
         Dialer::new(vec![1, 2, 3], 1)
     }
 
-    /// Plays one round. Returns its attempts and the pause after it. `1+2>3` asks node 1 or 2 for a relay to node 3.
+    /// Plays one round. Returns its attempts and the pause after it. `1+2>3` asks node 1 or 2 for a
+    /// relay to node 3.
     fn round_with(
         dialer: &mut Dialer<u64>,
         answer: impl Fn(&mut Dialer<u64>, u64),

@@ -1,7 +1,7 @@
 //! The replicated documents, with their earlier versions.
 //!
-//! A deleted document is a version without a text, so it can be brought back. If the store is full, the oldest versions
-//! go first, and never a newest one.
+//! A deleted document is a version without a text, so it can be brought back. If the store is full,
+//! the oldest versions go first, and never a newest one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,8 +46,8 @@ pub struct DocumentEdit {
     pub name: DocumentName,
     /// Its new content. `None` deletes it.
     pub text: Option<Arc<str>>,
-    /// The version that the operator has seen. The edit is refused if the document has another. Zero: there must be no
-    /// such document.
+    /// The version that the operator has seen. The edit is refused if the document has another.
+    /// Zero: there must be no such document.
     pub if_version: Option<u64>,
     /// When it was ordered, in milliseconds since 1970.
     pub set_at_ms: u64,
@@ -127,7 +127,8 @@ impl DocumentStore {
         }
     }
 
-    /// Returns the store after an edit, and the version of the document. An edit that changes nothing makes no version.
+    /// Returns the store after an edit, and the version of the document. An edit that changes
+    /// nothing makes no version.
     pub fn edited(&self, edit: DocumentEdit) -> Result<(Self, u64), DocumentError> {
         edit.check()?;
         let newest = self.newest(&edit.name);

@@ -1,8 +1,9 @@
-//! Documents: small named texts that every proxy has, such as routes, scripts and key files. Operators and applications
-//! set them, and the control plane passes them on.
+//! Documents: small named texts that every proxy has, such as routes, scripts and key files.
+//! Operators and applications set them, and the control plane passes them on.
 //!
-//! A proxy keeps the documents on disk, so they stay in force without assigners. It is sent only those that changed: it
-//! names the revision of each document that it has, and gets a [`DocumentChanges`].
+//! A proxy keeps the documents on disk, so they stay in force without assigners. It is sent only
+//! those that changed: it names the revision of each document that it has, and gets a
+//! [`DocumentChanges`].
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -13,7 +14,8 @@ use crate::generation::Generation;
 
 /// The largest document, in bytes. Larger lists are files of their own, which a document names.
 pub const DOCUMENT_MAX_BYTES: usize = 256 << 10;
-/// The most bytes of all documents with their earlier versions. Each assigner node and each proxy keeps them in memory.
+/// The most bytes of all documents with their earlier versions. Each assigner node and each proxy
+/// keeps them in memory.
 pub const DOCUMENTS_MAX_BYTES: usize = 16 << 20;
 /// The most documents of a cluster.
 pub const DOCUMENTS_MAX: usize = 1_000;

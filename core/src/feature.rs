@@ -1,16 +1,18 @@
 //! Additions to the log since its first release, and the rule for when they may be written.
 //!
-//! A node cannot go on after a command that it does not know. If it does not know a field, it loses the field, and its
-//! state differs from then on. So a feature stays off until every member, including learners, has announced it.
+//! A node cannot go on after a command that it does not know. If it does not know a field, it loses
+//! the field, and its state differs from then on. So a feature stays off until every member,
+//! including learners, has announced it.
 //!
-//! Then the leader turns it on for good with [`Command::EnableFeature`](crate::command::Command::EnableFeature).
-//! [`ClusterState::has`] gives the same answer on every node at the same place in the log.
+//! Then the leader turns it on for good with
+//! [`Command::EnableFeature`](crate::command::Command::EnableFeature). [`ClusterState::has`] gives
+//! the same answer on every node at the same place in the log.
 //!
 //! To add a feature:
 //!
 //! 1. Add a variant with the next number, and add it to [`Feature::ALL`]. Never reuse a number.
-//! 2. Write the new command or field only if `state.has(feature)`. Otherwise the state must change as in the version
-//!    before.
+//! 2. Write the new command or field only if `state.has(feature)`. Otherwise the state must change
+//!    as in the version before.
 //! 3. Check `has` in new rules within [`ClusterState::apply`] too.
 //!
 //! [`ClusterState::has`]: crate::state::ClusterState::has
@@ -22,8 +24,8 @@
 pub enum Feature {
     /// Changes nothing. Tests turn it on; no node announces it by itself.
     Trial = 1,
-    /// An owner that registers again after its lease has expired gets its slices back with their old `since`: see
-    /// `ClusterState::register`.
+    /// An owner that registers again after its lease has expired gets its slices back with their
+    /// old `since`: see `ClusterState::register`.
     Resume = 2,
     /// The documents of `DocumentStore`.
     Documents = 3,
@@ -31,8 +33,8 @@ pub enum Feature {
     Origins = 4,
     /// Commands that are applied together or not at all, for plans that an operator has seen.
     Together = 5,
-    /// Every member has had the operators' token, so a node needs it to join. Changes nothing in the state. Only nodes
-    /// with this token announce it.
+    /// Every member has had the operators' token, so a node needs it to join. Changes nothing in
+    /// the state. Only nodes with this token announce it.
     OperatorToken = 6,
     /// The field `return_slices` of a job's spec.
     ReturnSlices = 7,

@@ -1,4 +1,5 @@
-//! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast error.
+//! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast
+//! error.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -21,9 +22,11 @@ pub struct Forecast {
     /// The loads of the tasks that had slices at the last update.
     tasks: PerSession<Option<TaskLoads>>,
     smoothing: Smoothing,
-    // Hot keys in order, except those with a slice of their own. Each is included in the estimate of its slice.
+    // Hot keys in order, except those with a slice of their own. Each is included in the estimate
+    // of its slice.
     hot: Vec<HotKey>,
-    // The typical difference between a task's measured and forecast load, in millionths of the mean load.
+    // The typical difference between a task's measured and forecast load, in millionths of the mean
+    // load.
     seen: u32,
     error: Ratio,
     // Below this load, the estimate of a task rests on too few requests.
@@ -37,19 +40,21 @@ pub struct Forecast {
 /// How measurements become estimates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Smoothing {
-    /// The minimum weight of a new measurement, as a percentage. The first measurements of an estimate have equal
-    /// weights.
+    /// The minimum weight of a new measurement, as a percentage. The first measurements of an
+    /// estimate have equal weights.
     pub gain: u32,
-    /// The threshold for replacing an estimate by a new measurement, in tenths of standard deviations of counting
-    /// noise. It comes on top of the deviation that the unluckiest slice has by chance.
+    /// The threshold for replacing an estimate by a new measurement, in tenths of standard
+    /// deviations of counting noise. It comes on top of the deviation that the unluckiest slice has
+    /// by chance.
     pub news: u32,
-    /// How strongly measurement errors beyond counting noise widen the band: an exponent for their ratio to the noise,
-    /// as a percentage. At 100 the band of a bursty job is as wide as its bursts, and nothing is evened out.
+    /// How strongly measurement errors beyond counting noise widen the band: an exponent for their
+    /// ratio to the noise, as a percentage. At 100 the band of a bursty job is as wide as its
+    /// bursts, and nothing is evened out.
     pub excess: u32,
     /// The long-run load rises by this fraction (1/n) of the difference to a higher measurement.
     pub rise: u32,
-    /// The long-run load falls by this fraction (1/n) of the difference to a lower measurement. It falls slowly,
-    /// because hot slices tend to return.
+    /// The long-run load falls by this fraction (1/n) of the difference to a lower measurement. It
+    /// falls slowly, because hot slices tend to return.
     pub fall: u32,
 }
 
@@ -61,8 +66,8 @@ impl Smoothing {
 /// The estimated load of one slice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Estimate {
-    /// The load in millionths of a unit a second. A slice of a quiet job has a few thousandths, and rounding those in
-    /// each round would wear them away.
+    /// The load in millionths of a unit a second. A slice of a quiet job has a few thousandths, and
+    /// rounding those in each round would wear them away.
     micro: u64,
     /// The long-run load. It rises slowly, and falls more slowly still.
     usual: Load,
@@ -175,8 +180,8 @@ impl Forecast {
         self.surprises.drain(..self.surprises.len().saturating_sub(SURPRISES));
     }
 
-    /// Returns the typical error of a task's estimated load. It is the counting noise after averaging, scaled up if
-    /// measurements were off by more than counting noise.
+    /// Returns the typical error of a task's estimated load. It is the counting noise after
+    /// averaging, scaled up if measurements were off by more than counting noise.
     fn uncertainty(&self, assignment: &Assignment, window: Duration, measurements: f64) -> Ratio {
         let total: Load = self.estimate.values().map(Estimate::load).sum();
         let once = total.units() * window.as_secs_f64();
@@ -202,8 +207,9 @@ impl Forecast {
         if once > 0.0 { once / averaged } else { 1.0 }
     }
 
-    /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at half their load. Keys
-    /// with a slice of their own are left out, because their slice is measured.
+    /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at
+    /// half their load. Keys with a slice of their own are left out, because their slice is
+    /// measured.
     fn hot_in(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
         let find = |list: &[HotKey], hot: &HotKey| {
             list.binary_search_by_key(&hot.place(), HotKey::place).ok()
@@ -237,8 +243,8 @@ impl Forecast {
         hot
     }
 
-    /// Returns the previous estimate of a slice. If it was split or merged since, the long-run load is shared out like
-    /// the load.
+    /// Returns the previous estimate of a slice. If it was split or merged since, the long-run load
+    /// is shared out like the load.
     fn before(&self, known: &mut SliceCursor<'_, Estimate>, slice: Slice) -> Estimate {
         if let Some(same) = known.exactly(slice) {
             return *same;
@@ -279,14 +285,14 @@ impl Forecast {
         self.tasks.get(session).copied().flatten().unwrap_or_default().forecast
     }
 
-    /// Returns true if the load of a task rests on too few requests to tell it from chance. Requests add up over
-    /// rounds.
+    /// Returns true if the load of a task rests on too few requests to tell it from chance.
+    /// Requests add up over rounds.
     pub fn has_too_few_requests(&self, session: SessionId) -> bool {
         self.load_of_task(session) < self.telling_load
     }
 
-    /// Estimates the load of any slice. If it was split or merged since, hot keys count where they lie, and the rest is
-    /// shared out by width.
+    /// Estimates the load of any slice. If it was split or merged since, hot keys count where they
+    /// lie, and the rest is shared out by width.
     pub fn load_of(&self, slice: Slice) -> Load {
         let parts = self.estimate.touching(slice);
         parts.map(|(part, estimate)| self.load_within(part, estimate.load(), slice)).sum()
@@ -318,10 +324,11 @@ impl Forecast {
         self.error
     }
 
-    /// Returns how far the worst task's load exceeded its forecast beyond chance, relative to the mean task load. This
-    /// is the median of the last rounds.
+    /// Returns how far the worst task's load exceeded its forecast beyond chance, relative to the
+    /// mean task load. This is the median of the last rounds.
     pub fn surprise(&self) -> Ratio {
-        // Missing rounds count as zero, because the first measurements of a job are always a surprise.
+        // Missing rounds count as zero, because the first measurements of a job are always a
+        // surprise.
         let mut sorted = [0; SURPRISES];
         sorted.iter_mut().zip(&self.surprises).for_each(|(slot, seen)| *slot = *seen);
         sorted.sort_unstable();
@@ -339,10 +346,12 @@ fn at_least(load: Load, window: Duration) -> Load {
 /// The assumed load of a replica when it was added: the mean task load divided by this.
 const REPLICA_SHARE: u128 = 12;
 
-/// The load of a task says something from this many requests on. Chance still changes it by a fifth then.
+/// The load of a task says something from this many requests on. Chance still changes it by a fifth
+/// then.
 const TELLING: f64 = 20.0;
 
-/// A key can be hot from this many requests in a round on. That is three standard deviations of counting above zero.
+/// A key can be hot from this many requests in a round on. That is three standard deviations of
+/// counting above zero.
 const COUNTS_MIN: f64 = 9.0;
 
 /// A hot key is forgotten when its load falls below that of its slice divided by this.
@@ -353,7 +362,8 @@ fn any(estimate: &SliceMap<Estimate>) -> bool {
 }
 
 impl Smoothing {
-    /// Returns how many measurements an estimate is worth. In the long run this is (2 - gain) / gain.
+    /// Returns how many measurements an estimate is worth. In the long run this is (2 - gain) /
+    /// gain.
     fn measurements(self, age: u8) -> f64 {
         let gain = f64::from(self.gain) / 100.0;
         f64::from(age.max(1)).min((2.0 - gain) / gain)
@@ -365,10 +375,12 @@ impl Smoothing {
         (2.0 * (slices.max(2) as f64).ln()).sqrt() + f64::from(self.news) / 10.0
     }
 
-    /// Moves an estimate towards a measurement: all the way if it is over `news` deviations off, and else a little.
+    /// Moves an estimate towards a measurement: all the way if it is over `news` deviations off,
+    /// and else a little.
     fn blend(self, old: Estimate, new: Load, window: Duration, news: f64) -> Estimate {
-        // Counts one unit as one request. Twice the root of a count has a standard deviation of one, whatever the count
-        // (Anscombe, 1948). So a few more requests for a cold slice are not significant.
+        // Counts one unit as one request. Twice the root of a count has a standard deviation of
+        // one, whatever the count (Anscombe, 1948). So a few more requests for a cold slice are not
+        // significant.
         let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
         let stable = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
         let deviations = (stable(new) - stable(old.load())).abs();
@@ -396,9 +408,9 @@ impl Smoothing {
 
 /// Returns the typical error and the worst surprise, in millionths of the mean.
 ///
-/// The typical error is the median over the tasks, so one outlier has little weight. For a normal distribution a
-/// standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n) deviations off by chance; anything
-/// beyond that is a surprise.
+/// The typical error is the median over the tasks, so one outlier has little weight. For a normal
+/// distribution a standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n)
+/// deviations off by chance; anything beyond that is a surprise.
 fn errors(tasks: &PerSession<Option<TaskLoads>>) -> (u32, u32) {
     let tasks = tasks.iter().filter_map(|(_, loads)| *loads);
     let tasks: Vec<(Load, Load)> = tasks.map(|task| (task.expected, task.measured)).collect();

@@ -1,7 +1,9 @@
-//! Remembers the slices of tasks that have left. In a job with `return_slices`, a task that comes back under its name gets
-//! them again, because their data is still on its disk. In any job, so does a server that has only failed some health checks.
+//! Remembers the slices of tasks that have left. In a job with `return_slices`, a task that comes
+//! back under its name gets them again, because their data is still on its disk. In any job, so
+//! does a server that has only failed some health checks.
 //!
-//! A task that stood in for another and then left too remembers the same keys. The task that had them first wins.
+//! A task that stood in for another and then left too remembers the same keys. The task that had
+//! them first wins.
 //!
 //! This is soft state. After a change of leader, the task gets any slices.
 
@@ -44,7 +46,8 @@ struct Departure {
 }
 
 impl Departure {
-    /// Returns true if the task has just come back. Slices in a hand-off need more than one plan to reach it.
+    /// Returns true if the task has just come back. Slices in a hand-off need more than one plan to
+    /// reach it.
     fn has_just_ended(&self, now: Time) -> bool {
         self.returned.is_some_and(|returned| now.since(returned) < AGAIN)
     }
@@ -111,7 +114,8 @@ impl FormerSlices {
         due.into_iter().map(|(_, step)| step).collect()
     }
 
-    /// Returns the moves that give a range back. Each replaces the task that was the last to get the keys.
+    /// Returns the moves that give a range back. Each replaces the task that was the last to get
+    /// the keys.
     fn steps(
         &self,
         assignment: &Assignment,

@@ -1,4 +1,5 @@
-//! The order of assignments. Each change has a greater generation than the one before, even after a backup is restored.
+//! The order of assignments. Each change has a greater generation than the one before, even after a
+//! backup is restored.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +23,8 @@ impl Generation {
         Self { incarnation: self.incarnation, number: self.number + 1 }
     }
 
-    /// Returns 16 bytes that sort like generations, with the incarnation first. Storage can compare them.
+    /// Returns 16 bytes that sort like generations, with the incarnation first. Storage can compare
+    /// them.
     #[must_use]
     pub const fn to_be_bytes(self) -> [u8; 16] {
         ((self.incarnation as u128) << 64 | self.number as u128).to_be_bytes()

@@ -1,7 +1,7 @@
 //! Hand-offs: a slice on its way from one task to another.
 //!
-//! `docs/internals/protocol.md`, section 3, describes the steps and why each is safe. A slice in a hand-off cannot be split,
-//! merged or moved otherwise.
+//! `docs/internals/protocol.md`, section 3, describes the steps and why each is safe. A slice in a
+//! hand-off cannot be split, merged or moved otherwise.
 
 use std::fmt;
 use std::str::FromStr;

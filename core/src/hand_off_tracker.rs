@@ -1,12 +1,13 @@
 //! Advances a job's hand-offs on the leader.
 //!
-//! The cluster state has the hand-offs and their phases. This tracker adds soft state: the deadline of each phase, and
-//! the messages from tasks. A new leader starts each deadline anew, and tasks repeat their messages to it
-//! (`docs/internals/protocol.md`, section 3).
+//! The cluster state has the hand-offs and their phases. This tracker adds soft state: the deadline
+//! of each phase, and the messages from tasks. A new leader starts each deadline anew, and tasks
+//! repeat their messages to it (`docs/internals/protocol.md`, section 3).
 //!
-//! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the next command, so
-//! that a leaving task with a thousand slices does not cause a thousand generations. For the same reason, the hand-offs
-//! of a large job wait a moment for those that began their phase at the same time.
+//! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the
+//! next command, so that a leaving task with a thousand slices does not cause a thousand
+//! generations. For the same reason, the hand-offs of a large job wait a moment for those that
+//! began their phase at the same time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::time::Time;
 
 /// The most steps of one command, far below the message limit of 4 MiB.
 const STEPS_MAX: usize = 10_000;
-/// Up to this many tasks, generations are so cheap that hand-offs gain nothing by waiting for each other.
+/// Up to this many tasks, generations are so cheap that hand-offs gain nothing by waiting for each
+/// other.
 const SMALL_JOB_TASKS: usize = 12;
 
 /// The hand-offs of one job.
@@ -30,7 +32,8 @@ pub(crate) struct HandOffTracker {
     seen: BTreeMap<HandOffId, TrackedHandOff>,
     /// For each `gather_until`, the number of hand-offs without a due step.
     silent: BTreeMap<Time, usize>,
-    /// When the first step is to be proposed. It is kept up to date, so that a task's message causes no search.
+    /// When the first step is to be proposed. It is kept up to date, so that a task's message
+    /// causes no search.
     next_step: Option<Time>,
     /// Steps that were proposed, and neither applied nor rejected yet.
     proposed: Vec<(HandOffId, HandOffStep)>,
@@ -53,9 +56,10 @@ struct TrackedHandOff {
 impl HandOffTracker {
     /// Updates the hand-offs after a change of the assignment.
     ///
-    /// The preparing phase lasts for `prepare` at most. The releasing phase lasts until the owner's right to the slice
-    /// has certainly ended: one lease from when this leader first saw the phase. That is no earlier than the start of
-    /// its leadership, and no earlier than the release was applied.
+    /// The preparing phase lasts for `prepare` at most. The releasing phase lasts until the owner's
+    /// right to the slice has certainly ended: one lease from when this leader first saw the phase.
+    /// That is no earlier than the start of its leadership, and no earlier than the release was
+    /// applied.
     pub(crate) fn sync(
         &mut self,
         now: Time,
@@ -106,8 +110,8 @@ impl HandOffTracker {
         }
     }
 
-    /// Records that the former task has released a slice. Messages about another hand-off, task or phase are stale and
-    /// ignored.
+    /// Records that the former task has released a slice. Messages about another hand-off, task or
+    /// phase are stale and ignored.
     pub(crate) fn note_acknowledged(&mut self, session: SessionId, id: HandOffId) {
         if let Some(seen) = self.seen.get(&id)
             && seen.transit.from == Some(session)
@@ -135,7 +139,8 @@ impl HandOffTracker {
         }
     }
 
-    /// Records a proposal that failed or has no known result. Steps that are still due are proposed again at `again`.
+    /// Records a proposal that failed or has no known result. Steps that are still due are proposed
+    /// again at `again`.
     pub(crate) fn note_failed(&mut self, again: Time) {
         self.proposed.clear();
         self.again = Some(again);
@@ -143,8 +148,8 @@ impl HandOffTracker {
 
     /// Returns the command to propose, if a step is due and no command is in progress.
     ///
-    /// A hand-off to a task that is away is aborted when its time comes. The former task then keeps the slice or gets
-    /// it back, so the slice does not end up unserved.
+    /// A hand-off to a task that is away is aborted when its time comes. The former task then keeps
+    /// the slice or gets it back, so the slice does not end up unserved.
     pub(crate) fn propose(
         &mut self,
         now: Time,
@@ -209,8 +214,8 @@ impl TrackedHandOff {
     }
 }
 
-/// Returns how long hand-offs wait for each other at most. Each generation costs every task and caller some work, so
-/// a larger job waits longer. The times are from `bench moving`.
+/// Returns how long hand-offs wait for each other at most. Each generation costs every task and
+/// caller some work, so a larger job waits longer. The times are from `bench moving`.
 fn gather_time(phase: HandOffPhase, tasks: usize) -> Duration {
     let (each_task, most) = match phase {
         // The owner still serves.

@@ -1,7 +1,8 @@
 //! The load of a job over keys and time, for people: where it was hot, and when.
 //!
-//! All keys are divided into ranges of the same width. Each minute adds a column with the load of each range. A cell
-//! has two bytes, so a day's worth of jobs fits into a fixed amount of memory. With many jobs, their maps get coarser.
+//! All keys are divided into ranges of the same width. Each minute adds a column with the load of
+//! each range. A cell has two bytes, so a day's worth of jobs fits into a fixed amount of memory.
+//! With many jobs, their maps get coarser.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +19,8 @@ pub const HEAT_MINUTES: usize = 360;
 const BYTES_MAX: usize = 64 << 20;
 /// The fewest ranges of a map. A cluster has at most a thousand jobs, so they fit.
 const RANGES_MIN: usize = 64;
-/// A cell holds the logarithm of the load in steps of 0.07 %, so that both a tenth and a billion fit.
+/// A cell holds the logarithm of the load in steps of 0.07 %, so that both a tenth and a billion
+/// fit.
 const CELL_SCALE: f64 = 1_400.0;
 
 /// The load of each range in one minute.
@@ -107,8 +109,8 @@ const fn ranges_for(jobs: usize) -> usize {
     ranges
 }
 
-/// Returns the load of each of `ranges` equal parts of all keys. `ranges` is a power of two. The load of a slice in
-/// several ranges is divided by its keys.
+/// Returns the load of each of `ranges` equal parts of all keys. `ranges` is a power of two. The
+/// load of a slice in several ranges is divided by its keys.
 pub fn by_range(slices: &[(Slice, Load)], ranges: usize) -> Vec<Load> {
     debug_assert!(ranges > 1 && ranges.is_power_of_two(), "ranges halve the keys");
     let shift = 64 - ranges.trailing_zeros();

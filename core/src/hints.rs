@@ -1,7 +1,8 @@
-//! Hints: signs that a job is balanced worse than it could be, each with advice. Unlike an alarm, a hint means no harm
-//! to requests.
+//! Hints: signs that a job is balanced worse than it could be, each with advice. Unlike an alarm, a
+//! hint means no harm to requests.
 //!
-//! The leader looks at a job every few rounds. A condition becomes a hint once it has held at several looks in a row.
+//! The leader looks at a job every few rounds. A condition becomes a hint once it has held at
+//! several looks in a row.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ named_enum! {
 }
 
 impl HintKind {
-    /// Returns at how many looks in a row the condition must hold. The balancer mends most of them within minutes.
+    /// Returns at how many looks in a row the condition must hold. The balancer mends most of them
+    /// within minutes.
     const fn looks(self) -> u32 {
         match self {
             Self::TaskUnderused | Self::KeysKeepMoving => 4,
@@ -191,11 +193,13 @@ fn size(task: &Task) -> f64 {
 
 /// The rounds between two looks: a minute by default. A look reads all slices.
 const LOOK_ROUNDS: u32 = 6;
-/// The share of its keys below which a task is underused. The balancer keeps tasks within a quarter of a share.
+/// The share of its keys below which a task is underused. The balancer keeps tasks within a quarter
+/// of a share.
 const UNDERUSED_BELOW: f64 = 0.5;
 /// A task with this much of the mean load has few keys because they are hot.
 const BUSY_ABOVE: f64 = 0.9;
 /// The share of all keys that may move between two looks. Load that comes in waves moves up to 8 %.
 const MOVING_ABOVE: f64 = 0.1;
-/// The load of one key, over the mean of its tasks, above which moving other keys away cannot make the load even.
+/// The load of one key, over the mean of its tasks, above which moving other keys away cannot make
+/// the load even.
 const TOO_HOT_ABOVE: f64 = 1.25;

@@ -1,7 +1,7 @@
 //! Lists the hottest keys right now, for operators, with their load and their tasks.
 //!
-//! The balancer smooths loads over minutes. Somebody who looks for a hot key needs the last few seconds, so this module
-//! keeps the newest report of each task unchanged.
+//! The balancer smooths loads over minutes. Somebody who looks for a hot key needs the last few
+//! seconds, so this module keeps the newest report of each task unchanged.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,8 +64,8 @@ impl HotKeys {
         self.tasks.iter().filter(|(task, _)| !doubted.contains(task)).map(|(_, newest)| newest)
     }
 
-    /// Returns the hottest keys and groups, hottest first. If callers report more load on a key than its tasks, the callers' value
-    /// counts.
+    /// Returns the hottest keys and groups, hottest first. If callers report more load on a key
+    /// than its tasks, the callers' value counts.
     pub fn keys(
         &self,
         assignment: &Assignment,

@@ -1,4 +1,5 @@
-//! Jobs whose tasks are parts of Mandoline itself. The leader creates one when its first task registers.
+//! Jobs whose tasks are parts of Mandoline itself. The leader creates one when its first task
+//! registers.
 
 use crate::name::{JobName, NAME_MAX_BYTES};
 use crate::spec::{JobSpec, Ratio};

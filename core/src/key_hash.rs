@@ -27,8 +27,8 @@ impl SliceKey {
         Self(xxh3_64(key))
     }
 
-    /// Hashes a member of a group. All members of a group lie together in a range of 2^32 values, which can still be
-    /// split.
+    /// Hashes a member of a group. All members of a group lie together in a range of 2^32 values,
+    /// which can still be split.
     pub fn grouped(group: &[u8], member: &[u8]) -> Self {
         Self((xxh3_64(group) & 0xFFFF_FFFF_0000_0000) | (xxh3_64(member) >> 32))
     }
@@ -52,8 +52,8 @@ impl fmt::Display for SliceKey {
     }
 }
 
-/// The longest reported part of a key, in bytes. It is enough to recognize the key, and keeps a report of 256 keys
-/// small.
+/// The longest reported part of a key, in bytes. It is enough to recognize the key, and keeps a
+/// report of 256 keys small.
 pub const TEXT_MAX: usize = 64;
 
 /// The beginning of a key as the application writes it, at most `TEXT_MAX` bytes.

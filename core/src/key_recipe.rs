@@ -1,8 +1,9 @@
-//! Builds a key from a request: from one part, from several joined parts, or from the first part that is there.
+//! Builds a key from a request: from one part, from several joined parts, or from the first part
+//! that is there.
 //!
-//! Two programs must never get different keys from the same request. So a part that appears twice is refused. Joined
-//! parts are encoded such that different lists give different keys. And a fallback is used only if a part is missing,
-//! not if it is unusable.
+//! Two programs must never get different keys from the same request. So a part that appears twice
+//! is refused. Joined parts are encoded such that different lists give different keys. And a
+//! fallback is used only if a part is missing, not if it is unusable.
 
 mod text;
 
@@ -16,27 +17,29 @@ pub use text::{LLM_SESSION, RecipeError, group_and_member};
 
 /// How to build a key from a request.
 ///
-/// Flags and configuration use its text form: a source such as `path:1` or `header:x-user`, or a function such as
-/// `join(header:x-tenant, path:1)`.
+/// Flags and configuration use its text form: a source such as `path:1` or `header:x-user`, or a
+/// function such as `join(header:x-tenant, path:1)`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRecipe {
     /// One part of the request.
     Part(KeySource),
     /// `path(/shops/{key}/*)`: the path segment at `{key}`, percent-decoded.
     Pattern(PathTemplate),
-    /// `client`, `client:24`, `client:24:56`: the client's address, or its network with a prefix of this length.
+    /// `client`, `client:24`, `client:24:56`: the client's address, or its network with a prefix of
+    /// this length.
     Client(AddressPrefix),
     /// `method`: the request's method, in upper case.
     Method,
-    /// `metadata:NAME`: an entry of a gRPC call's metadata. It is decoded if its name ends with `-bin`, and unchanged
-    /// otherwise.
+    /// `metadata:NAME`: an entry of a gRPC call's metadata. It is decoded if its name ends with
+    /// `-bin`, and unchanged otherwise.
     Metadata(KeySource),
-    /// `jwt(CLAIM)`, `jwt(CLAIM, header:x-token)`: a claim of a token, by default the bearer token. The signature is
-    /// not checked.
+    /// `jwt(CLAIM)`, `jwt(CLAIM, header:x-token)`: a claim of a token, by default the bearer token.
+    /// The signature is not checked.
     Claim(JsonPointer, TokenSource),
     /// `json(/user/id)`: a field of a small JSON body.
     Field(JsonPointer),
-    /// `json(/id, header:x-meta)`: a field of the JSON text in a header, a cookie or a query parameter.
+    /// `json(/id, header:x-meta)`: a field of the JSON text in a header, a cookie or a query
+    /// parameter.
     FieldIn(JsonPointer, KeySource),
     /// `conversation`: a hash of the beginning of the prompt in a request to a language model.
     Conversation,
@@ -46,7 +49,8 @@ pub enum KeyRecipe {
     Text(Box<str>),
     /// `lower(...)`: ASCII letters in lower case.
     Lower(Box<Self>),
-    /// `prefix(..., 2KiB)`: at most this many of the first bytes. A multi-byte character may be cut.
+    /// `prefix(..., 2KiB)`: at most this many of the first bytes. A multi-byte character may be
+    /// cut.
     Prefix(Box<Self>, usize),
     /// `hash(...)`: the hash in sixteen hex digits, for a text that is long or secret.
     Hash(Box<Self>),
@@ -54,7 +58,8 @@ pub enum KeyRecipe {
     First(Box<[Self]>),
     /// `any(..., ...)`: the first one that is there and not empty.
     Any(Box<[Self]>),
-    /// `join(..., ...)`: all of them, each after its length, so that `a` and `bc` differ from `ab` and `c`.
+    /// `join(..., ...)`: all of them, each after its length, so that `a` and `bc` differ from `ab`
+    /// and `c`.
     Join(Box<[Self]>),
 }
 
@@ -103,11 +108,13 @@ pub struct RequestView<'a, H: ?Sized> {
 
 /// Reads JSON. Core has no JSON parser of its own.
 pub trait JsonReader {
-    /// Returns the text of the string, number or boolean at `path`. Fails with `NoKey` if there is none, with `Twice`
-    /// if a field name is repeated, and with `Unreadable` for invalid JSON or another type.
+    /// Returns the text of the string, number or boolean at `path`. Fails with `NoKey` if there is
+    /// none, with `Twice` if a field name is repeated, and with `Unreadable` for invalid JSON or
+    /// another type.
     fn field(&self, json: &[u8], path: &[Box<str>]) -> Result<Vec<u8>, KeyError>;
 
-    /// Returns a hash of the part of a prompt that all turns of a conversation share. Fails as `field` does.
+    /// Returns a hash of the part of a prompt that all turns of a conversation share. Fails as
+    /// `field` does.
     fn conversation(&self, _json: &[u8]) -> Result<SliceKey, KeyError> {
         Err(KeyError::Unreadable)
     }
@@ -123,11 +130,13 @@ impl JsonReader for NoJson {
     }
 }
 
-/// Takes what cannot be read for missing. `llm-session` only guesses at a session, so the model server judges the body.
+/// Takes what cannot be read for missing. `llm-session` only guesses at a session, so the model
+/// server judges the body.
 struct LenientJson<'a>(&'a dyn JsonReader);
 
 impl LenientJson<'_> {
-    /// An empty text keeps its error, by which callers find out whether a recipe gets as far as the body.
+    /// An empty text keeps its error, by which callers find out whether a recipe gets as far as the
+    /// body.
     const fn soften(json: &[u8], error: KeyError) -> KeyError {
         if json.is_empty() { error } else { KeyError::NoKey }
     }
@@ -317,8 +326,8 @@ impl AddressPrefix {
     /// The whole address.
     const WHOLE: Self = Self { v4: 32, v6: 128 };
 
-    /// Returns the network of an address as text, or the address itself if the prefix is the whole address. An IPv4
-    /// address mapped to IPv6 counts as IPv4.
+    /// Returns the network of an address as text, or the address itself if the prefix is the whole
+    /// address. An IPv4 address mapped to IPv6 counts as IPv4.
     fn of(self, address: IpAddr) -> String {
         match address.to_canonical() {
             IpAddr::V4(v4) => {

@@ -1,9 +1,10 @@
 //! Finds the key of a request in the one place named by the operator.
 //!
-//! This is a pure function over borrowed parts. The proxy, a task that checks its requests, and a tool that replays a
-//! log all find the same key.
+//! This is a pure function over borrowed parts. The proxy, a task that checks its requests, and a
+//! tool that replays a log all find the same key.
 //!
-//! A request with two keys is refused, because a proxy and the task behind it could each take another one.
+//! A request with two keys is refused, because a proxy and the task behind it could each take
+//! another one.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,15 +13,16 @@ use std::str::FromStr;
 use crate::key_hash::KEY_MAX_BYTES;
 use crate::text::{parse_digits, shortened};
 
-/// The longest name of a header, cookie or query parameter, in bytes. It is the same as for a label, and long enough
-/// for any name in use.
+/// The longest name of a header, cookie or query parameter, in bytes. It is the same as for a
+/// label, and long enough for any name in use.
 pub const SOURCE_NAME_MAX_BYTES: usize = 128;
 /// The last path segment that can be the key. Deeper paths are rare, and each segment costs a scan.
 pub const SEGMENT_MAX: u8 = 63;
 
 /// The part of a request that is the key.
 ///
-/// Flags and configuration use its text form: `path:1`, `header:x-shard-key`, `cookie:session`, `query:user`, `host`.
+/// Flags and configuration use its text form: `path:1`, `header:x-shard-key`, `cookie:session`,
+/// `query:user`, `host`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeySource {
     /// A segment of the path, counted from 0: segment 1 of `/kv/apple` is `apple`. Percent-decoded.
@@ -160,8 +162,8 @@ fn cookie<'a, H: Headers + ?Sized>(headers: &'a H, name: &str) -> Result<&'a [u8
         let at = pair.iter().position(|b| *b == b'=')?;
         (pair[..at].trim_ascii() == name.as_bytes()).then(|| pair[at + 1..].trim_ascii())
     });
-    // Browsers send the cookie of the most specific path first (RFC 6265, 5.4), and users can do nothing about a second
-    // one.
+    // Browsers send the cookie of the most specific path first (RFC 6265, 5.4), and users can do
+    // nothing about a second one.
     found.next().ok_or(KeyError::NoKey)
 }
 

@@ -1,12 +1,12 @@
-//! The leader's decisions: when to plan, and what to propose. They rest on soft state that each new leader gathers
-//! again.
+//! The leader's decisions: when to plan, and what to propose. They rest on soft state that each new
+//! leader gathers again.
 //!
-//! The shell reports events with `handle`, calls `tick` at the time given by `deadline`, and carries out the resulting
-//! actions. The leader exists only while its node leads.
+//! The shell reports events with `handle`, calls `tick` at the time given by `deadline`, and
+//! carries out the resulting actions. The leader exists only while its node leads.
 //!
-//! `Leader` decides what concerns all jobs: it grants leases, ends pauses, and ends the hold-off after a restore. For
-//! each job a `JobLeader` ends lost sessions, advances hand-offs, and plans balancing rounds. It has one part for each
-//! of these concerns:
+//! `Leader` decides what concerns all jobs: it grants leases, ends pauses, and ends the hold-off
+//! after a restore. For each job a `JobLeader` ends lost sessions, advances hand-offs, and plans
+//! balancing rounds. It has one part for each of these concerns:
 //!
 //! | module | question |
 //! |---|---|
@@ -17,7 +17,8 @@
 //! | `drain_notices` | which leaving tasks can stop? |
 //! | `round_schedule` | when is the next round due? |
 //!
-//! Each job has at most one plan or change in progress. Events in the meantime are handled after that.
+//! Each job has at most one plan or change in progress. Events in the meantime are handled after
+//! that.
 
 mod event;
 mod hold_off;
@@ -55,7 +56,8 @@ use crate::time::Time;
 pub use event::{LeaderAction, LeaderEvent};
 pub use next_round::{BalanceHold, NextRound};
 
-/// When to propose again after a proposal has failed: soon, but without a busy loop if proposals are always refused.
+/// When to propose again after a proposal has failed: soon, but without a busy loop if proposals
+/// are always refused.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The decisions and the soft state of the leader.
@@ -76,7 +78,8 @@ impl Leader {
         Self::with_margin(now, state, Margin::STANDARD)
     }
 
-    /// Starts to lead with another margin for clocks. Tests use it to show the purpose of the margin.
+    /// Starts to lead with another margin for clocks. Tests use it to show the purpose of the
+    /// margin.
     pub fn with_margin(now: Time, state: &ClusterState, margin: Margin) -> Self {
         let mut leader = Self {
             jobs: BTreeMap::new(),
@@ -170,7 +173,8 @@ impl Leader {
         jobs.chain(self.hold_off.ends).chain(self.pauses.deadline()).min()
     }
 
-    /// Makes a job's next balancing round due now, without a wait for a spike to pass. `tick` begins it.
+    /// Makes a job's next balancing round due now, without a wait for a spike to pass. `tick`
+    /// begins it.
     pub fn balance_now(&mut self, now: Time, job: &JobName) {
         self.with_job(job, |lead| {
             lead.rounds.bring_forward(now);
@@ -178,11 +182,11 @@ impl Leader {
         });
     }
 
-    /// Returns the session that a registration replaces, if any. `stopped` is the session that the new process declares
-    /// stopped.
+    /// Returns the session that a registration replaces, if any. `stopped` is the session that the
+    /// new process declares stopped.
     ///
-    /// A connected task keeps its name, whatever others declare. A task that is away is replaced at once, and its
-    /// successor gets its slices. After repeated crashes other tasks get them.
+    /// A connected task keeps its name, whatever others declare. A task that is away is replaced at
+    /// once, and its successor gets its slices. After repeated crashes other tasks get them.
     pub fn replaced_session(
         &mut self,
         now: Time,
@@ -224,8 +228,8 @@ impl Leader {
         Some(self.jobs.get_mut(job)?.loads.caller_reports.receive(now, offer))
     }
 
-    /// Returns the hottest parts of a job and its total load. The parts are keys if tasks or callers report any, and
-    /// slices otherwise.
+    /// Returns the hottest parts of a job and its total load. The parts are keys if tasks or
+    /// callers report any, and slices otherwise.
     pub fn hottest(
         &self,
         state: &ClusterState,
@@ -238,7 +242,8 @@ impl Leader {
         }
     }
 
-    /// Returns the next round of a job, as it would be planned now. Returns `None` if there is no such job.
+    /// Returns the next round of a job, as it would be planned now. Returns `None` if there is no
+    /// such job.
     pub fn next_round(
         &mut self,
         now: Time,
@@ -326,7 +331,8 @@ impl Leader {
         }
     }
 
-    /// Grants the renewals that waited for a confirmation, and requests the next one for later renewals.
+    /// Grants the renewals that waited for a confirmation, and requests the next one for later
+    /// renewals.
     fn grant_renewals(&mut self, leads: bool, state: &ClusterState, out: &mut Vec<LeaderAction>) {
         let (renewals, again) = self.leases.confirmed(leads);
         for Renewal { job, session, request } in renewals {
@@ -355,8 +361,8 @@ impl Leader {
             Command::HandOff { job, .. } => {
                 self.with_job(&job, |lead| lead.hand_offs.note_failed(now + RETRY_AFTER));
             }
-            // Stored loads and expired grace periods are proposed again anyway. All other commands come from other
-            // callers, who learn of the failure themselves.
+            // Stored loads and expired grace periods are proposed again anyway. All other commands
+            // come from other callers, who learn of the failure themselves.
             _ => {}
         }
     }
@@ -391,7 +397,8 @@ impl Leader {
         }
     }
 
-    /// Returns a job with its leader, after updating the leader and the leases. Returns `None` if there is no such job.
+    /// Returns a job with its leader, after updating the leader and the leases. Returns `None` if
+    /// there is no such job.
     fn sync_job<'a>(
         &'a mut self,
         now: Time,

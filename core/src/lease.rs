@@ -1,19 +1,22 @@
-//! The lease of an exclusive task, from both ends: the task that holds it and the leader that grants it.
+//! The lease of an exclusive task, from both ends: the task that holds it and the leader that
+//! grants it.
 //!
-//! The guarantee: no two tasks believe at the same time that they own the same key. [`LeaseHolder`] is the task's end,
-//! [`LeaseTable`] the leader's. The argument follows `docs/internals/protocol.md`, section 2:
+//! The guarantee: no two tasks believe at the same time that they own the same key. [`LeaseHolder`]
+//! is the task's end, [`LeaseTable`] the leader's. The argument follows
+//! `docs/internals/protocol.md`, section 2:
 //!
-//! * The holder counts from when it *sent* a renewal, and subtracts a margin. The table counts from when the renewal
-//!   *arrived*, and adds the margin. As long as both clocks run true within the margin, the holder stops before the
-//!   table considers the lease over (rules 2, 5, 6).
-//! * The table answers only after a quorum round has confirmed the leadership, and that round began after the renewal
-//!   arrived. So if an older leader answers a renewal, the renewal was sent before a newer leader was elected, and the
-//!   newer one counts from its election (rules 3, 4).
-//! * A grant names the newest generation applied by the leader. The holder extends its lease only once it has installed
-//!   that generation, so it knows of all releases known to the leader. No later grant extends the right to a slice in
-//!   release (section 3).
-//! * Once the leader has proposed to end a session, it never grants the session a renewal again, whatever happens to
-//!   the proposal ("hole a"). Once a holder's lease has expired, no late grant revives it.
+//! * The holder counts from when it *sent* a renewal, and subtracts a margin. The table counts from
+//!   when the renewal *arrived*, and adds the margin. As long as both clocks run true within the
+//!   margin, the holder stops before the table considers the lease over (rules 2, 5, 6).
+//! * The table answers only after a quorum round has confirmed the leadership, and that round began
+//!   after the renewal arrived. So if an older leader answers a renewal, the renewal was sent
+//!   before a newer leader was elected, and the newer one counts from its election (rules 3, 4).
+//! * A grant names the newest generation applied by the leader. The holder extends its lease only
+//!   once it has installed that generation, so it knows of all releases known to the leader. No
+//!   later grant extends the right to a slice in release (section 3).
+//! * Once the leader has proposed to end a session, it never grants the session a renewal again,
+//!   whatever happens to the proposal ("hole a"). Once a holder's lease has expired, no late grant
+//!   revives it.
 //!
 //! Like all of core this is pure: time is an argument, and each end uses only its own clock.
 
@@ -32,10 +35,12 @@ use crate::time::Time;
 
 /// The assumed error of a clock's rate is 1/n: 1 %, a hundred times the drift of a crystal.
 const DRIFT_OF: u32 = 100;
-/// How many unanswered renewals to remember. An answer to an older one would hardly extend the lease.
+/// How many unanswered renewals to remember. An answer to an older one would hardly extend the
+/// lease.
 const SENT_MAX: usize = 16;
 
-/// How much longer the leader waits than a holder serves. Only tests use another margin than the standard.
+/// How much longer the leader waits than a holder serves. Only tests use another margin than the
+/// standard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Margin(u32);
 
@@ -165,8 +170,8 @@ pub struct LeaseHolder {
     last_request: u64,
     /// Unanswered renewals, each with its number and the time it was sent.
     sent: VecDeque<(u64, Time)>,
-    /// The session may serve while `now < until`, and never later than by the leader's count. `None` before the first
-    /// grant.
+    /// The session may serve while `now < until`, and never later than by the leader's count.
+    /// `None` before the first grant.
     until: Option<Time>,
     /// Grants that take effect once their generation is installed.
     pending: VecDeque<(Time, Generation)>,
@@ -181,8 +186,8 @@ pub struct LeaseHolder {
 #[derive(Clone, Copy, Debug)]
 struct PendingRelease {
     slice: Slice,
-    /// The generation since which the slice is held. If the slice comes back with another one, it had another owner in
-    /// between.
+    /// The generation since which the slice is held. If the slice comes back with another one, it
+    /// had another owner in between.
     since: Generation,
     /// When the right to the slice ends: with the last grant before the release.
     until: Option<Time>,
@@ -247,7 +252,8 @@ impl LeaseHolder {
         self.until
     }
 
-    /// Renews the lease, and repeats messages that may have been lost. To be called at every heartbeat.
+    /// Renews the lease, and repeats messages that may have been lost. To be called at every
+    /// heartbeat.
     pub fn heartbeat(&mut self, now: Time, out: &mut Vec<LeaseAction>) {
         self.tick(now, out);
         if self.session.is_none() {
@@ -277,7 +283,8 @@ impl LeaseHolder {
         self.held(now, key).is_some_and(|held| held.release.is_none())
     }
 
-    /// Returns true if this task believes that it owns a key. It may still finish work on a slice that it is releasing.
+    /// Returns true if this task believes that it owns a key. It may still finish work on a slice
+    /// that it is releasing.
     pub fn believes_it_owns(&self, now: Time, key: SliceKey) -> bool {
         self.held(now, key).is_some_and(|held| match held.release {
             None => true,
@@ -362,8 +369,8 @@ impl LeaseHolder {
         for (slice, assigned) in assignment.slices.iter() {
             let Some(transit) = assigned.transit.as_deref() else { continue };
             if is_release(transit, session) {
-                // The last grant that counts for this slice. Grants with or after this assignment extend only the other
-                // slices.
+                // The last grant that counts for this slice. Grants with or after this assignment
+                // extend only the other slices.
                 let Some(Replica { since, .. }) = assigned.replicas.of(session) else { continue };
                 let first = PendingRelease { slice, since, until: self.until, acknowledged: false };
                 let known = self.releases.get(&transit.id).copied();
@@ -427,7 +434,8 @@ impl LeaseHolder {
         }
         let asked = self.last_request;
         let old = std::mem::replace(self, Self::new(self.margin));
-        // Numbers continue, so that an answer to the old session is not mistaken for one to the new.
+        // Numbers continue, so that an answer to the old session is not mistaken for one to the
+        // new.
         self.last_request = asked;
         out.push(LeaseAction::Hold(Vec::new()));
         out.extend(old.incoming.into_keys().map(LeaseAction::Discard));
@@ -466,7 +474,8 @@ struct Lease {
     length: Duration,
     /// When the last renewal arrived that may have been granted.
     renewed: Time,
-    /// Whether the end of the session was proposed. It is granted nothing after that, whatever happens to the proposal.
+    /// Whether the end of the session was proposed. It is granted nothing after that, whatever
+    /// happens to the proposal.
     denied: bool,
 }
 
@@ -476,8 +485,8 @@ impl LeaseTable {
         Self { margin, leases: BTreeMap::new(), waiting: Vec::new(), confirming: None }
     }
 
-    /// Adds a session as if it had just renewed its lease, because the previous leader may have granted it a renewal
-    /// just now.
+    /// Adds a session as if it had just renewed its lease, because the previous leader may have
+    /// granted it a renewal just now.
     pub fn admit(&mut self, now: Time, session: SessionId, length: Duration) {
         self.leases.entry(session).or_insert(Lease { length, renewed: now, denied: false });
     }
@@ -487,7 +496,8 @@ impl LeaseTable {
         self.leases.remove(&session);
     }
 
-    /// Adds a renewal, unless the session is being ended. Returns true if leadership must be confirmed.
+    /// Adds a renewal, unless the session is being ended. Returns true if leadership must be
+    /// confirmed.
     pub fn request(&mut self, now: Time, renewal: Renewal) -> bool {
         let Some(lease) = self.leases.get_mut(&renewal.session).filter(|lease| !lease.denied)
         else {
@@ -500,7 +510,8 @@ impl LeaseTable {
         self.begin()
     }
 
-    /// Takes the result of a confirmation. Returns the renewals to grant, and true if another confirmation must begin.
+    /// Takes the result of a confirmation. Returns the renewals to grant, and true if another
+    /// confirmation must begin.
     pub fn confirmed(&mut self, leads: bool) -> (Vec<Renewal>, bool) {
         let mut granted = self.confirming.take().unwrap_or_default();
         granted.retain(|renewal| {

@@ -1,10 +1,11 @@
 //! Tracks which sessions of a job are alive, and decides which are lost.
 //!
-//! A broken connection is noticed at once, but proves nothing: the task has one heartbeat to open another. A silent
-//! task has three heartbeats.
+//! A broken connection is noticed at once, but proves nothing: the task has one heartbeat to open
+//! another. A silent task has three heartbeats.
 //!
-//! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its queue, so every task
-//! gets more time. If too many tasks go missing at once, the brake decides whether to believe that.
+//! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its
+//! queue, so every task gets more time. If too many tasks go missing at once, the brake decides
+//! whether to believe that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +14,14 @@ use crate::brake::{Brake, BrakeLimits, CallerVerdict, HeadCount, Hold};
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// How many heartbeats a connected task may miss. A short network problem can lose two, but rarely three.
+/// How many heartbeats a connected task may miss. A short network problem can lose two, but rarely
+/// three.
 const SILENT_HEARTBEATS: u32 = 3;
-/// How many heartbeats a task has to reconnect after its connection broke. Its first attempt comes within 200 ms.
+/// How many heartbeats a task has to reconnect after its connection broke. Its first attempt comes
+/// within 200 ms.
 const BROKEN_HEARTBEATS: u32 = 1;
-/// A task is quiet after this many half heartbeats of silence. A living task is never silent for so long. Of tasks that
-/// vanish together, all are quiet when the first is due.
+/// A task is quiet after this many half heartbeats of silence. A living task is never silent for so
+/// long. Of tasks that vanish together, all are quiet when the first is due.
 const QUIET_HALVES: u32 = 3;
 
 /// The last signs of life of a job's sessions. Soft state: a new leader starts anew.
@@ -33,8 +36,8 @@ pub struct Liveness {
 
 #[derive(Clone, Copy, Debug)]
 struct SessionHealth {
-    /// The duration of an owner's lease by the leader's clock. Until it is over, no other task can get the owner's
-    /// slices.
+    /// The duration of an owner's lease by the leader's clock. Until it is over, no other task can
+    /// get the owner's slices.
     lease: Option<Duration>,
     last_heard: Time,
     /// When the session was last known to be alive: its last message, or the end of its connection.
@@ -81,7 +84,8 @@ impl Liveness {
         self.brake.limits = limits;
     }
 
-    /// Updates the sessions and their leases. New sessions count as just heard from, and ended ones are removed.
+    /// Updates the sessions and their leases. New sessions count as just heard from, and ended ones
+    /// are removed.
     pub fn sync(
         &mut self,
         now: Time,
@@ -108,8 +112,8 @@ impl Liveness {
         self.sessions.keys().copied()
     }
 
-    /// Records a connection, a heartbeat or another message. If a message arrives after the connection broke, it came
-    /// over a newer one.
+    /// Records a connection, a heartbeat or another message. If a message arrives after the
+    /// connection broke, it came over a newer one.
     pub fn note_alive(&mut self, now: Time, session: SessionId) {
         if let Some(life) = self.sessions.get_mut(&session)
             && life.connection != ConnectionState::Lost
@@ -128,7 +132,8 @@ impl Liveness {
         }
     }
 
-    /// Records that the node that relayed a session is gone. The task gets as long to come back as after an election.
+    /// Records that the node that relayed a session is gone. The task gets as long to come back as
+    /// after an election.
     pub fn note_relay_lost(&mut self, now: Time, session: SessionId) {
         if let Some(life) = self.sessions.get_mut(&session)
             && life.connection == ConnectionState::Open
@@ -151,7 +156,8 @@ impl Liveness {
         }
     }
 
-    /// Returns when a session was last known to be alive: its last message, or the end of its connection.
+    /// Returns when a session was last known to be alive: its last message, or the end of its
+    /// connection.
     pub fn last_alive(&self, session: SessionId) -> Option<Time> {
         self.sessions.get(&session).map(|life| life.last_alive)
     }
@@ -161,8 +167,8 @@ impl Liveness {
         self.sessions.get(&session).is_some_and(|life| life.connection == ConnectionState::Open)
     }
 
-    /// Returns true if a session is away: disconnected without a new connection, or silent for too long. A session that
-    /// this leader has not heard from yet is not away.
+    /// Returns true if a session is away: disconnected without a new connection, or silent for too
+    /// long. A session that this leader has not heard from yet is not away.
     pub fn is_away(&self, session: SessionId) -> bool {
         let away = |life: &SessionHealth| {
             matches!(
@@ -183,8 +189,8 @@ impl Liveness {
         self.brake.hear_callers(now, verdicts);
     }
 
-    /// Returns newly lost sessions, once each. Sessions in `believed` are lost by an operator's declaration, provided
-    /// that they are missing.
+    /// Returns newly lost sessions, once each. Sessions in `believed` are lost by an operator's
+    /// declaration, provided that they are missing.
     pub fn tick(&mut self, now: Time, believed: &BTreeSet<SessionId>) -> Vec<SessionId> {
         let due = |life: &SessionHealth| self.lost_at(life).filter(|at| *at <= now);
         if let Some(first) = self.sessions.values().filter_map(due).min() {

@@ -4,11 +4,12 @@ use std::fmt;
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub};
 
-/// The highest load that a report may claim for a slice, in units a second. A million such slices still add up in a
-/// `u64`.
+/// The highest load that a report may claim for a slice, in units a second. A million such slices
+/// still add up in a `u64`.
 pub const LOAD_MAX_UNITS: f64 = 1e9;
 
-/// A load in thousandths of a unit a second. A unit is a request, or anything else that the application counts.
+/// A load in thousandths of a unit a second. A unit is a request, or anything else that the
+/// application counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Load(u64);
 
@@ -26,7 +27,8 @@ impl Load {
         Self(milli)
     }
 
-    /// Creates a load from units a second. Fails for NaN, and for values below 0 or above `LOAD_MAX_UNITS`.
+    /// Creates a load from units a second. Fails for NaN, and for values below 0 or above
+    /// `LOAD_MAX_UNITS`.
     pub fn from_units(units: f64) -> Result<Self, LoadError> {
         if (0.0..=LOAD_MAX_UNITS).contains(&units) {
             Ok(Self((units * 1_000.0).round() as u64))
@@ -45,7 +47,8 @@ impl Load {
         self.0 as f64 / 1_000.0
     }
 
-    /// Returns `numerator / denominator` of the load, rounded down. The denominator must not be zero.
+    /// Returns `numerator / denominator` of the load, rounded down. The denominator must not be
+    /// zero.
     #[must_use]
     pub fn share(self, numerator: u128, denominator: u128) -> Self {
         debug_assert!(denominator > 0, "a share needs a whole");

@@ -1,4 +1,5 @@
-//! The leader's table of load reports until the next balancing round, and the corrections that apply to them.
+//! The leader's table of load reports until the next balancing round, and the corrections that
+//! apply to them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Add;
@@ -12,8 +13,8 @@ use crate::session_index::PerSession;
 use crate::slice::Slice;
 use crate::task::SessionId;
 
-/// The reports since the last balancing round. Soft state: a new leader starts without any, and has caught up after one
-/// reporting period.
+/// The reports since the last balancing round. Soft state: a new leader starts without any, and has
+/// caught up after one reporting period.
 #[derive(Clone, Debug, Default)]
 pub struct LoadTable {
     reports: BTreeMap<SessionId, VecDeque<Report>>,
@@ -21,8 +22,8 @@ pub struct LoadTable {
     pub(crate) corrections: LoadCorrections,
 }
 
-/// Corrections to the tasks' reports, based on the load offered by callers. An overloaded task counts only the requests
-/// it took, and a faulty one may report anything.
+/// Corrections to the tasks' reports, based on the load offered by callers. An overloaded task
+/// counts only the requests it took, and a faulty one may report anything.
 #[derive(Clone, Debug, Default)]
 pub struct LoadCorrections {
     /// The load offered to each replica of a slice, sorted, without overlap.
@@ -33,8 +34,8 @@ pub struct LoadCorrections {
     pub suspects: BTreeSet<SessionId>,
     /// Tasks that report in another unit than the rest, each with the scale to apply.
     pub other_units: BTreeMap<SessionId, UnitScale>,
-    /// Tasks that count nothing at all, such as servers without the library. On their slices only the callers' reports
-    /// count.
+    /// Tasks that count nothing at all, such as servers without the library. On their slices only
+    /// the callers' reports count.
     pub silent: BTreeSet<SessionId>,
 }
 
@@ -70,8 +71,8 @@ pub struct OfferedLoad {
 /// For how long a load was measured, and the load.
 pub(crate) type Measurement = (Duration, Load);
 
-/// How many reports of a task to keep between rounds. A round is about twice as long as a reporting period, so this
-/// many exist only after a failed round.
+/// How many reports of a task to keep between rounds. A round is about twice as long as a reporting
+/// period, so this many exist only after a failed round.
 const REPORTS_MAX: usize = 16;
 
 impl LoadTable {
@@ -92,10 +93,11 @@ impl LoadTable {
         self.reports.values().filter_map(VecDeque::back)
     }
 
-    /// Returns what the task of each replica has measured on its slice, in order of the slices and their replicas. Only
-    /// windows that began after the task got the slice count.
+    /// Returns what the task of each replica has measured on its slice, in order of the slices and
+    /// their replicas. Only windows that began after the task got the slice count.
     pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
-        // Reads the reports task by task. Neighbouring slices have different tasks, so their order would miss the cache.
+        // Reads the reports task by task. Neighbouring slices have different tasks, so their order
+        // would miss the cache.
         let room = |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
         let mut asked: PerSession<Vec<(usize, Slice, Generation)>> =
             self.newest().map(room).collect();
@@ -137,8 +139,8 @@ impl LoadTable {
         served
     }
 
-    /// Corrects what `session` has `served` on a slice. The callers' value replaces the task's if it is higher beyond
-    /// chance. For a suspect task it also replaces a higher one.
+    /// Corrects what `session` has `served` on a slice. The callers' value replaces the task's if
+    /// it is higher beyond chance. For a suspect task it also replaces a higher one.
     fn corrected(
         &self,
         session: SessionId,
@@ -167,9 +169,9 @@ impl LoadTable {
             .unwrap_or_default()
     }
 
-    /// Returns the hot keys, sorted. The load of a key is the sum over all tasks, or the callers' value if it is
-    /// higher. A report without the key counts as zero, so a key that moved half-way through the round counts half on
-    /// each task.
+    /// Returns the hot keys, sorted. The load of a key is the sum over all tasks, or the callers'
+    /// value if it is higher. A report without the key counts as zero, so a key that moved half-way
+    /// through the round counts half on each task.
     pub fn hot_keys(&self) -> Vec<HotKey> {
         let mut seen = Vec::new();
         let trusted = |session: &SessionId| {
@@ -222,12 +224,13 @@ fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Opt
     Some((Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
 }
 
-/// Callers must exceed a task by this many standard deviations of counting noise to override it. Below that, the larger
-/// of the two values would only be the luckier one.
+/// Callers must exceed a task by this many standard deviations of counting noise to override it.
+/// Below that, the larger of the two values would only be the luckier one.
 const BEYOND_SIGMAS: u128 = 3;
 
 impl OfferedLoad {
-    /// Returns true if each replica was offered more than it `served`, beyond chance. Counts one unit as one request.
+    /// Returns true if each replica was offered more than it `served`, beyond chance. Counts one
+    /// unit as one request.
     fn is_beyond(&self, served: Load, window: Duration) -> bool {
         let window = self.window.min(window).as_millis();
         let count = |load: Load| u128::from(load.milli()) * window / 1_000_000;

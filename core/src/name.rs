@@ -2,8 +2,8 @@
 
 use std::str::FromStr;
 
-/// The longest name, in bytes. It is that of a DNS label, so a name fits into a host name, a file name and a metric
-/// label.
+/// The longest name, in bytes. It is that of a DNS label, so a name fits into a host name, a file
+/// name and a metric label.
 pub const NAME_MAX_BYTES: usize = 63;
 
 /// Why a name was refused.
@@ -15,7 +15,8 @@ pub enum NameError {
     /// The name is longer than `NAME_MAX_BYTES`.
     #[error("the name is {0} bytes long: use at most {NAME_MAX_BYTES}")]
     TooLong(usize),
-    /// The name has a character other than letters, digits, `-`, `_` and `.`, or does not begin with a letter or digit.
+    /// The name has a character other than letters, digits, `-`, `_` and `.`, or does not begin
+    /// with a letter or digit.
     #[error(
         "the name {name:?} has {found:?} at byte {at}: use a-z, A-Z, 0-9, '-', '_' and '.', and begin with a letter or digit"
     )]

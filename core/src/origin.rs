@@ -21,14 +21,16 @@ impl WallTime {
     }
 }
 
-/// The person or program that asked for a change, by the name that it gives itself, such as `ann@laptop`.
+/// The person or program that asked for a change, by the name that it gives itself, such as
+/// `ann@laptop`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator(Arc<str>);
 
 text_type!(Operator);
 
 impl Operator {
-    /// Takes a name as it was given. Control characters become spaces, and the rest of a long name is cut off.
+    /// Takes a name as it was given. Control characters become spaces, and the rest of a long name
+    /// is cut off.
     pub fn new(name: &str) -> Self {
         let name = name.trim();
         let shown = &name[..name.floor_char_boundary(OPERATOR_MAX_BYTES)];

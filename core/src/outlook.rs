@@ -208,7 +208,8 @@ mod tests {
         "kv".parse().unwrap()
     }
 
-    /// A job with three tasks and even slices. Each slice of the first task has `hot` units of load, the others one.
+    /// A job with three tasks and even slices. Each slice of the first task has `hot` units of
+    /// load, the others one.
     fn with_load(spec: JobSpec, hot: u64) -> (ClusterState, SessionId) {
         let mut state = ClusterState::default();
         state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();

@@ -1,9 +1,9 @@
-//! Flags: the operator's instructions to every proxy, sent through the log of the control plane. The only kind is a
-//! pause, which holds requests for a while.
+//! Flags: the operator's instructions to every proxy, sent through the log of the control plane.
+//! The only kind is a pause, which holds requests for a while.
 //!
-//! A pause has a duration, not an end time. Each proxy starts its own clock when it first hears of the pause, so the
-//! pause ends even if no assigner is left. The leader removes a pause from the log when the pause is over by its own
-//! clock.
+//! A pause has a duration, not an end time. Each proxy starts its own clock when it first hears of
+//! the pause, so the pause ends even if no assigner is left. The leader removes a pause from the
+//! log when the pause is over by its own clock.
 //!
 //! A proxy reacts to a new version of the flags as follows:
 //!
@@ -14,11 +14,11 @@
 //! | gone, was `Holding` | the pause is over by the leader's clock: do `at_end` |
 //! | gone, was `Releasing` | release all remaining requests |
 //!
-//! Ids are never reused. If a proxy has ended a pause by its own clock, the pause stays ended, even while the flags
-//! still list it.
+//! Ids are never reused. If a proxy has ended a pause by its own clock, the pause stays ended, even
+//! while the flags still list it.
 //!
-//! A proxy follows the flags with `mandoline::flags::Follower`. It receives the flags, and sends back a
-//! [`PauseReport`], so the leader knows when no request is in flight.
+//! A proxy follows the flags with `mandoline::flags::Follower`. It receives the flags, and sends
+//! back a [`PauseReport`], so the leader knows when no request is in flight.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +35,8 @@ use crate::text::{SHOWN_MAX, parse_digits, shortened};
 pub const PAUSES_MAX: usize = 1_000;
 /// The shortest pause. A shorter one would be over before all proxies have heard of it.
 pub const LASTS_MIN: Duration = Duration::from_secs(1);
-/// The longest pause. Clients give up long before, and a forgotten pause must not cause an outage for a day.
+/// The longest pause. Clients give up long before, and a forgotten pause must not cause an outage
+/// for a day.
 pub const LASTS_MAX: Duration = Duration::from_secs(60 * 60);
 /// The longest time over which held requests are released.
 pub const RELEASE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -74,15 +75,16 @@ impl FromStr for PauseId {
     }
 }
 
-/// The requests held by a pause: those that match all given parts. At least one part must be given, see
-/// [`check`](Self::check).
+/// The requests held by a pause: those that match all given parts. At least one part must be given,
+/// see [`check`](Self::check).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PauseScope {
     /// The job.
     pub job: Option<JobName>,
     /// The range of keys. Requests without a key do not match.
     pub slice: Option<Slice>,
-    /// The host, in lower case and without a port. `*.example.com` matches all names below `example.com`.
+    /// The host, in lower case and without a port. `*.example.com` matches all names below
+    /// `example.com`.
     pub host: Option<Box<str>>,
     /// The path with everything below it: `/carts` matches `/carts/7`, but not `/cartsy`.
     pub path: Option<Box<str>>,
@@ -201,8 +203,8 @@ pub struct PauseOrder {
     pub lasts: Duration,
     /// What happens to held requests after that.
     pub at_end: AtEnd,
-    /// The time over which held requests are released, unless the operator ends the pause with another one. Zero: all
-    /// at once.
+    /// The time over which held requests are released, unless the operator ends the pause with
+    /// another one. Zero: all at once.
     pub release_over: Duration,
 }
 
@@ -250,7 +252,8 @@ pub enum PauseError {
 pub enum PausePhase {
     /// Requests in its scope are held.
     Holding,
-    /// Held requests are released, spread over this time from when a proxy hears of it. Zero: all at once.
+    /// Held requests are released, spread over this time from when a proxy hears of it. Zero: all
+    /// at once.
     Releasing {
         /// The duration of the release.
         over: Duration,
@@ -271,7 +274,8 @@ pub struct Pause {
 /// All flags, as of one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flags {
-    /// The version. It grows with each change, and also when a backup is restored. Zero before the first flag.
+    /// The version. It grows with each change, and also when a backup is restored. Zero before the
+    /// first flag.
     pub version: Generation,
     /// The pauses by id, the oldest first.
     pub pauses: BTreeMap<PauseId, Pause>,
@@ -280,7 +284,8 @@ pub struct Flags {
 /// A proxy's report to the leader about the pauses it carries out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PauseReport {
-    /// The version in force in the whole proxy. Every new request is checked against this version or a newer one.
+    /// The version in force in the whole proxy. Every new request is checked against this version
+    /// or a newer one.
     pub version: Generation,
     /// The matching requests for each pause of that version.
     pub counts: BTreeMap<PauseId, PauseCounts>,
@@ -295,13 +300,14 @@ pub struct PauseCounts {
     pub held: u64,
 }
 
-/// How long each pause had lasted before this process began, if its predecessor has left that information.
+/// How long each pause had lasted before this process began, if its predecessor has left that
+/// information.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PauseAges(pub BTreeMap<PauseId, Duration>);
 
 impl PauseAges {
-    /// Returns the flags for a clock that starts now: durations are shortened by the ages, and expired pauses are
-    /// removed.
+    /// Returns the flags for a clock that starts now: durations are shortened by the ages, and
+    /// expired pauses are removed.
     pub fn apply_to(&self, flags: &Flags) -> Flags {
         let mut aged = flags.clone();
         aged.pauses.retain(|id, pause| {

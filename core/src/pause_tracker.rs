@@ -1,7 +1,8 @@
-//! Tracks pauses on the leader: when each is over, and whether matching requests are still in flight.
+//! Tracks pauses on the leader: when each is over, and whether matching requests are still in
+//! flight.
 //!
-//! All of this is soft state. A new leader counts each pause from when it began to lead. Until every proxy has had time
-//! to report, it does not declare any pause quiet.
+//! All of this is soft state. A new leader counts each pause from when it began to lead. Until
+//! every proxy has had time to report, it does not declare any pause quiet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use crate::time::Time;
 
 /// How often a proxy reports without a change.
 pub const PAUSE_REPORT_EVERY: Duration = Duration::from_secs(2);
-/// How long a proxy may be silent before it counts as gone, and how long a new leader waits for the first reports. Four
-/// reports may be lost.
+/// How long a proxy may be silent before it counts as gone, and how long a new leader waits for the
+/// first reports. Four reports may be lost.
 pub const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a released pause stays in the log after its release, for proxies that heard of it late.
 const CLEAR_AFTER: Duration = Duration::from_secs(1);
@@ -78,7 +79,8 @@ pub struct PauseProgress {
 }
 
 impl PauseProgress {
-    /// Returns true if no matching request is in flight anywhere, and none will be until the pause ends.
+    /// Returns true if no matching request is in flight anywhere, and none will be until the pause
+    /// ends.
     pub fn is_quiet(&self) -> bool {
         self.is_sure && self.heard == self.proxies && self.count.in_flight == 0
     }
@@ -141,7 +143,8 @@ impl PauseTracker {
         self.known.values().map(|known| known.due).min()
     }
 
-    /// Replaces the previous report of a proxy. `None` means that the proxy stops, with no request in flight.
+    /// Replaces the previous report of a proxy. `None` means that the proxy stops, with no request
+    /// in flight.
     pub fn receive(
         &mut self,
         now: Time,
@@ -263,8 +266,8 @@ mod tests {
         let holding = flags(AtEnd::GoOn, PausePhase::Holding, 4);
         let mut pauses = PauseTracker::new(at(0), &holding);
         let mut now = 0;
-        // The reports of two proxies, and the expected progress: proxies, proxies in force, requests in flight,
-        // requests held, quiet.
+        // The reports of two proxies, and the expected progress: proxies, proxies in force,
+        // requests in flight, requests held, quiet.
         let mut check = |said: [PauseReport; 2], expected: (usize, usize, u64, u64, bool)| {
             now += 9;
             for (caller, standing) in (1..).zip(said) {

@@ -1,4 +1,5 @@
-//! The result of balancing: splits, merges and moves, each with its reason, in the order in which they apply.
+//! The result of balancing: splits, merges and moves, each with its reason, in the order in which
+//! they apply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,13 +37,15 @@ named_enum! {
         Confine = "confine",
         /// The slice has its home in another region.
         Home = "home",
-        /// The new task had next to no load, or far less key space than others, or it gets its former slice back.
+        /// The new task had next to no load, or far less key space than others, or it gets its
+        /// former slice back.
         Fill = "fill",
         /// The spec asks for more replicas, or one task cannot carry the slice.
         Replicate = "replicate",
         /// The spec asks for fewer replicas, or one task can carry the slice again.
         Dereplicate = "dereplicate",
-        /// The slice was cheap to move and lay between two slices of another task, so that the three can merge.
+        /// The slice was cheap to move and lay between two slices of another task, so that the
+        /// three can merge.
         Merge = "merge",
     }
 }
@@ -100,14 +103,14 @@ pub enum EditError {
     /// The slice is in a hand-off.
     #[error("cannot change {0}: it is in a hand-off")]
     InTransit(Slice),
-    /// An owner would lose the slice without a hand-off. It would not know of that, so the next task would be a second
-    /// owner.
+    /// An owner would lose the slice without a hand-off. It would not know of that, so the next
+    /// task would be a second owner.
     #[error("cannot take {0} from its owner: hand it over, or end the owner's session")]
     Owned(Slice),
 }
 
-/// A predicate for moves that begin a hand-off. The slice stays where it is for now. All other moves take effect at
-/// once.
+/// A predicate for moves that begin a hand-off. The slice stays where it is for now. All other
+/// moves take effect at once.
 pub type BeginsHandOff<'a> = &'a dyn Fn(&Move, &SliceAssignment) -> bool;
 
 /// Makes every move take effect at once, for simulations without real tasks.
@@ -129,7 +132,8 @@ impl Edit {
     }
 }
 
-/// Applies edits in order, as of generation `now`. Returns the new slices and the changed range of each edit.
+/// Applies edits in order, as of generation `now`. Returns the new slices and the changed range of
+/// each edit.
 pub fn apply(
     edits: &[Edit],
     slices: &SliceMap<SliceAssignment>,
@@ -145,8 +149,8 @@ pub fn apply(
     Ok((slices, touched))
 }
 
-/// Returns true if two edits can be applied in one pass over the slices. A plan begins with splits and ends with
-/// merges, so each of these groups costs only one pass.
+/// Returns true if two edits can be applied in one pass over the slices. A plan begins with splits
+/// and ends with merges, so each of these groups costs only one pass.
 fn go_together(one: &Edit, next: &Edit) -> bool {
     match (one, next) {
         (Edit::Split { .. }, Edit::Split { .. }) => true,
@@ -155,7 +159,8 @@ fn go_together(one: &Edit, next: &Edit) -> bool {
     }
 }
 
-/// Applies a move, or several splits or merges in one pass. Adds the changed range of each edit to `touched`.
+/// Applies a move, or several splits or merges in one pass. Adds the changed range of each edit to
+/// `touched`.
 fn apply_group(
     group: &[Edit],
     slices: &mut SliceMap<SliceAssignment>,
@@ -210,8 +215,8 @@ fn merged(slices: &SliceMap<SliceAssignment>, whole: Slice) -> Result<SliceAssig
         if replicas.len() != merged.replicas.as_slice().len() || !replicas.iter().all(same) {
             return Err(EditError::Merge(whole));
         }
-        // Owners write with the token of the slice. A token that grows without a change of hands would shut the owner
-        // out of its own writes.
+        // Owners write with the token of the slice. A token that grows without a change of hands
+        // would shut the owner out of its own writes.
         let differs = merged.replicas != assigned.replicas || merged.token != assigned.token;
         if assigned.replicas.is_exclusive() && differs {
             return Err(EditError::Merge(whole));
@@ -268,12 +273,13 @@ pub struct Plan {
     pub base: Generation,
     /// The edits, in order.
     pub edits: Vec<Edit>,
-    /// The highest load relative to capacity over the mean, before and after the plan. One is perfect.
+    /// The highest load relative to capacity over the mean, before and after the plan. One is
+    /// perfect.
     pub imbalance: (Ratio, Ratio),
     /// The total load of the job, as known to the plan.
     pub total: Load,
-    /// For how many rounds after this one an excess of load waits. The leader keeps it for the next round; the log does
-    /// not have it.
+    /// For how many rounds after this one an excess of load waits. The leader keeps it for the next
+    /// round; the log does not have it.
     pub patience: u32,
 }
 

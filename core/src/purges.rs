@@ -1,8 +1,8 @@
 //! Purges: which stored responses the caches of all proxies must forget.
 //!
-//! They are lines in the document [`PURGES_DOCUMENT`], each with the version of the document that brought it. So a
-//! proxy that was away knows what it has missed. The document keeps the newest purges. A proxy that lacks older ones
-//! forgets all responses.
+//! They are lines in the document [`PURGES_DOCUMENT`], each with the version of the document that
+//! brought it. So a proxy that was away knows what it has missed. The document keeps the newest
+//! purges. A proxy that lacks older ones forgets all responses.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -30,7 +30,8 @@ pub struct Purge {
 pub enum PurgedResponses {
     /// Those that name this group in `Cache-Groups`.
     Group(Box<str>),
-    /// Those for a path, with any query. With `?` only those with this query. With `*` at the end all that begin so.
+    /// Those for a path, with any query. With `?` only those with this query. With `*` at the end
+    /// all that begin so.
     Path(Box<str>),
 }
 
@@ -83,7 +84,8 @@ impl Purge {
         Ok(Self { host, what })
     }
 
-    /// Returns true if the purge is for a request with this host and target, however they are spelled.
+    /// Returns true if the purge is for a request with this host and target, however they are
+    /// spelled.
     pub fn matches_target(&self, hosts: &[&[u8]], target: &[u8]) -> bool {
         let target = &*normal_target(target);
         self.matches_host(hosts)
@@ -109,8 +111,8 @@ impl Purge {
     }
 }
 
-/// Returns the normal form of a path with its query (RFC 3986, 6.2.2). `%d9%81`, `%D9%81` and the letter itself are one
-/// URL. Characters with a meaning stay as they are: `%2F` is no slash.
+/// Returns the normal form of a path with its query (RFC 3986, 6.2.2). `%d9%81`, `%D9%81` and the
+/// letter itself are one URL. Characters with a meaning stay as they are: `%2F` is no slash.
 pub fn normal_target(target: &[u8]) -> Cow<'_, [u8]> {
     if target.iter().all(|byte| is_url_byte(*byte)) {
         return target.into();
@@ -190,8 +192,8 @@ impl PurgeLog {
         Ok(self)
     }
 
-    /// Returns the purges since the version that a proxy `knows`. `newest` is the version of the document. Returns
-    /// `None` if some are missing.
+    /// Returns the purges since the version that a proxy `knows`. `newest` is the version of the
+    /// document. Returns `None` if some are missing.
     pub fn since(&self, knows: u64, newest: u64) -> Option<Vec<Purge>> {
         let first = self.0.first()?.0;
         let last = self.0.last()?.0;

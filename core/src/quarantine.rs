@@ -1,25 +1,27 @@
 //! Finds keys that crash tasks, for quarantine.
 //!
-//! A request that crashes its task is sent again, to the next task with the slice. So one key can take down a whole
-//! fleet. So this module records the slices of each crashed task, and how long the task had held them.
+//! A request that crashes its task is sent again, to the next task with the slice. So one key can
+//! take down a whole fleet. So this module records the slices of each crashed task, and how long
+//! the task had held them.
 //!
-//! A range of keys is suspect if several tasks held it when they crashed. The first task may have held it for long
-//! before the fatal request came. Each further task crashed soon after it was given the range. The range is quarantined
-//! if chance is an unlikely cause. Quarantined keys stay with one task, which serves nothing else. While the task is
-//! away, they wait for it.
+//! A range of keys is suspect if several tasks held it when they crashed. The first task may have
+//! held it for long before the fatal request came. Each further task crashed soon after it was
+//! given the range. The range is quarantined if chance is an unlikely cause. Quarantined keys stay
+//! with one task, which serves nothing else. While the task is away, they wait for it.
 //!
-//! The chance that `k` of `m` consecutive crashes hit the holder of one range is estimated as follows. Any of the `h`
-//! ranges of the first crashed task could be the one. Each further crash hits the current holder, one of `n` tasks. And
-//! it does so soon after the holder got the range, compared with the lifetime of the task or with the rate of other
-//! crashes:
+//! The chance that `k` of `m` consecutive crashes hit the holder of one range is estimated as
+//! follows. Any of the `h` ranges of the first crashed task could be the one. Each further crash
+//! hits the current holder, one of `n` tasks. And it does so soon after the holder got the range,
+//! compared with the lifetime of the task or with the rate of other crashes:
 //!
 //! ```text
 //! min(1, h / n^(k-1))  x  product of max(held / lived, held x other crashes a second)  x  (m-1 over k-1)
 //! ```
 //!
-//! In a small fleet the slices of one task are soon spread over all others, so only the timing counts. Crashes within
-//! seconds for another reason look the same there, for instance under overload or with a broken release. A wrong
-//! quarantine costs little: one task serves a few slices alone, until an hour has passed or an operator releases them.
+//! In a small fleet the slices of one task are soon spread over all others, so only the timing
+//! counts. Crashes within seconds for another reason look the same there, for instance under
+//! overload or with a broken release. A wrong quarantine costs little: one task serves a few slices
+//! alone, until an hour has passed or an operator releases them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,11 +34,11 @@ use crate::slice::{Slice, union};
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// How long a crash is remembered, and how long a quarantine lasts after the last crash. Dicer's detector looks back as
-/// far.
+/// How long a crash is remembered, and how long a quarantine lasts after the last crash. Dicer's
+/// detector looks back as far.
 pub const REMEMBERED: Duration = Duration::from_secs(3_600);
-/// How long a quarantined range waits for its task before it gets another. Supervisors often restart a task sooner
-/// (Kubernetes: after 10 s, 20 s, 40 s, ...).
+/// How long a quarantined range waits for its task before it gets another. Supervisors often
+/// restart a task sooner (Kubernetes: after 10 s, 20 s, 40 s, ...).
 pub const KEEPER_ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// The most quarantined ranges of a job. If there were more, keys would not be the cause.
 pub const QUARANTINES_MAX: usize = 100;
@@ -48,8 +50,8 @@ const HELD_MAX: usize = 4_096;
 const GENERATIONS_MAX: usize = 4_096;
 /// A task that returns later than this under its name counts as new.
 const RETURNS_WITHIN: Duration = Duration::from_secs(600);
-/// If a task crashes later than this after it got a range, the range is not the cause: a fatal request is sent again
-/// within seconds.
+/// If a task crashes later than this after it got a range, the range is not the cause: a fatal
+/// request is sent again within seconds.
 const SOON: Duration = Duration::from_secs(30);
 /// A crash pattern with a higher probability than this counts as chance.
 const UNLIKELY: f64 = 0.01;
@@ -93,13 +95,14 @@ pub struct CrashHistory {
     /// When the history began. Older slices and tasks count as if they began then.
     began: Time,
     generations: BTreeMap<Generation, Time>,
-    /// When each task first joined and when it was last seen. A crashed task that returns under its name counts as the
-    /// same.
+    /// When each task first joined and when it was last seen. A crashed task that returns under its
+    /// name counts as the same.
     joined: BTreeMap<TaskName, (Time, Time)>,
     crashes: VecDeque<CrashRecord>,
 }
 
-/// Crashes by index, each with the time that the task had held the ranges; and the ranges they have in common.
+/// Crashes by index, each with the time that the task had held the ranges; and the ranges they have
+/// in common.
 type Suspect = (Vec<(usize, Duration)>, Vec<Slice>);
 
 #[derive(Clone, Debug)]
@@ -139,8 +142,8 @@ impl CrashHistory {
         self.joined.retain(|_, (_, last)| now.since(*last) < RETURNS_WITHIN);
     }
 
-    /// Records the crash of a session with its current slices. Repeated calls have no effect. `grain` is the precision
-    /// of the times.
+    /// Records the crash of a session with its current slices. Repeated calls have no effect.
+    /// `grain` is the precision of the times.
     pub fn note_crash(&mut self, at: Time, session: SessionId, of: &Assignment, grain: Duration) {
         let Some(task) = of.tasks.get(&session) else { return };
         if self.crashes.iter().any(|crash| crash.session == session) {
@@ -177,8 +180,8 @@ impl CrashHistory {
         self.crashes.retain(|crash| crash.session != session);
     }
 
-    /// Forgets the crashes of processes that have registered again: they were only paused or cut off. Returns their former
-    /// sessions.
+    /// Forgets the crashes of processes that have registered again: they were only paused or cut
+    /// off. Returns their former sessions.
     pub fn forget_survivors(&mut self, assignment: &Assignment) -> Vec<SessionId> {
         let has_survived = |crash: &CrashRecord| {
             // Sessions are numbered in the order of their registrations.
@@ -192,13 +195,14 @@ impl CrashHistory {
         survivors
     }
 
-    /// Clears the evidence of past crashes, because it was acted on or an operator took care of it. The crashes still
-    /// count for the crash rate.
+    /// Clears the evidence of past crashes, because it was acted on or an operator took care of it.
+    /// The crashes still count for the crash rate.
     pub fn clear_evidence(&mut self) {
         self.crashes.iter_mut().for_each(|crash| crash.held.clear());
     }
 
-    /// Returns the ranges to quarantine, if there is evidence from at least `after` crashes. Zero: never.
+    /// Returns the ranges to quarantine, if there is evidence from at least `after` crashes. Zero:
+    /// never.
     pub fn propose(&mut self, now: Time, after: u32) -> Option<QuarantineProposal> {
         self.crashes.retain(|crash| now.since(crash.at) < REMEMBERED);
         if after == 0 || self.crashes.len() < (after as usize).max(2) {
@@ -219,8 +223,8 @@ impl CrashHistory {
         Some(QuarantineProposal { slices, crashes: evidence })
     }
 
-    /// Returns the ranges that several crashed tasks held. Each comes with the indexes of the crashes, and the longest
-    /// time that each task had held the range.
+    /// Returns the ranges that several crashed tasks held. Each comes with the indexes of the
+    /// crashes, and the longest time that each task had held the range.
     fn suspects(&self) -> Vec<Suspect> {
         let mut edges = BTreeSet::new();
         for (slice, _) in self.crashes.iter().flat_map(|crash| &crash.held) {
@@ -252,8 +256,9 @@ impl CrashHistory {
             .collect()
     }
 
-    /// Returns the crashed tasks that held a key one after the other, with the times that they had held it. Only the
-    /// first of them may have held it for long, because the key was there before it became fatal.
+    /// Returns the crashed tasks that held a key one after the other, with the times that they had
+    /// held it. Only the first of them may have held it for long, because the key was there before
+    /// it became fatal.
     fn holders(&self, key: SliceKey) -> (Vec<usize>, Vec<Duration>) {
         let held = self.crashes.iter().enumerate();
         let held = held.filter_map(|(place, crash)| Some((place, crash.held_for(key)?)));
@@ -262,8 +267,8 @@ impl CrashHistory {
         held[from..].iter().copied().unzip()
     }
 
-    /// Returns true if the crashes on a range are beyond chance. They must also involve several tasks, and the range
-    /// must be at most half of the last task's keys.
+    /// Returns true if the crashes on a range are beyond chance. They must also involve several
+    /// tasks, and the range must be at most half of the last task's keys.
     fn is_beyond_chance(&self, now: Time, crashes: &[(usize, Duration)], slices: &[Slice]) -> bool {
         debug_assert!(crashes.len() > 1, "one crash is no pattern");
         let noted = |(place, _): &(usize, Duration)| &self.crashes[*place];
@@ -323,8 +328,8 @@ mod tests {
     const GRAIN: Duration = Duration::from_millis(200);
     const SLICES_A_TASK: u64 = 32;
 
-    /// A fleet with crashing tasks. Other tasks take over the slices of a crashed one in turn, and it returns shortly
-    /// after.
+    /// A fleet with crashing tasks. Other tasks take over the slices of a crashed one in turn, and
+    /// it returns shortly after.
     struct Fleet {
         record: CrashHistory,
         assignment: Assignment,
@@ -471,8 +476,8 @@ mod tests {
         }
     }
 
-    /// Young tasks that crash in a burst for another reason cannot be told apart by time. Without the formula, 29 of 30
-    /// fleets would blame keys.
+    /// Young tasks that crash in a burst for another reason cannot be told apart by time. Without
+    /// the formula, 29 of 30 fleets would blame keys.
     #[test]
     fn a_young_fleet_that_crashes_in_a_burst_blames_keys_less_often_than_not() {
         let any = |prng: &mut SplitMix64, fleet: &Fleet| {

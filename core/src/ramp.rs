@@ -1,15 +1,15 @@
 //! Releases a queue gradually, to protect the tasks behind it from all requests at once.
 //!
-//! The requests waiting at the start are spread evenly over a set time. Each has an interval of its own and leaves at a
-//! random moment within it. So the rate is constant, and proxies do not release requests together, even if they start
-//! together.
+//! The requests waiting at the start are spread evenly over a set time. Each has an interval of its
+//! own and leaves at a random moment within it. So the rate is constant, and proxies do not release
+//! requests together, even if they start together.
 //!
-//! The head of the queue always leaves first. A new request joins the end and releases the head in exchange. So the
-//! order is kept, the queue shrinks at the set rate, and it is empty in time. The tasks see the usual load plus the set
-//! rate.
+//! The head of the queue always leaves first. A new request joins the end and releases the head in
+//! exchange. So the order is kept, the queue shrinks at the set rate, and it is empty in time. The
+//! tasks see the usual load plus the set rate.
 //!
-//! Even with a set time of zero, requests do not leave all at once: there is a maximum rate. After a late call, a ramp
-//! catches up at that rate.
+//! Even with a set time of zero, requests do not leave all at once: there is a maximum rate. After
+//! a late call, a ramp catches up at that rate.
 
 use std::time::Duration;
 
@@ -18,8 +18,9 @@ use rand_xoshiro::SplitMix64;
 
 use crate::time::Time;
 
-/// The most requests to release at once, and the time until the next burst. A shorter queue is released without delay.
-/// A queue of 10,000 takes a third of a second, long enough for a task to accept the connections.
+/// The most requests to release at once, and the time until the next burst. A shorter queue is
+/// released without delay. A queue of 10,000 takes a third of a second, long enough for a task to
+/// accept the connections.
 pub const BURST: usize = 32;
 /// See [`BURST`].
 pub const BURST_EVERY: Duration = Duration::from_millis(1);
@@ -108,8 +109,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Calls `tick` at each deadline until the queue is empty. `arrivals` are the times of new requests. Returns the
-    /// time at which each request leaves, in order.
+    /// Calls `tick` at each deadline until the queue is empty. `arrivals` are the times of new
+    /// requests. Returns the time at which each request leaves, in order.
     fn run(mut ramp: Ramp, mut waiting: usize, arrivals: &[Time]) -> Vec<Time> {
         let mut arrivals = arrivals.iter().copied().peekable();
         let mut now = Time::ZERO;

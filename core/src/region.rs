@@ -1,12 +1,13 @@
-//! Routes requests between regions: directly to the task, or through a gateway in the task's region, which repeats the
-//! look-up.
+//! Routes requests between regions: directly to the task, or through a gateway in the task's
+//! region, which repeats the look-up.
 //!
-//! A gateway is a proxy, or an application's task that forwards requests. Gateways keep the connections between two
-//! data centres few, and only they must be reachable from outside. Requests go directly if the region has no gateway,
-//! or if the task has no region label.
+//! A gateway is a proxy, or an application's task that forwards requests. Gateways keep the
+//! connections between two data centres few, and only they must be reachable from outside. Requests
+//! go directly if the region has no gateway, or if the task has no region label.
 //!
-//! If a gateway refuses a connection, it is skipped for [`RETRY_AFTER`]. Then a single request tries it again. So a
-//! dead gateway costs one connection timeout a second, and other requests are not delayed.
+//! If a gateway refuses a connection, it is skipped for [`RETRY_AFTER`]. Then a single request
+//! tries it again. So a dead gateway costs one connection timeout a second, and other requests are
+//! not delayed.
 //!
 //! A request crosses regions at most once. If a gateway finds the key in yet another region, it
 //! answers 421 with its generation. A sender with an older assignment waits for that one, and
@@ -25,13 +26,14 @@ use crate::time::Time;
 
 /// The task label with the region.
 pub const REGION: &str = "region";
-/// How long to skip a gateway after a refused connection. This is short, because the gateway may be back soon, but long
-/// compared with the millisecond that a refused connection costs.
+/// How long to skip a gateway after a refused connection. This is short, because the gateway may be
+/// back soon, but long compared with the millisecond that a refused connection costs.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The most gateways in all regions. Each is an address written down by an operator.
 pub const GATEWAYS_MAX: usize = 1_000;
 
-/// The name of a region, as in the tasks' label `region`: 1 to 128 letters, digits, `-`, `_`, `.` and `/`.
+/// The name of a region, as in the tasks' label `region`: 1 to 128 letters, digits, `-`, `_`, `.`
+/// and `/`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Region(Arc<str>);
 
@@ -163,9 +165,9 @@ impl Regions {
         self.gateways.iter().cloned()
     }
 
-    /// Returns the route of a request whose look-up found `task` among `replicas`. A replica in the caller's own region
-    /// comes first, even if `task` is elsewhere. `failed` did not answer a moment ago, and is skipped if there is
-    /// another replica.
+    /// Returns the route of a request whose look-up found `task` among `replicas`. A replica in the
+    /// caller's own region comes first, even if `task` is elsewhere. `failed` did not answer a
+    /// moment ago, and is skipped if there is another replica.
     pub fn way<'a>(
         &'a self,
         mut task: &'a Arc<Task>,
@@ -212,9 +214,9 @@ impl GatewayPicker {
         Self(regions.gateways().map(|gateway| (gateway, Link::default())).collect())
     }
 
-    /// Picks a gateway of a region for a key, except those already `tried`. Returns `None` if none is left. Each key
-    /// keeps to one gateway, and keys are spread over all. The caller must report the result with `answered` or
-    /// `failed`.
+    /// Picks a gateway of a region for a key, except those already `tried`. Returns `None` if none
+    /// is left. Each key keeps to one gateway, and keys are spread over all. The caller must report
+    /// the result with `answered` or `failed`.
     pub fn next(
         &mut self,
         regions: &Regions,
@@ -320,8 +322,8 @@ mod tests {
         for found in all {
             assert_eq!(regions.way(found, all.into_iter(), failed(&a)), RegionRoute::Straight(&b));
         }
-        // The last replica in the caller's own region has failed, so the request goes to the far one through its
-        // gateway.
+        // The last replica in the caller's own region has failed, so the request goes to the far
+        // one through its gateway.
         for found in [&a, &c] {
             assert_eq!(
                 regions.way(found, [&a, &c].into_iter(), failed(&a)),

@@ -1,21 +1,24 @@
 //! Chooses one of several replicas for a request, and avoids failing tasks for a while.
 //!
-//! **Choosing.** The nearest replicas come first: those in the caller's zone, then in its region, then any. Of two
-//! picked at random, the caller takes the less loaded one. This is nearly as even as the least loaded of all, for the
-//! cost of two look-ups (M. Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 1996). It also keeps
-//! callers with the same knowledge from all running to the same replica.
+//! **Choosing.** The nearest replicas come first: those in the caller's zone, then in its region,
+//! then any. Of two picked at random, the caller takes the less loaded one. This is nearly as even
+//! as the least loaded of all, for the cost of two look-ups (M. Mitzenmacher, "The Power of Two
+//! Choices in Randomized Load Balancing", 1996). It also keeps callers with the same knowledge from
+//! all running to the same replica.
 //!
-//! The load of a replica is the number of requests in flight there: this caller's own, and those of others as far as
-//! answers tell. A farther replica is taken only if the near one is overloaded.
+//! The load of a replica is the number of requests in flight there: this caller's own, and those of
+//! others as far as answers tell. A farther replica is taken only if the near one is overloaded.
 //!
-//! **Avoiding.** A task may be alive, send heartbeats, and still fail every request. Only its callers see that. Each
-//! caller judges alone, by two measures of Envoy's outlier detection: consecutive failures, and a success rate far
-//! below that of the other tasks.
+//! **Avoiding.** A task may be alive, send heartbeats, and still fail every request. Only its
+//! callers see that. Each caller judges alone, by two measures of Envoy's outlier detection:
+//! consecutive failures, and a success rate far below that of the other tasks.
 //!
-//! Such a task is ejected for a while, longer each time. Only a part of all tasks can be ejected: if most of them fail,
-//! the fault lies elsewhere. If all replicas of a slice are ejected, they get requests all the same.
+//! Such a task is ejected for a while, longer each time. Only a part of all tasks can be ejected:
+//! if most of them fail, the fault lies elsewhere. If all replicas of a slice are ejected, they get
+//! requests all the same.
 //!
-//! There are no probes. The first request after an ejection decides: if it fails, the task is ejected again.
+//! There are no probes. The first request after an ejection decides: if it fails, the task is
+//! ejected again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,30 +32,31 @@ const ZONE: &str = "zone";
 
 /// A near replica is overloaded if its load is more than this many times that of a farther one,
 const OVERLOADED_TIMES: u64 = 2;
-/// and exceeds it by this many requests, in thousandths. A handful of requests is no load, and a request across zones
-/// costs about a millisecond.
+/// and exceeds it by this many requests, in thousandths. A handful of requests is no load, and a
+/// request across zones costs about a millisecond.
 const OVERLOADED_MORE: u64 = 4_000;
 
 /// A task is ejected after this many consecutive failures (Envoy: `consecutive_5xx`).
 pub const CONSECUTIVE_FAILURES: u32 = 5;
 /// The shortest window for success rates (Envoy: `interval`).
 const WINDOW: Duration = Duration::from_secs(10);
-/// Success rates count only if this many tasks had this many requests each (Envoy: `success_rate_minimum_hosts`,
-/// `success_rate_request_volume`).
+/// Success rates count only if this many tasks had this many requests each (Envoy:
+/// `success_rate_minimum_hosts`, `success_rate_request_volume`).
 const RATED_TASKS: usize = 5;
 const RATED_REQUESTS: u64 = 100;
 /// A task is ejected if its success rate is this many standard deviations below the mean (Envoy:
 /// `success_rate_stdev_factor`).
 const DEVIATIONS: f64 = 1.9;
-/// A task with a higher success rate is never ejected for it. Of five tasks, the only one with an error is always two
-/// deviations off, however rare its errors are.
+/// A task with a higher success rate is never ejected for it. Of five tasks, the only one with an
+/// error is always two deviations off, however rare its errors are.
 const GOOD_RATE: f64 = 0.95;
-/// An ejection lasts this long times the number of ejections (Envoy: `base_ejection_time`), up to a maximum
-/// (`max_ejection_time`).
+/// An ejection lasts this long times the number of ejections (Envoy: `base_ejection_time`), up to a
+/// maximum (`max_ejection_time`).
 const EJECTION: Duration = Duration::from_secs(30);
 const EJECTION_MAX: Duration = Duration::from_secs(300);
-/// One task in this many may be ejected, and at least one. Envoy's tenth would be one of three, and still one of
-/// twenty. With more than a third ejected, the others would have half as much again to do.
+/// One task in this many may be ejected, and at least one. Envoy's tenth would be one of three, and
+/// still one of twenty. With more than a third ejected, the others would have half as much again to
+/// do.
 const EJECTED_ONE_OF: usize = 3;
 
 /// How often to update the estimate of other callers' requests.
@@ -121,8 +125,8 @@ impl Candidate {
     }
 }
 
-/// Chooses one of `count` replicas by its index. `of` describes a replica, and `draws` are two random numbers. There
-/// must be at least one replica.
+/// Chooses one of `count` replicas by its index. `of` describes a replica, and `draws` are two
+/// random numbers. There must be at least one replica.
 pub fn choose_replica(count: usize, of: impl Fn(usize) -> Candidate, draws: [u32; 2]) -> usize {
     debug_assert!(count > 0, "there is at least one replica");
     let all_out = (0..count).all(|n| of(n).is_ejected);
@@ -164,8 +168,9 @@ pub fn draw_two(count: usize, [one, other]: [u32; 2]) -> Option<(usize, usize)> 
 
 /// Estimates how many requests other callers have in flight at a task.
 ///
-/// The task reports how many requests it has served in all. The estimate is the rate of those from other callers times
-/// the duration of an answer (J. Little, "A Proof for the Queuing Formula L = λW", 1961).
+/// The task reports how many requests it has served in all. The estimate is the rate of those from
+/// other callers times the duration of an answer (J. Little, "A Proof for the Queuing Formula L =
+/// λW", 1961).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OthersInFlight {
     // The last sample: its time, the requests served by the task, and those sent by this caller.
@@ -175,8 +180,9 @@ pub struct OthersInFlight {
 }
 
 impl OthersInFlight {
-    /// Takes an answer: its duration, the number of requests served by the task in all, and the number sent by this
-    /// caller. Returns a new estimate in thousandths of a request, if one is due.
+    /// Takes an answer: its duration, the number of requests served by the task in all, and the
+    /// number sent by this caller. Returns a new estimate in thousandths of a request, if one is
+    /// due.
     pub fn update(&mut self, now: Time, served: u64, sent: u64, took: Duration) -> Option<u32> {
         // Moves by an eighth of the difference, like TCP's round-trip time (RFC 6298).
         let took = took.as_secs_f64();
@@ -198,8 +204,8 @@ impl OthersInFlight {
     }
 }
 
-/// The results of a caller's requests to one task. Requests that the task refused, for instance as not the owner of the
-/// key, are not counted.
+/// The results of a caller's requests to one task. Requests that the task refused, for instance as
+/// not the owner of the key, are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptCounts {
     /// Failures since the last success.
@@ -247,8 +253,8 @@ struct EjectionHistory {
 }
 
 impl OutlierDetector {
-    /// Judges all tasks by their results, after a failure. Returns the newly ejected tasks. Tasks without results are
-    /// forgotten.
+    /// Judges all tasks by their results, after a failure. Returns the newly ejected tasks. Tasks
+    /// without results are forgotten.
     pub fn judge(
         &mut self,
         now: Time,
@@ -410,7 +416,8 @@ mod tests {
         assert!(both.iter().all(|times| *times > 400), "{both:?}");
     }
 
-    /// Returns the highest load of one of a hundred replicas over a long time, with a thousand requests in flight.
+    /// Returns the highest load of one of a hundred replicas over a long time, with a thousand
+    /// requests in flight.
     fn highest(mut choose: impl FnMut(&[u32], &mut SplitMix64) -> usize) -> u32 {
         let mut prng = SplitMix64::seed_from_u64(1);
         let mut load = vec![0_u32; 100];
@@ -528,7 +535,8 @@ mod tests {
         let took = Duration::from_millis(10);
         assert_eq!(others.update(at(1), 500, 50, took), None);
         assert_eq!(others.update(at(1) + OTHERS_EVERY / 2, 900, 50, took), None, "too soon");
-        // 1,000 requests a second from others, 10 ms each, are 10 in flight. The first estimate counts half of that.
+        // 1,000 requests a second from others, 10 ms each, are 10 in flight. The first estimate
+        // counts half of that.
         assert_eq!(others.update(at(2), 1_600, 150, took), Some(5_000));
         assert_eq!(others.update(at(3), 2_700, 250, took), Some(7_500));
         // The task has restarted, so it has served fewer than before.

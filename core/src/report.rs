@@ -28,7 +28,8 @@ pub struct Report {
     pub hot: Vec<HotKey>,
     /// The text of some of these keys, for people. May be empty.
     pub texts: Vec<(SliceKey, KeyText)>,
-    /// The application's own measurements, sorted by slice, without overlap. Empty if the application reports none.
+    /// The application's own measurements, sorted by slice, without overlap. Empty if the
+    /// application reports none.
     pub sizes: Vec<Size>,
     /// The task's open sockets, if it counts them.
     pub sockets: Vec<SocketCount>,
@@ -41,7 +42,8 @@ pub struct Report {
 pub struct HotKey {
     /// The hash of the key, or the first key in the range of the group.
     pub key: SliceKey,
-    /// Whether this is a group. Its load is that of its members, apart from those that are hot themselves.
+    /// Whether this is a group. Its load is that of its members, apart from those that are hot
+    /// themselves.
     pub is_group: bool,
     /// The measured load. If it is wrong, it is too low.
     pub load: Load,
@@ -85,10 +87,11 @@ impl HotKey {
         near.filter(move |hot| hot.slice().overlap(range).is_some())
     }
 
-    /// Makes the sorted list of a report from hot keys, and from groups with the load of all their members.
+    /// Makes the sorted list of a report from hot keys, and from groups with the load of all their
+    /// members.
     ///
-    /// Nobody knows whether keys are grouped, so each hot key looks like a hot group. A group is listed only if it has
-    /// `least` load beyond its hot keys.
+    /// Nobody knows whether keys are grouped, so each hot key looks like a hot group. A group is
+    /// listed only if it has `least` load beyond its hot keys.
     pub fn list(mut hot: Vec<Self>, groups: impl Iterator<Item = Self>, least: Load) -> Vec<Self> {
         hot.sort_unstable();
         let others = |group: Self| {
@@ -109,12 +112,13 @@ pub struct Size {
     pub slice: Slice,
     /// The load for each metric of the job's spec, in order.
     pub metrics: Vec<Load>,
-    /// The cost of moving the slice, in a unit of the application's choice: bytes, or milliseconds of warm-up.
+    /// The cost of moving the slice, in a unit of the application's choice: bytes, or milliseconds
+    /// of warm-up.
     pub move_cost: Option<u64>,
 }
 
-/// The most hot keys and groups in one report. Tasks report those with more than 1/256 of their load, and there are never more of
-/// those.
+/// The most hot keys and groups in one report. Tasks report those with more than 1/256 of their
+/// load, and there are never more of those.
 pub const HOT_MAX: usize = 256;
 
 /// The most misrouting callers in one report. A few are enough to find the fault.
@@ -188,7 +192,8 @@ impl Report {
         long.map_or(Ok(()), |size| Err(ReportError::ManyMetrics(size.slice, size.metrics.len())))
     }
 
-    /// Limits the load of each hot key to the load of its slice. Returns the number of keys that exceeded it.
+    /// Limits the load of each hot key to the load of its slice. Returns the number of keys that
+    /// exceeded it.
     pub fn clamp(&mut self) -> usize {
         let mut hot = std::mem::take(&mut self.hot);
         let mut clamped = 0;
@@ -208,8 +213,9 @@ impl Report {
         around.map(|(_, load)| *load).reduce(Load::add)
     }
 
-    /// Estimates the load of `slice`. Returns `None` if the report does not cover all of it. If a reported slice has
-    /// been split since, its hot keys count where they lie, and the rest is assumed to lie evenly.
+    /// Estimates the load of `slice`. Returns `None` if the report does not cover all of it. If a
+    /// reported slice has been split since, its hot keys count where they lie, and the rest is
+    /// assumed to lie evenly.
     pub fn load_of(&self, slice: Slice) -> Option<Load> {
         let from = self.slices.partition_point(|(part, _)| part.last() < slice.first());
         let mut covered = 0;
@@ -226,8 +232,8 @@ impl Report {
     }
 }
 
-/// Returns the load on a part of a slice. Hot keys and groups count where they lie, and the rest lies evenly. `hot`
-/// is sorted.
+/// Returns the load on a part of a slice. Hot keys and groups count where they lie, and the rest
+/// lies evenly. `hot` is sorted.
 pub(crate) fn load_within(part: Slice, whole: Slice, load: Load, hot: &[HotKey]) -> Load {
     debug_assert_eq!(part.overlap(whole), Some(part), "the part lies in the slice");
     if part == whole {
@@ -238,12 +244,13 @@ pub(crate) fn load_within(part: Slice, whole: Slice, load: Load, hot: &[HotKey])
     (hot(part) + rest.share(part.width(), whole.width())).min(load)
 }
 
-/// A report that is in order and within its limits. The conversion from [`Report`] is the only check on the way to the
-/// leader.
+/// A report that is in order and within its limits. The conversion from [`Report`] is the only
+/// check on the way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedReport {
     pub(crate) report: Report,
-    /// The number of hot keys that had more load than their slices. They count with the load of their slices.
+    /// The number of hot keys that had more load than their slices. They count with the load of
+    /// their slices.
     pub clamped_keys: usize,
 }
 

@@ -1,8 +1,8 @@
-//! Reserves the slices of a task that stopped without a drain, until it is back under its name or its grace period is
-//! over.
+//! Reserves the slices of a task that stopped without a drain, until it is back under its name or
+//! its grace period is over.
 //!
-//! The planner gives reserved slices to no other task. If a plan changes them anyway, they are not reserved any longer.
-//! The leader has the clock, so it decides when the grace period is over.
+//! The planner gives reserved slices to no other task. If a plan changes them anyway, they are not
+//! reserved any longer. The leader has the clock, so it decides when the grace period is over.
 
 use crate::slice::Slice;
 use crate::task::SessionId;

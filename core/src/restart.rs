@@ -1,22 +1,29 @@
-//! Tracks tasks that stop and come back. Answers three questions: is a rollout in progress, which tasks have restarted
-//! in it, and may another task restart now?
+//! Tracks tasks that stop and come back. Answers three questions: is a rollout in progress, which
+//! tasks have restarted in it, and may another task restart now?
 //!
-//! **Rollouts.** A rollout begins when a task drains, or when a task with another revision registers. Until it is over,
-//! load is not evened out, because slices moved now would move again when their task restarts.
+//! **Rollouts.** A rollout begins when a task drains, or when a task with another revision
+//! registers. Until it is over, load is not evened out, because slices moved now would move again
+//! when their task restarts.
 //!
-//! A restarted task stays empty and is the first to get slices from the next leaving one. So each slice moves once;
-//! only those of the first task move twice. The last task is filled after the rollout. In a rollout of 20 tasks, 1.10 of all load moves, and the least possible is 1.05. But until a job has its first load report, moves count as free, so the leader evens the keys out after each step.
+//! A restarted task stays empty and is the first to get slices from the next leaving one. So each
+//! slice moves once; only those of the first task move twice. The last task is filled after the
+//! rollout. In a rollout of 20 tasks, 1.10 of all load moves, and the least possible is 1.05. But
+//! until a job has its first load report, moves count as free, so the leader evens the keys out
+//! after each step.
 //!
-//! The end of a rollout is guessed from the time without any change. That is three rounds if no task is away, and
-//! `STALLED_AFTER` if one is away or revisions differ. An endless rollout, such as one of a crashing revision, holds
-//! load back for `HOLDS_AT_MOST`. If many tasks are lost meanwhile, as with a zone, it holds nothing back from then on.
-//! These tasks return empty, and a slow rollout would not fill them.
+//! The end of a rollout is guessed from the time without any change. That is three rounds if no
+//! task is away, and `STALLED_AFTER` if one is away or revisions differ. An endless rollout, such
+//! as one of a crashing revision, holds load back for `HOLDS_AT_MOST`. If many tasks are lost
+//! meanwhile, as with a zone, it holds nothing back from then on. These tasks return empty, and a
+//! slow rollout would not fill them.
 //!
-//! **Permission to restart.** A task may restart unless more tasks than the spec allows would then be unavailable. A
-//! task is unavailable if it is draining, not back yet or not connected, or if it has permission but is still there.
+//! **Permission to restart.** A task may restart unless more tasks than the spec allows would then
+//! be unavailable. A task is unavailable if it is draining, not back yet or not connected, or if it
+//! has permission but is still there.
 //!
-//! All times are soft state. A new leader starts as if a rollout had just begun and missing tasks had just left. It
-//! refuses restarts until all permissions of its predecessor have been used or have expired.
+//! All times are soft state. A new leader starts as if a rollout had just begun and missing tasks
+//! had just left. It refuses restarts until all permissions of its predecessor have been used or
+//! have expired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,24 +35,27 @@ use crate::state::Job;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
-/// How many rounds a restarted task stays empty in case another one leaves. Rolling restarts wait for each task to be
-/// ready. That is usually probed every ten seconds, as often as load is balanced.
+/// How many rounds a restarted task stays empty in case another one leaves. Rolling restarts wait
+/// for each task to be ready. That is usually probed every ten seconds, as often as load is
+/// balanced.
 const REST_ROUNDS: u32 = 3;
 /// The maximum of that time, for jobs with long rounds.
 const REST_MAX: Duration = Duration::from_secs(60);
-/// How long a rollout may stand still before load is evened out again. Images must be fetched and tasks may start
-/// slowly. But a canary that stays beside the old revision for days must not hold load back.
+/// How long a rollout may stand still before load is evened out again. Images must be fetched and
+/// tasks may start slowly. But a canary that stays beside the old revision for days must not hold
+/// load back.
 const STALLED_AFTER: Duration = Duration::from_secs(300);
 /// How long a rollout can hold load back in total.
 const HOLDS_AT_MOST: Duration = Duration::from_secs(3_600);
-/// A rollout stops holding load back once one task in this many is lost. The others then have a ninth more load.
+/// A rollout stops holding load back once one task in this many is lost. The others then have a
+/// ninth more load.
 const MANY_LOST_ONE_IN: usize = 10;
 /// Fewer lost tasks can be chance, or a step of a rollout without drains.
 const MANY_LOST_MIN: usize = 4;
 /// How long to wait for a task to come back. After that it counts as removed.
 const AWAY_FOR: Duration = Duration::from_secs(120);
-/// How long a permission to restart is valid. The task is expected to stop soon, because the same script that stops it
-/// asks for the permission.
+/// How long a permission to restart is valid. The task is expected to stop soon, because the same
+/// script that stops it asks for the permission.
 const PERMITTED_FOR: Duration = Duration::from_secs(10);
 /// When to propose the end of a grace period again, if the proposal has failed.
 const FORGET_AGAIN: Duration = Duration::from_millis(100);
@@ -59,7 +69,8 @@ pub struct Restarts {
     known_tasks: BTreeMap<TaskName, KnownTask>,
     /// Tasks that left and are not back.
     away: BTreeMap<TaskName, Absence>,
-    /// Tasks that have just joined in nobody's place, each with its time. Each replaces the next task that drains.
+    /// Tasks that have just joined in nobody's place, each with its time. Each replaces the next
+    /// task that drains.
     spares: BTreeMap<TaskName, Time>,
     /// Tasks that may restart but are still there, each with the end of its permission.
     permitted: BTreeMap<TaskName, (SessionId, Time)>,
@@ -205,8 +216,8 @@ impl Restarts {
     fn note_arrivals(&mut self, now: Time, before: &BTreeMap<TaskName, KnownTask>) {
         let is_replaced = |away: &Absence| away.cause == AbsenceCause::Replaced;
         for name in self.known_tasks.keys().filter(|name| !before.contains_key(*name)) {
-            // If task names are random, as in a Kubernetes Deployment, a new task counts as the return of the one that
-            // has been away longest.
+            // If task names are random, as in a Kubernetes Deployment, a new task counts as the
+            // return of the one that has been away longest.
             let longest = self.away.iter().min_by_key(|(_, away)| (is_replaced(away), away.since));
             let same = self.away.get_key_value(name);
             let stands_for = same.or(longest).map(|(name, _)| name.clone());
@@ -295,7 +306,8 @@ impl Restarts {
             .is_some_and(|rollout| !rollout.has_lost_many && now < rollout.began + HOLDS_AT_MOST)
     }
 
-    /// Returns the newest session from before the current rollout. Tasks with later sessions have restarted.
+    /// Returns the newest session from before the current rollout. Tasks with later sessions have
+    /// restarted.
     pub fn newest_before_rollout(&self) -> Option<SessionId> {
         self.rollout.map(|rollout| rollout.before)
     }
@@ -317,8 +329,8 @@ impl Restarts {
         self.graces.values().map(|(_, until)| *until).min()
     }
 
-    /// Checks if a task may restart now. If so, it counts as unavailable from then on. `hears` tells which tasks are
-    /// connected.
+    /// Checks if a task may restart now. If so, it counts as unavailable from then on. `hears`
+    /// tells which tasks are connected.
     pub fn may_restart(
         &mut self,
         now: Time,

@@ -1,11 +1,13 @@
-//! Gives the slices of a crashed task back to it, if it returns under its name before other tasks have taken over.
+//! Gives the slices of a crashed task back to it, if it returns under its name before other tasks
+//! have taken over.
 //!
-//! The returning process has a new session, so the slices of the old session are unserved for a moment. Placing them by
-//! load alone would mix them with those of other tasks. So the leader remembers the old session's slices, and the next
-//! plan gives them to the new session. This is soft state: a new leader places them by load.
+//! The returning process has a new session, so the slices of the old session are unserved for a
+//! moment. Placing them by load alone would mix them with those of other tasks. So the leader
+//! remembers the old session's slices, and the next plan gives them to the new session. This is
+//! soft state: a new leader places them by load.
 //!
-//! If a task crashes again soon after its return, the cause may be one of its keys. To find that key, the slices go to
-//! other tasks (see `quarantine`).
+//! If a task crashes again soon after its return, the cause may be one of its keys. To find that
+//! key, the slices go to other tasks (see `quarantine`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,7 +66,8 @@ impl ReturningTasks {
     }
 }
 
-/// Returns the task itself, once it is back. After a repeated crash returns all other tasks, if there are any.
+/// Returns the task itself, once it is back. After a repeated crash returns all other tasks, if
+/// there are any.
 fn next_owners(name: &TaskName, crash: &LastCrash, assignment: &Assignment) -> Vec<SessionId> {
     let tasks = assignment.tasks.values().filter(|task| task.session != crash.session);
     let (own, others): (Vec<_>, Vec<_>) = tasks.partition(|task| task.info.name == *name);

@@ -1,5 +1,6 @@
-//! A change that an operator has seen as a plan and applies later. It holds while the spec, the tasks and the
-//! operators' instructions are the same. The balancer may have moved slices meanwhile.
+//! A change that an operator has seen as a plan and applies later. It holds while the spec, the
+//! tasks and the operators' instructions are the same. The balancer may have moved slices
+//! meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +85,8 @@ impl SavedPlan {
         &self.job
     }
 
-    /// Returns how to carry out the plan now. Moves are left out if the balancer has moved their slices since.
+    /// Returns how to carry out the plan now. Moves are left out if the balancer has moved their
+    /// slices since.
     pub fn execution(&self, state: &ClusterState) -> Result<PlanExecution, SavedPlanError> {
         let outdated = |changes| SavedPlanError::Outdated { job: self.job.clone(), changes };
         let Some(made_for) = &self.made_for else {
@@ -180,8 +182,9 @@ struct RebasedPlan {
 }
 
 impl RebasedPlan {
-    /// Takes over the moves whose slices are where the plan saw them. The balancer may have split and merged slices, so
-    /// a move may concern a part of a slice, or several. Merges only save memory; the next round makes them.
+    /// Takes over the moves whose slices are where the plan saw them. The balancer may have split
+    /// and merged slices, so a move may concern a part of a slice, or several. Merges only save
+    /// memory; the next round makes them.
     fn new(plan: &Plan, job: &Job) -> Self {
         let base = job.assignment.generation;
         if plan.base == base {

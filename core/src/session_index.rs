@@ -1,10 +1,10 @@
-//! Finds what belongs to a session in one step. A round does that for each slice, where a tree would take most of its
-//! time.
+//! Finds what belongs to a session in one step. A round does that for each slice, where a tree
+//! would take most of its time.
 
 use crate::task::SessionId;
 
-/// The place of each session in a sorted list. Session ids are minted in order, so they usually lie close together and
-/// a table works.
+/// The place of each session in a sorted list. Session ids are minted in order, so they usually lie
+/// close together and a table works.
 #[derive(Clone, Debug)]
 pub(crate) enum SessionIndex {
     /// The first session, and the place of each session from there on.

@@ -1,8 +1,8 @@
 //! The application's measurements of slices besides load: other metrics, and the cost of a move.
 //!
-//! They are soft state like a forecast, and kept over rounds, so a task may skip a report. When a slice is split, its
-//! values are divided by width; when slices merge, they are added up. This lasts until the task reports the new slices.
-//! Jobs without such reports cost nothing here.
+//! They are soft state like a forecast, and kept over rounds, so a task may skip a report. When a
+//! slice is split, its values are divided by width; when slices merge, they are added up. This
+//! lasts until the task reports the new slices. Jobs without such reports cost nothing here.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::slice_map::SliceMap;
 use crate::spec::{METRICS_MAX, Metric};
 use crate::task::SessionId;
 
-/// The highest cost of moving a slice, so that the costs of all slices add up in a `u64`. In bytes it is 18 TB.
+/// The highest cost of moving a slice, so that the costs of all slices add up in a `u64`. In bytes
+/// it is 18 TB.
 pub const COST_MAX: u64 = u64::MAX / SLICES_MAX as u64;
 
 /// The application's measurements of all slices.
@@ -68,7 +69,8 @@ impl Sizes {
         self.tasks.values().any(|values| values[metric] > Load::ZERO)
     }
 
-    /// Returns the loads by metric, each for all slices in order. Metrics without any value are left out.
+    /// Returns the loads by metric, each for all slices in order. Metrics without any value are
+    /// left out.
     pub fn further(&self, assignment: &Assignment, metrics: &[Metric]) -> Vec<MetricLoads> {
         if self.known.is_none() || metrics.is_empty() {
             return Vec::new();
@@ -83,8 +85,8 @@ impl Sizes {
         metrics.iter().take(METRICS_MAX).enumerate().filter_map(one).collect()
     }
 
-    /// Returns the move cost of each slice, in order, or nothing if no cost was reported. A slice without a value gets
-    /// the average cost for its width.
+    /// Returns the move cost of each slice, in order, or nothing if no cost was reported. A slice
+    /// without a value gets the average cost for its width.
     pub fn costs(&self, assignment: &Assignment) -> Vec<u64> {
         if self.known.is_none() {
             return Vec::new();

@@ -1,24 +1,27 @@
 //! Finds the heaviest keys of a stream, in bounded memory and with a bounded error.
 //!
-//! A key in the table is counted exactly. When the table is full, the lighter half is removed. The highest count in
-//! that half becomes the *floor*: no key outside the table has a higher count, and new keys start from it. So a count
-//! is never too low, and too high by at most the floor at which the key entered.
+//! A key in the table is counted exactly. When the table is full, the lighter half is removed. The
+//! highest count in that half becomes the *floor*: no key outside the table has a higher count, and
+//! new keys start from it. So a count is never too low, and too high by at most the floor at which
+//! the key entered.
 //!
-//! With `capacity` c the table holds 2c keys. Each time the floor rises by one, at least c counters lose one for good.
-//! So the floor is at most total / c, and **every key with more than total / c is in the table**. That is the bound of
-//! Space-Saving with c counters (Metwally and others, 2005). This sketch needs twice the memory, but constant time per
-//! count, thanks to the purge of `DataSketches`' frequent items. Sketches merge without loss: the bound holds for the
-//! sum (Agarwal and others, "Mergeable summaries", 2012).
+//! With `capacity` c the table holds 2c keys. Each time the floor rises by one, at least c counters
+//! lose one for good. So the floor is at most total / c, and **every key with more than total / c
+//! is in the table**. That is the bound of Space-Saving with c counters (Metwally and others,
+//! 2005). This sketch needs twice the memory, but constant time per count, thanks to the purge of
+//! `DataSketches`' frequent items. Sketches merge without loss: the bound holds for the sum
+//! (Agarwal and others, "Mergeable summaries", 2012).
 //!
-//! Adding does not allocate. Slots are probed in order, starting from the key's own bits. Keys chosen to collide cost
-//! up to 2c probes each, but do not make counts wrong.
+//! Adding does not allocate. Slots are probed in order, starting from the key's own bits. Keys
+//! chosen to collide cost up to 2c probes each, but do not make counts wrong.
 
 use crate::key_hash::SliceKey;
 
 /// A counter for the heaviest keys of a stream.
 #[derive(Clone, Debug)]
 pub struct Sketch {
-    // Invariant: the length is a power of two, and at most half is taken. A count of zero marks a free slot.
+    // Invariant: the length is a power of two, and at most half is taken. A count of zero marks a
+    // free slot.
     places: Box<[HeavyKey]>,
     // The buffer for a purge.
     spare: Vec<HeavyKey>,
@@ -133,7 +136,8 @@ impl Sketch {
     /// Returns the slot of a key, or the free slot for it.
     fn place_of(&self, key: SliceKey) -> usize {
         let last = self.places.len() - 1;
-        // Members of a group share their upper half, so multiply by the golden ratio to spread them.
+        // Members of a group share their upper half, so multiply by the golden ratio to spread
+        // them.
         let mixed = (key.0 ^ (key.0 >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mut place = (mixed >> 32) as usize & last;
         while self.places[place].count > 0 && self.places[place].key != key {

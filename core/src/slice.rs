@@ -1,5 +1,5 @@
-//! A range of slice keys that includes both ends. So it needs no sentinel for the end of the key space, and is never
-//! empty.
+//! A range of slice keys that includes both ends. So it needs no sentinel for the end of the key
+//! space, and is never empty.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,5 @@
-//! A map with a value for every key. It stores only the first key of each slice, so gaps and overlaps are impossible.
+//! A map with a value for every key. It stores only the first key of each slice, so gaps and
+//! overlaps are impossible.
 
 use std::fmt;
 
@@ -113,7 +114,8 @@ impl<V> SliceMap<V> {
     }
 }
 
-/// Looks up slices in ascending order. A search for each of a hundred thousand slices takes ten times as long.
+/// Looks up slices in ascending order. A search for each of a hundred thousand slices takes ten
+/// times as long.
 #[derive(Clone, Debug)]
 pub struct SliceCursor<'a, V> {
     map: &'a SliceMap<V>,
@@ -138,7 +140,8 @@ impl<V: Clone> SliceMap<V> {
         let from = self.runs.partition_point(|(first, _)| *first < slice.first());
         let to = self.runs.partition_point(|(first, _)| *first <= slice.last());
         let next = slice.last().next();
-        // The remainder of the last slice continues after `slice`, unless another slice begins there.
+        // The remainder of the last slice continues after `slice`, unless another slice begins
+        // there.
         let rest = next.filter(|next| self.runs.get(to).is_none_or(|(first, _)| first != next));
         let rest = rest.map(|next| (next, self.runs[to - 1].1.clone()));
         self.runs.splice(from..to, [(slice.first(), value)].into_iter().chain(rest));
@@ -183,7 +186,8 @@ impl<V: Clone> SliceMap<V> {
             while old < self.runs.len() && self.runs[old].0 <= patch.last() {
                 old += 1;
             }
-            // The remainder of the last slice continues after the patch, unless another slice begins there.
+            // The remainder of the last slice continues after the patch, unless another slice
+            // begins there.
             if let Some(next) = patch.last().next()
                 && self.runs.get(old).is_none_or(|(first, _)| *first != next)
                 && patches.get(index + 1).is_none_or(|(patch, _)| patch.first() != next)

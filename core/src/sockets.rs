@@ -1,8 +1,8 @@
 //! Open sockets: connections that have switched to another protocol, such as WebSocket.
 //!
 //! A socket outlives the moves of its key. If it stays with a task that has lost the key, the
-//! members of a room end up on two servers. So proxies and gates close such sockets, and they report
-//! how many are open. The leader then knows what a move costs, and how fast a drain may go.
+//! members of a room end up on two servers. So proxies and gates close such sockets, and they
+//! report how many are open. The leader then knows what a move costs, and how fast a drain may go.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The spec of a job: the settings made by its operator. `docs/job-spec.md` explains each field and when to change it.
+//! The spec of a job: the settings made by its operator. `docs/job-spec.md` explains each field and
+//! when to change it.
 
 mod check;
 
@@ -12,8 +13,8 @@ use crate::task::TASKS_MAX;
 
 /// The most homes of a job. A spec with this many still fits into one message on the wire.
 pub const HOMES_MAX: usize = 10_000;
-/// The most metrics of a job besides the main load. Each costs the planner a column, and every report a number per
-/// slice.
+/// The most metrics of a job besides the main load. Each costs the planner a column, and every
+/// report a number per slice.
 pub const METRICS_MAX: usize = 4;
 
 /// The longest lease. A restored cluster waits this long before any task owns a slice.
@@ -70,7 +71,8 @@ impl ReplicaBounds {
 /// How far above the mean a task's load may lie before slices are moved off it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Band {
-    /// At least this far above the capacity-weighted mean, and further if loads are hard to forecast.
+    /// At least this far above the capacity-weighted mean, and further if loads are hard to
+    /// forecast.
     Adaptive(Ratio),
     /// Exactly this far, whatever the loads do.
     Fixed {
@@ -97,7 +99,8 @@ named_enum! {
         /// The capacity-weighted mean load of a task.
         #[default]
         Mean = "mean",
-        /// The load that a task can take, `max_load_hint`. The band does not shrink when the job is idle.
+        /// The load that a task can take, `max_load_hint`. The band does not shrink when the job is
+        /// idle.
         Hint = "hint",
     }
 }
@@ -114,8 +117,8 @@ pub struct Home {
 /// The most pins of a job. People set them by hand; they are no second assignment.
 pub const PINS_MAX: usize = 1_000;
 
-/// Keys that one task serves, whatever the load. The task is given by name, so the pin survives restarts. While no task
-/// has that name, the pin has no effect.
+/// Keys that one task serves, whatever the load. The task is given by name, so the pin survives
+/// restarts. While no task has that name, the pin has no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pin {
     /// The keys.
@@ -124,7 +127,8 @@ pub struct Pin {
     pub task: TaskName,
 }
 
-/// A metric besides the main load, such as memory or connections. Each task is kept within a band of it.
+/// A metric besides the main load, such as memory or connections. Each task is kept within a band
+/// of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metric {
     /// The name in load reports.
@@ -137,10 +141,12 @@ named_enum! {
     /// Whether two tasks may serve the same key for a moment.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub enum Consistency {
-        /// They may, while a new assignment spreads. Everything continues without the control plane.
+        /// They may, while a new assignment spreads. Everything continues without the control
+        /// plane.
         #[default]
         Affinity = "affinity",
-        /// Two tasks never both believe that they own a key. A task that cannot renew its lease stops serving.
+        /// Two tasks never both believe that they own a key. A task that cannot renew its lease
+        /// stops serving.
         Exclusive = "exclusive",
     }
 }
@@ -188,7 +194,8 @@ pub struct Spill {
 pub struct JobSpec {
     /// The job's name.
     pub name: JobName,
-    /// How far above the capacity-weighted mean a task's load may lie before slices are moved off it.
+    /// How far above the capacity-weighted mean a task's load may lie before slices are moved off
+    /// it.
     pub band: Band,
     /// How much of the job's load one balancing round may move, except in emergencies.
     pub churn_budget: Ratio,
@@ -216,25 +223,28 @@ pub struct JobSpec {
     ///
     /// A change reaches callers with the assignment, as a new generation.
     pub spill: Option<Spill>,
-    /// Whether two tasks may serve the same key for a moment. It cannot change after the job was created.
+    /// Whether two tasks may serve the same key for a moment. It cannot change after the job was
+    /// created.
     pub consistency: Consistency,
-    /// How long an owner in an exclusive job may serve after it sent a renewal. In all jobs, also the time within which
-    /// the brake counts losses.
+    /// How long an owner in an exclusive job may serve after it sent a renewal. In all jobs, also
+    /// the time within which the brake counts losses.
     pub lease: Duration,
     /// How long the next task may prepare for a slice before the move continues without it.
     pub prepare_within: Duration,
     /// How long slices are reserved for a task that stopped without a drain.
     pub grace: Duration,
-    /// Whether a task that comes back under its name gets its former slices, though others have served them meanwhile.
+    /// Whether a task that comes back under its name gets its former slices, though others have
+    /// served them meanwhile.
     ///
     /// The slices go back at once, whatever `churn_budget` and `fill_rate` say. Without this, a
     /// restarted task gets the slices of the next task that leaves. An assigner that is too old for
     /// the field ignores it.
     pub return_slices: bool,
-    /// The share of tasks that may be lost within one lease before the brake stops reassignments. At 100% it never
-    /// does.
+    /// The share of tasks that may be lost within one lease before the brake stops reassignments.
+    /// At 100% it never does.
     pub brake: Ratio,
-    /// How many tasks may be unavailable at once, including one that asks for permission to restart.
+    /// How many tasks may be unavailable at once, including one that asks for permission to
+    /// restart.
     pub max_unavailable: MaxUnavailable,
     /// Keys are quarantined after this many crashes of tasks that served them. 0: never.
     pub confine_after: u32,
@@ -263,9 +273,11 @@ impl JobSpec {
     pub const fn new(name: JobName) -> Self {
         Self {
             name,
-            // The planner's own minimum. In a narrower band, counting noise alone would move slices.
+            // The planner's own minimum. In a narrower band, counting noise alone would move
+            // slices.
             band: Band::Adaptive(Ratio::percent(2)),
-            // No limit: after doubling, a job is even again after one round (docs/internals/adr/0010).
+            // No limit: after doubling, a job is even again after one round
+            // (docs/internals/adr/0010).
             churn_budget: Ratio::percent(100),
             fill_rate: Ratio::percent(100),
             max_load_hint: None,
@@ -276,13 +288,14 @@ impl JobSpec {
             metrics: Vec::new(),
             spill: None,
             consistency: Consistency::Affinity,
-            // Slicer's clients and Chubby's sessions use longer ones. This is enough for three heartbeats and two
-            // elections.
+            // Slicer's clients and Chubby's sessions use longer ones. This is enough for three
+            // heartbeats and two elections.
             lease: Duration::from_secs(5),
             prepare_within: Duration::from_secs(10),
             // No grace period, so that slices of a crashed task are served elsewhere at once.
             grace: Duration::ZERO,
-            // It moves each key twice in a rollout, which is only worth it if data survives a restart.
+            // It moves each key twice in a rollout, which is only worth it if data survives a
+            // restart.
             return_slices: false,
             brake: Ratio::percent(50),
             max_unavailable: MaxUnavailable::Tasks(1),

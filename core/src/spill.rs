@@ -1,36 +1,43 @@
 //! Spill: sends a key to another task while its own task is loaded above a cap.
 //!
-//! The planner evens out foreseeable load. Callers even out the rest request by request, such as a key that suddenly
-//! becomes hot. This is for jobs whose keys may be served elsewhere for a while. Callers do not coordinate. Each has a
-//! `SpillRouter` of its own, which goes by two things in this order:
+//! The planner evens out foreseeable load. Callers even out the rest request by request, such as a
+//! key that suddenly becomes hot. This is for jobs whose keys may be served elsewhere for a while.
+//! Callers do not coordinate. Each has a `SpillRouter` of its own, which goes by two things in this
+//! order:
 //!
-//! 1. *The caller's own requests.* If every caller keeps its requests to a task below the cap times its own mean, the
-//!    task stays below the cap. This is the caller's own share, and it needs no information from others.
-//! 2. *The tasks' answers.* Each answer includes the total number of requests served by the task. If other callers use
-//!    less than their share, this caller may use its part of the remaining room. If the task is full, it holds back.
+//! 1. *The caller's own requests.* If every caller keeps its requests to a task below the cap times
+//!    its own mean, the task stays below the cap. This is the caller's own share, and it needs no
+//!    information from others.
+//! 2. *The tasks' answers.* Each answer includes the total number of requests served by the task.
+//!    If other callers use less than their share, this caller may use its part of the remaining
+//!    room. If the task is full, it holds back.
 //!
-//! Requests sent since the answer left the task are charged to that room. Otherwise every answer would grant the same
-//! room again, and callers with slow answers would flood a task (measured: 1.7 times the mean, permanently).
+//! Requests sent since the answer left the task are charged to that room. Otherwise every answer
+//! would grant the same room again, and callers with slow answers would flood a task (measured: 1.7
+//! times the mean, permanently).
 //!
-//! Loads are counted in windows, against a *line* that rises with the mean. A task may have taken `cap * mean` so far,
-//! plus a few standard deviations of counting noise. This extra shrinks towards the end of the window. So a task ends
-//! each window at the cap, but is not cut off for a handful of early requests. A window is as long as a balancing
-//! round. It is shorter if a task still gets `ENOUGH` requests, but at least a quarter of a second.
+//! Loads are counted in windows, against a *line* that rises with the mean. A task may have taken
+//! `cap * mean` so far, plus a few standard deviations of counting noise. This extra shrinks
+//! towards the end of the window. So a task ends each window at the cap, but is not cut off for a
+//! handful of early requests. A window is as long as a balancing round. It is shorter if a task
+//! still gets `ENOUGH` requests, but at least a quarter of a second.
 //!
-//! This does not oscillate. Only the requests above the line go elsewhere, and the line keeps rising during the window.
-//! A spilled key returns to the same second task while requests for it continue (`memory`). A new one goes to the first
-//! task of its rendezvous order that is below the mean. Mostly hot keys spill, and a key too hot for two tasks goes on
-//! to a third.
+//! This does not oscillate. Only the requests above the line go elsewhere, and the line keeps
+//! rising during the window. A spilled key returns to the same second task while requests for it
+//! continue (`memory`). A new one goes to the first task of its rendezvous order that is below the
+//! mean. Mostly hot keys spill, and a key too hot for two tasks goes on to a third.
 //!
-//! Counts of requests do not show a slow task, or costly keys. So a task is also full while it is *backed up*: this
-//! caller has far more requests under way there than at the other tasks. That rule comes first. If the other tasks are
-//! above the line, because they do the work of a slow one, they still take its requests.
+//! Counts of requests do not show a slow task, or costly keys. So a task is also full while it is
+//! *backed up*: this caller has far more requests under way there than at the other tasks. That
+//! rule comes first. If the other tasks are above the line, because they do the work of a slow one,
+//! they still take its requests.
 //!
 //! At least three requests must be under way for that. The proxy counts a request until the head of
 //! its response, and a gRPC call until its end. A program with a clerk counts from `Target::begin`
 //! on.
 //!
-//! `sim` tests this with callers that each see a part of the requests and get answers late: `policy::spill`.
+//! `sim` tests this with callers that each see a part of the requests and get answers late:
+//! `policy::spill`.
 
 mod window;
 mod gauge;
@@ -50,11 +57,13 @@ use crate::spill::memory::{NOBODY, SpillMemory};
 use crate::spill::window::LoadWindow;
 use crate::time::Time;
 
-/// The shortest window, several times the duration of an answer. With windows of more than a second, a mostly idle task
-/// could be filled at the end of one window, and again at the start of the next: 1.5 times the mean over a second.
+/// The shortest window, several times the duration of an answer. With windows of more than a
+/// second, a mostly idle task could be filled at the end of one window, and again at the start of
+/// the next: 1.5 times the mean over a second.
 const WINDOW_MIN: Duration = Duration::from_millis(250);
-/// By how many standard deviations the requests under way at a task may exceed the cap. Without this margin a few
-/// requests that meet by chance would spill, and miss their cache. With three, a short queue overflows first.
+/// By how many standard deviations the requests under way at a task may exceed the cap. Without
+/// this margin a few requests that meet by chance would spill, and miss their cache. With three, a
+/// short queue overflows first.
 const IN_FLIGHT_DEVIATIONS: f64 = 2.0;
 /// The default number of spilled keys to remember.
 pub const MEMORY_SLOTS: usize = 1 << 14;
@@ -64,11 +73,13 @@ pub const MEMORY_SLOTS: usize = 1 << 14;
 pub struct SpillTask {
     /// The session. A new session has served nothing yet.
     pub session: u64,
-    /// A stable value such as a hash of the task's name. It sets the task's place in every key's order.
+    /// A stable value such as a hash of the task's name. It sets the task's place in every key's
+    /// order.
     pub name: u64,
     /// The capacity relative to other tasks. Must be above zero.
     pub capacity: f64,
-    /// The region. Keys spill only within a region: some may not leave it, and none is served better far away.
+    /// The region. Keys spill only within a region: some may not leave it, and none is served
+    /// better far away.
     pub region: u64,
     /// Whether keys may spill to the task. A leaving task serves only its own keys.
     pub is_open: bool,
@@ -171,13 +182,14 @@ impl SpillRouter {
         *all = *all - u64::from(before) + u64::from(requests);
     }
 
-    /// Sets the average cost of a request in the units that tasks count. The initial value is 1, and zero counts as 1.
+    /// Sets the average cost of a request in the units that tasks count. The initial value is 1,
+    /// and zero counts as 1.
     pub fn set_request_cost(&mut self, cost: u64) {
         self.cost = cost.max(1);
     }
 
-    /// Chooses a task for a number of requests for the same key. `holders` are the indexes of the tasks that hold the
-    /// key, at least one.
+    /// Chooses a task for a number of requests for the same key. `holders` are the indexes of the
+    /// tasks that hold the key, at least one.
     pub fn choose(
         &mut self,
         now: Time,
@@ -200,7 +212,8 @@ impl SpillRouter {
             && !holders.contains(&seat)
             && self.may_take(seat, holder)
         {
-            // A task that has served the key since an earlier window is as good as a holder, so it gets its part early.
+            // A task that has served the key since an earlier window is as good as a holder, so it
+            // gets its part early.
             let early = (since < self.window.began).then_some(LoadLine::Plain(halfway));
             let line = if is_full { Some(LoadLine::Other(self.cap)) } else { early };
             if line.is_some_and(|line| !self.is_above(seat, request(line))) {
@@ -249,7 +262,8 @@ impl SpillRouter {
         }
     }
 
-    /// Returns true if a task has far more requests under way than the others of its region, relative to its capacity.
+    /// Returns true if a task has far more requests under way than the others of its region,
+    /// relative to its capacity.
     fn is_backed_up(&self, seat: u32) -> bool {
         let gauge = &self.gauges[seat as usize];
         let own = f64::from(gauge.in_flight);
@@ -263,7 +277,8 @@ impl SpillRouter {
         own > self.cap * usual + IN_FLIGHT_DEVIATIONS * (usual + 1.0).sqrt()
     }
 
-    /// Returns true if a request would put the task above a line, or this caller above its own share of it.
+    /// Returns true if a request would put the task above a line, or this caller above its own
+    /// share of it.
     fn is_above(&self, seat: u32, SpillRequest { line, cost, draw }: SpillRequest) -> bool {
         let gauge = &self.gauges[seat as usize];
         let window = &self.window;
@@ -279,10 +294,11 @@ impl SpillRouter {
         }
         let noise = window.noise * line.noise(share) * capacity.sqrt();
         let due = line.cap() * window.own as f64 * self.per_capacity * capacity + noise;
-        // Alternatively, the caller may use its share of the room at the time of the last answer. Its own requests
-        // since then are charged to that room, and so are those of others.
+        // Alternatively, the caller may use its share of the room at the time of the last answer.
+        // Its own requests since then are charged to that room, and so are those of others.
         let known = gauge.known_own as f64 + share * (bound - gauge.known_load as f64);
-        // Random rounding: otherwise many callers with less than one request due would each send one.
+        // Random rounding: otherwise many callers with less than one request due would each send
+        // one.
         gauge.own() as f64 + draw * cost as f64 > due.max(known)
     }
 
@@ -293,7 +309,8 @@ impl SpillRouter {
         seat.is_open && seat.region == holder.region
     }
 
-    /// Returns the less loaded of two random holders. This is nearly as even as the least loaded of all.
+    /// Returns the less loaded of two random holders. This is nearly as even as the least loaded of
+    /// all.
     fn less_loaded(&mut self, holders: &[u32]) -> u32 {
         let [first, _, ..] = holders else { return holders[0] };
         let draws = [(self.prng.next_u64() >> 32) as u32, (self.prng.next_u64() >> 32) as u32];
@@ -310,8 +327,9 @@ impl SpillRouter {
         holders.iter().copied().min_by(|a, b| relative(a).total_cmp(&relative(b)))
     }
 
-    /// Finds the first task in the key's order that has room, in one pass. The order is a hash of key and task
-    /// (rendezvous hashing), so a task that joins or leaves does not change the order of the others.
+    /// Finds the first task in the key's order that has room, in one pass. The order is a hash of
+    /// key and task (rendezvous hashing), so a task that joins or leaves does not change the order
+    /// of the others.
     fn walk(
         &self,
         key: SliceKey,
@@ -339,7 +357,8 @@ impl SpillRouter {
     }
 }
 
-/// Sums over the tasks of a region. Requests to other regions take longer, or go through a gateway and are not counted.
+/// Sums over the tasks of a region. Requests to other regions take longer, or go through a gateway
+/// and are not counted.
 #[derive(Clone, Copy, Debug, Default)]
 struct RegionTotals {
     in_flight: u64,
@@ -355,17 +374,17 @@ struct SpillRequest {
     draw: f64,
 }
 
-/// A limit for the load that a task may have taken by now: a factor for the mean so far, with an extra for counting
-/// noise.
+/// A limit for the load that a task may have taken by now: a factor for the mean so far, with an
+/// extra for counting noise.
 #[derive(Clone, Copy, Debug)]
 enum LoadLine {
     /// No extra.
     Plain(f64),
-    /// For a task that holds the key: the full extra. A single caller gets the noise of its own requests, so all
-    /// callers together may exceed it until they know better.
+    /// For a task that holds the key: the full extra. A single caller gets the noise of its own
+    /// requests, so all callers together may exceed it until they know better.
     Holder(f64),
-    /// For any other task: the full extra. A single caller gets only its share, so that a task that does not hold a hot
-    /// key is not flooded by all callers at once.
+    /// For any other task: the full extra. A single caller gets only its share, so that a task that
+    /// does not hold a hot key is not flooded by all callers at once.
     Other(f64),
 }
 

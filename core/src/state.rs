@@ -1,8 +1,8 @@
-//! The replicated state of the cluster. Commands are applied in the order of the log, and result in changed
-//! assignments.
+//! The replicated state of the cluster. Commands are applied in the order of the log, and result in
+//! changed assignments.
 //!
-//! Every node applies the same commands and gets the same state. Only this module mints generations and sessions. A
-//! command that does not fit the state is refused, and changes nothing.
+//! Every node applies the same commands and gets the same state. Only this module mints generations
+//! and sessions. A command that does not fit the state is refused, and changes nothing.
 
 mod command_error;
 mod records;
@@ -47,8 +47,9 @@ pub struct ClusterState {
     pub last_session: u64,
     /// The newest node id.
     pub last_node: u64,
-    /// Whether the hold-off after a restore is on. Tasks of the old cluster may still believe that they own slices, so
-    /// no exclusive slice gets an owner until a leader has waited for their leases to end.
+    /// Whether the hold-off after a restore is on. Tasks of the old cluster may still believe that
+    /// they own slices, so no exclusive slice gets an owner until a leader has waited for their
+    /// leases to end.
     pub hold_off: bool,
     /// The jobs by name.
     pub jobs: BTreeMap<JobName, Job>,
@@ -60,8 +61,8 @@ pub struct ClusterState {
     pub documents: Arc<DocumentStore>,
     /// The features that are on.
     pub features: BTreeSet<Feature>,
-    /// The greatest generation number of a deleted job. New jobs begin above it, so a job that is made again is newer
-    /// than all that callers and storage remember of the deleted one.
+    /// The greatest generation number of a deleted job. New jobs begin above it, so a job that is
+    /// made again is newer than all that callers and storage remember of the deleted one.
     pub last_deleted: u64,
     /// The newest changes by operators.
     pub changes: Arc<ChangeLog>,
@@ -392,7 +393,8 @@ impl ClusterState {
         if !tasks.is_empty() && !force {
             return Err(CommandError::JobHasTasks(name.clone(), tasks.len()));
         }
-        // An owner serves until its lease ends. If the job came back before that, a slice could have two owners.
+        // An owner serves until its lease ends. If the job came back before that, a slice could
+        // have two owners.
         if tasks.values().any(|task| task.lease.is_some()) {
             job.deleting = true;
             return Ok(CommandReply::Done.into());
@@ -423,13 +425,15 @@ impl ClusterState {
         }
         let same_process =
             |task: &Task| task.info.name == info.name && task.info.incarnation == info.incarnation;
-        // A process that declares its own session stopped has lost its lease and needs a new session.
+        // A process that declares its own session stopped has lost its lease and needs a new
+        // session.
         let goes_on = |task: &Task| same_process(task) && Some(task.session) != stopped;
         if let Some(same) = job.find(goes_on) {
             return Ok(CommandReply::Session(same.session).into());
         }
-        // Only a session of the same name can be declared stopped. An owner's session can only be declared stopped by
-        // its own process, because nobody else knows that it has stopped serving.
+        // Only a session of the same name can be declared stopped. An owner's session can only be
+        // declared stopped by its own process, because nobody else knows that it has stopped
+        // serving.
         let may_say = |task: &Task| match task.lease {
             None => task.info.name == info.name,
             Some(_) => same_process(task),

@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use crate::name::TaskName;
 
-/// The longest label key, label value or revision, in bytes. That is twice the limit of Kubernetes for label names.
+/// The longest label key, label value or revision, in bytes. That is twice the limit of Kubernetes
+/// for label names.
 pub const LABEL_MAX_BYTES: usize = 128;
 /// The most labels of a task.
 pub const LABELS_MAX: usize = 32;
 /// The most tasks of a job.
 pub const TASKS_MAX: usize = 10_000;
 
-/// The identity of a session: one life of a task. `ClusterState::apply` mints it at registration, and never reuses it.
+/// The identity of a session: one life of a task. `ClusterState::apply` mints it at registration,
+/// and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
@@ -94,13 +96,13 @@ impl Capacity {
     }
 }
 
-/// The digest of the secret that a task draws at its start. Everyone may read the digest, but only the process itself
-/// knows the secret. So the secret proves that a session is its own.
+/// The digest of the secret that a task draws at its start. Everyone may read the digest, but only
+/// the process itself knows the secret. So the secret proves that a session is its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecretDigest(pub u128);
 
-/// The public Ed25519 key of a task with state to move. By its signature the task proves to the old owner of a slice that
-/// the state is for it.
+/// The public Ed25519 key of a task with state to move. By its signature the task proves to the old
+/// owner of a slice that the state is for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PullKey(pub [u8; 32]);
 
@@ -118,7 +120,8 @@ pub enum TaskPhase {
 pub struct TaskInfo {
     /// The stable name, kept over restarts.
     pub name: TaskName,
-    /// A random number drawn at the start of the process. It identifies repeated registrations of the same process.
+    /// A random number drawn at the start of the process. It identifies repeated registrations of
+    /// the same process.
     pub incarnation: u64,
     /// The address for requests.
     pub address: Address,
@@ -130,12 +133,14 @@ pub struct TaskInfo {
     pub capacity: Capacity,
     /// The version of the program, or empty if unknown.
     pub revision: String,
-    /// Whether the task prepares for a slice before it serves it. Until then callers stay with the current task.
+    /// Whether the task prepares for a slice before it serves it. Until then callers stay with the
+    /// current task.
     pub prepares: bool,
-    /// The digest of the task's secret. `None`: the task has none, so everyone who can reach an assigner can speak for
-    /// its session.
+    /// The digest of the task's secret. `None`: the task has none, so everyone who can reach an
+    /// assigner can speak for its session.
     pub secret_digest: Option<SecretDigest>,
-    /// The key that signs the task's pulls of state. `None`: it pulls none, or shows the token of the old owner.
+    /// The key that signs the task's pulls of state. `None`: it pulls none, or shows the token of
+    /// the old owner.
     pub pull_key: Option<PullKey>,
 }
 
@@ -199,12 +204,13 @@ pub struct Task {
     pub info: TaskInfo,
     /// Whether it may be given slices.
     pub phase: TaskPhase,
-    /// How long the task may serve after it sent a renewal. It is set at registration, and `None` in an affinity job.
+    /// How long the task may serve after it sent a renewal. It is set at registration, and `None`
+    /// in an affinity job.
     pub lease: Option<Duration>,
 }
 
-/// The label of a task whose server has failed some health checks, and passes them again. It gets its slices back. Assigners
-/// of earlier versions store a label, and ignore it.
+/// The label of a task whose server has failed some health checks, and passes them again. It gets
+/// its slices back. Assigners of earlier versions store a label, and ignore it.
 pub const RECOVERED: (&str, &str) = ("mandoline-health", "recovered");
 
 impl Task {

@@ -1,4 +1,5 @@
-//! Texts that people write and read: names of types and variants, numbers, and what errors show of a text.
+//! Texts that people write and read: names of types and variants, numbers, and what errors show of
+//! a text.
 
 use std::str::FromStr;
 
@@ -39,7 +40,8 @@ macro_rules! text_type {
     };
 }
 
-/// Defines an enum with a name for each variant, which `Display` prints, and the list of all variants.
+/// Defines an enum with a name for each variant, which `Display` prints, and the list of all
+/// variants.
 #[macro_export]
 macro_rules! named_enum {
     ($(#[$about:meta])* $vis:vis enum $type:ident {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-/// A point in time, in nanoseconds since an origin chosen by the caller. Only differences are meaningful.
+/// A point in time, in nanoseconds since an origin chosen by the caller. Only differences are
+/// meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(u64);
 
@@ -57,8 +58,8 @@ impl fmt::Display for Time {
     }
 }
 
-/// Draws a duration between half of `length` and all of it, so that callers that failed together do not return
-/// together.
+/// Draws a duration between half of `length` and all of it, so that callers that failed together do
+/// not return together.
 pub fn jitter(rng: &mut impl RngExt, length: Duration) -> Duration {
     length.mul_f64(0.5 + 0.5 * rng.random::<f64>())
 }

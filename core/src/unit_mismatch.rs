@@ -1,12 +1,12 @@
-//! Detects tasks that report load in another unit than the rest, by mistake or on purpose. One such report must not
-//! decide the placement of all keys.
+//! Detects tasks that report load in another unit than the rest, by mistake or on purpose. One such
+//! report must not decide the placement of all keys.
 //!
-//! Heat gathers in few keys, and the balancer spreads it. So a task may carry a thousand times the load of others, but
-//! not on each of its slices. If the median slice of a task weighs a thousand times the mean slice of the others, the
-//! units differ, such as bytes and requests.
+//! Heat gathers in few keys, and the balancer spreads it. So a task may carry a thousand times the
+//! load of others, but not on each of its slices. If the median slice of a task weighs a thousand
+//! times the mean slice of the others, the units differ, such as bytes and requests.
 //!
-//! The reported loads are then scaled: the task's median slice weighs as much as the mean slice of the others. The
-//! differences between the task's own slices still count.
+//! The reported loads are then scaled: the task's median slice weighs as much as the mean slice of
+//! the others. The differences between the task's own slices still count.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! An error as an operator reads it: what went wrong, why, and what to try. Printed on stderr; the exit code is 2.
+//! An error as an operator reads it: what went wrong, why, and what to try. Printed on stderr; the
+//! exit code is 2.
 
 use std::fmt;
 

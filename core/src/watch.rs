@@ -1,17 +1,19 @@
 //! Keeps one job's assignment up to date: decides which source to ask next, and what to install.
 //!
-//! There are two lists. *Sources* are assigner nodes and distributors, all equally good. The watcher begins at a random
-//! one, so that watchers spread out. *Peers* are slicelets and proxies. They are asked only if every source has failed,
-//! and only for a while, because a peer may be cut off without knowing.
+//! There are two lists. *Sources* are assigner nodes and distributors, all equally good. The
+//! watcher begins at a random one, so that watchers spread out. *Peers* are slicelets and proxies.
+//! They are asked only if every source has failed, and only for a while, because a peer may be cut
+//! off without knowing.
 //!
-//! A source that hears no leader says so, and ends its streams. The watcher then looks for a better one. It stays live
-//! meanwhile, until that source fails too: all nodes may be without a leader, and then nothing changes.
+//! A source that hears no leader says so, and ends its streams. The watcher then looks for a better
+//! one. It stays live meanwhile, until that source fails too: all nodes may be without a leader,
+//! and then nothing changes.
 //!
-//! Three guarantees hold for any input in any order: the known assignment never goes back, invalid updates are never
-//! installed, and the known assignment is kept while no source can be reached.
+//! Three guarantees hold for any input in any order: the known assignment never goes back, invalid
+//! updates are never installed, and the known assignment is kept while no source can be reached.
 //!
-//! For each `WatchAction::Ask` the shell closes the previous stream and opens a new one. Later messages of older
-//! streams are ignored.
+//! For each `WatchAction::Ask` the shell closes the previous stream and opens a new one. Later
+//! messages of older streams are ignored.
 
 mod source_rotation;
 mod local_copy;
@@ -38,8 +40,8 @@ use crate::watch::stream_phase::{StreamDeadlines, StreamPhase};
 
 /// The longest wait before the first retry. Callers do not notice it.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-/// The longest wait between retries. Twenty thousand watchers then make four thousand attempts a second, which a node
-/// can handle.
+/// The longest wait between retries. Twenty thousand watchers then make four thousand attempts a
+/// second, which a node can handle.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// How long a source may take to accept a stream.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,19 +49,21 @@ pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 pub const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an unknown job before asking another source, which may know it.
 pub const UNKNOWN_JOB_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a source may lag behind a generation seen elsewhere before the watcher asks another one.
+/// How long a source may lag behind a generation seen elsewhere before the watcher asks another
+/// one.
 pub const BEHIND_TIMEOUT: Duration = Duration::from_millis(500);
-/// The minimum time between changes of source for that reason, and the pause after all sources were asked in vain. A
-/// report of a generation that never existed must not cause much traffic.
+/// The minimum time between changes of source for that reason, and the pause after all sources were
+/// asked in vain. A report of a generation that never existed must not cause much traffic.
 pub const BEHIND_EVERY: Duration = Duration::from_secs(1);
 /// See `BEHIND_EVERY`.
 pub const BEHIND_REST: Duration = Duration::from_secs(30);
 /// How long to stay with a peer before trying the sources again.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a source is without a leader before it ends its streams. An election, even a repeated one, is shorter.
+/// How long a source is without a leader before it ends its streams. An election, even a repeated
+/// one, is shorter.
 pub const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// How long such a source keeps a new stream. It is a little over `BACKOFF_MAX`, so that watchers of all versions take the
-/// stream for a good one, and ask the next source without a long pause.
+/// How long such a source keeps a new stream. It is a little over `BACKOFF_MAX`, so that watchers
+/// of all versions take the stream for a good one, and ask the next source without a long pause.
 pub const LEADERLESS_STAY: Duration = Duration::from_millis(5_500);
 
 /// The identity of a stream. It grows with each `Ask`.
@@ -172,8 +176,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Creates a watcher for a job. `known` is an assignment from before, for instance from disk. There must be at
-    /// least one source or peer.
+    /// Creates a watcher for a job. `known` is an assignment from before, for instance from disk.
+    /// There must be at least one source or peer.
     ///
     /// The first `tick` asks a source.
     pub fn new(
@@ -334,7 +338,8 @@ impl Watcher {
         // If there is no other source, another stream would not help.
         if sources > 1 && self.lag.note_seen(generation, known, sources) {
             self.limit_lag(now);
-            // Another task gets updates, so the sources may be back too. Retry soon, once for each generation.
+            // Another task gets updates, so the sources may be back too. Retry soon, once for each
+            // generation.
             if let StreamPhase::Waiting { until } = &mut self.phase {
                 self.sources.reset_backoff();
                 *until = (*until).min(now + jitter(&mut self.prng, BACKOFF_FIRST));

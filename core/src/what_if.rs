@@ -1,16 +1,20 @@
-//! What a change of a job would do: the real state machine and the real planner, on copies of the live ones.
+//! What a change of a job would do: the real state machine and the real planner, on copies of the
+//! live ones.
 //!
 //! The leader hears of the change as if it had just happened. For each command of the change:
 //!
-//! 1. *The state applies the command.* Until then the leader knows the job as it is. Afterwards the state is ahead by
-//!    one command. If it refuses the command, the preview ends, so no half of a change is ever planned.
-//! 2. *The leader hears `Applied`.* Until then it ignores all messages from a new session, because it does not know the
-//!    session. Afterwards it knows the spec and the tasks, but the new task is not connected.
-//! 3. *If the command began a session, the leader hears `Connected`.* Until then it does not even out load, because a
-//!    task seems to be away. Afterwards the new task counts like the others.
+//! 1. *The state applies the command.* Until then the leader knows the job as it is. Afterwards the
+//!    state is ahead by one command. If it refuses the command, the preview ends, so no half of a
+//!    change is ever planned.
+//! 2. *The leader hears `Applied`.* Until then it ignores all messages from a new session, because
+//!    it does not know the session. Afterwards it knows the spec and the tasks, but the new task is
+//!    not connected.
+//! 3. *If the command began a session, the leader hears `Connected`.* Until then it does not even
+//!    out load, because a task seems to be away. Afterwards the new task counts like the others.
 //!
-//! Nobody carries out the actions that the leader returns meanwhile. So its urgent plans never arrive, and all moves
-//! are part of the next round. That round is planned once, for the job as it is after the last command.
+//! Nobody carries out the actions that the leader returns meanwhile. So its urgent plans never
+//! arrive, and all moves are part of the next round. That round is planned once, for the job as it
+//! is after the last command.
 
 use crate::balance::{self, RoundPreview};
 use crate::command::Command;

@@ -25,8 +25,8 @@ use tracing::warn;
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default keep-alive: the silence before a ping, and the timeout for its answer. A watch may be silent for hours,
-/// and so is a machine that lost its power.
+/// The default keep-alive: the silence before a ping, and the timeout for its answer. A watch may
+/// be silent for hours, and so is a machine that lost its power.
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// Opens connections. The default is plain text without a token, for loopback.
@@ -41,8 +41,8 @@ pub struct Connector {
     refusals: Arc<RefusalLog>,
 }
 
-/// The newest connection of each process to each address, for all clones of a connector. Those of a parent do not survive
-/// a fork.
+/// The newest connection of each process to each address, for all clones of a connector. Those of a
+/// parent do not survive a fork.
 type SharedConnections = BTreeMap<(u32, Address), Weak<ConnectionState>>;
 
 /// Returns the TLS configuration for the next connection.
@@ -78,7 +78,8 @@ impl Connector {
         self.with_tls_from(move || tls.clone())
     }
 
-    /// Uses TLS, and calls `source` for each connection, because authorities are replaced while a process runs.
+    /// Uses TLS, and calls `source` for each connection, because authorities are replaced while a
+    /// process runs.
     #[must_use]
     pub fn with_tls_from(
         mut self,
@@ -118,7 +119,8 @@ impl Connector {
         self
     }
 
-    /// Pings a connection after this time of silence, and closes it if there is no answer within the same time.
+    /// Pings a connection after this time of silence, and closes it if there is no answer within
+    /// the same time.
     #[must_use]
     pub fn with_keepalive(mut self, keepalive: Duration) -> Self {
         self.keepalive = keepalive;
@@ -155,7 +157,8 @@ impl Connector {
         self.endpoint(address)?.connect().await
     }
 
-    /// Returns the connection that all clones of this connector share. Opens one if there is none, or if it broke.
+    /// Returns the connection that all clones of this connector share. Opens one if there is none,
+    /// or if it broke.
     pub async fn share(&self, address: &Address) -> Result<SharedConnection, Arc<Error>> {
         let state = {
             let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -225,13 +228,14 @@ impl SharedConnection {
         Some(answer.ok()?.headers().get(CLUSTER)?.to_str().ok()?.to_owned())
     }
 
-    /// Records a failed call. If the connection broke, or if the server does not know this process, later callers get a new
-    /// one. The log says why a server refuses this process.
+    /// Records a failed call. If the connection broke, or if the server does not know this process,
+    /// later callers get a new one. The log says why a server refuses this process.
     pub fn note_failure(&self, status: &Status) {
         if is_access_refusal(status) {
             self.refusals.note(&self.address, status.message());
         }
-        // The status of a server has no source. A new connection shows the certificate of that time.
+        // The status of a server has no source. A new connection shows the certificate of that
+        // time.
         if status.source().is_some() || status.code() == Code::Unauthenticated {
             self.retire();
         }
@@ -249,7 +253,8 @@ impl ConnectionState {
     }
 }
 
-/// Returns true if a server refuses this process: its token or certificate is wrong, or it lacks a right.
+/// Returns true if a server refuses this process: its token or certificate is wrong, or it lacks a
+/// right.
 pub fn is_access_refusal(status: &Status) -> bool {
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
 }
@@ -289,8 +294,9 @@ fn warn_of_plain_text(address: &Address) {
     });
 }
 
-/// Checks whether a server responds at all; any answer will do. The kernel accepts connections even for a process that
-/// hangs. After a change was sent to such a process, its result would be unknown.
+/// Checks whether a server responds at all; any answer will do. The kernel accepts connections even
+/// for a process that hangs. After a change was sent to such a process, its result would be
+/// unknown.
 pub async fn check_responds(channel: &Channel) -> Result<(), Error> {
     let question = http::Request::get("/livez").body(Body::empty());
     let question = question.expect("the request is valid");

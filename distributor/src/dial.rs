@@ -1,4 +1,5 @@
-//! Carries out an attempt of `core::dialer`: connects to one of its assigners, and asks for a relay.
+//! Carries out an attempt of `core::dialer`: connects to one of its assigners, and asks for a
+//! relay.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -10,7 +11,8 @@ use mandoline_proto::metadata::UNREACHED_LEADER;
 use tokio::time::sleep;
 use tonic::Request;
 
-/// Returns the first connection to one of the assigners, or the last failure. Each assigner has a head start over the next.
+/// Returns the first connection to one of the assigners, or the last failure. Each assigner has a
+/// head start over the next.
 pub async fn first_connection<C, E, F>(
     assigners: &[Address],
     connect: impl Fn(Address) -> F,
@@ -35,7 +37,8 @@ where
     select_ok(attempts).await.map(|(first, _)| first)
 }
 
-/// Returns a request for the leader. If the leader is the unreached one, a node that hears it relays the request.
+/// Returns a request for the leader. If the leader is the unreached one, a node that hears it
+/// relays the request.
 pub fn leader_request<T>(message: T, unreached_leader: Option<NodeId>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(NodeId(leader)) = unreached_leader {
@@ -44,8 +47,8 @@ pub fn leader_request<T>(message: T, unreached_leader: Option<NodeId>) -> Reques
     request
 }
 
-/// Returns a random number, different in each process: the standard library seeds each `RandomState` from the system's
-/// randomness.
+/// Returns a random number, different in each process: the standard library seeds each
+/// `RandomState` from the system's randomness.
 pub fn random_seed() -> u64 {
     RandomState::new().hash_one((std::process::id(), std::time::UNIX_EPOCH.elapsed().ok()))
 }

@@ -1,5 +1,5 @@
-//! Follows the assignment of a job: drives a `Watcher` over real connections, and reports each assignment that it
-//! installs.
+//! Follows the assignment of a job: drives a `Watcher` over real connections, and reports each
+//! assignment that it installs.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -75,9 +75,9 @@ pub struct AssignmentFollower {
 }
 
 impl AssignmentFollower {
-    /// Creates a follower for a job. `known` is the assignment from before, if there is one. `seen` receives
-    /// generations from elsewhere, such as from a request that a task rejected. With them, the follower leaves a source
-    /// that lags.
+    /// Creates a follower for a job. `known` is the assignment from before, if there is one. `seen`
+    /// receives generations from elsewhere, such as from a request that a task rejected. With them,
+    /// the follower leaves a source that lags.
     pub fn new(
         job: JobName,
         upstream: WatchUpstreams,
@@ -147,7 +147,8 @@ impl AssignmentFollower {
         }
     }
 
-    /// Logs when the watch is lost or found. Failed attempts in between are only logged at debug level.
+    /// Logs when the watch is lost or found. Failed attempts in between are only logged at debug
+    /// level.
     fn log(&self, was: &WatchState, is: &WatchState) {
         let job = &self.job;
         match (was, is) {
@@ -473,8 +474,8 @@ mod tests {
         following.end().await;
     }
 
-    /// Three nodes, each at its own generation. In each round one dies or returns, and at least one has the newest
-    /// assignment.
+    /// Three nodes, each at its own generation. In each round one dies or returns, and at least one
+    /// has the newest assignment.
     #[tokio::test]
     async fn through_deaths_and_lags_it_reaches_the_newest_and_never_goes_back() {
         let mut prng = SplitMix64::seed_from_u64(1);

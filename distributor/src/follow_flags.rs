@@ -1,4 +1,5 @@
-//! Follows the flags. They are always sent whole, so a gap, a reconnect or a repeated message does no harm.
+//! Follows the flags. They are always sent whole, so a gap, a reconnect or a repeated message does
+//! no harm.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Follows a subject of all proxies, such as the flags: one source after the other, and never back to an older version.
+//! Follows a subject of all proxies, such as the flags: one source after the other, and never back
+//! to an older version.
 //!
-//! Unlike for assignments, there is no state machine here. A source that ends or fails is replaced by the next one. So
-//! is a source that has lagged behind the leader for a while.
+//! Unlike for assignments, there is no state machine here. A source that ends or fails is replaced
+//! by the next one. So is a source that has lagged behind the leader for a while.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -23,7 +24,8 @@ use tracing::{debug, info};
 
 use crate::connect::{Connector, SourceChannel, is_access_refusal};
 
-/// The timeout for a source to send its first message. A source that does not know the subject stays silent.
+/// The timeout for a source to send its first message. A source that does not know the subject
+/// stays silent.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest wait after a round without an answer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -32,7 +34,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 pub trait Subject {
     /// The message that brings a new version, or a part of it.
     type Message;
-    /// The longest time that a source may lag behind the leader. Each message must arrive within this time.
+    /// The longest time that a source may lag behind the leader. Each message must arrive within
+    /// this time.
     const LAG_TIMEOUT: Duration;
     /// What does not work while servers refuse this process, for its log.
     const IF_REFUSED: &str;
@@ -147,7 +150,8 @@ impl<S: Subject> SubjectFollower<S> {
     }
 }
 
-/// Waits until the leader has had a newer version for a while. Waits forever if the leader's version is not updated.
+/// Waits until the leader has had a newer version for a while. Waits forever if the leader's
+/// version is not updated.
 async fn lags(
     newest: &mut watch::Receiver<Generation>,
     known: Option<Generation>,

@@ -1,8 +1,9 @@
-//! The assignments of all jobs, the flags and the documents, for many watchers. Each watcher gets everything once and deltas after
-//! that. A message is encoded once and shared by all watchers.
+//! The assignments of all jobs, the flags and the documents, for many watchers. Each watcher gets
+//! everything once and deltas after that. A message is encoded once and shared by all watchers.
 //!
-//! A watcher pulls, so a slow one has no queue. When it returns, it gets the deltas that it missed, or everything if
-//! they are gone. `publish` never waits for a watcher. It is called from the task that applies commands.
+//! A watcher pulls, so a slow one has no queue. When it returns, it gets the deltas that it missed,
+//! or everything if they are gone. `publish` never waits for a watcher. It is called from the task
+//! that applies commands.
 
 pub mod documents;
 pub mod leader_contact;
@@ -31,15 +32,17 @@ use crate::hub::leader_contact::LeaderContact;
 use crate::hub::shared_text::SharedText;
 use crate::hub::watcher_list::{LaggingWatcher, WatcherList};
 
-/// The most watchers of one node, by any protocol and with the sessions of tasks. With a connection each they take
-/// 500 MiB, and a push to all takes half a second of one core.
+/// The most watchers of one node, by any protocol and with the sessions of tasks. With a connection
+/// each they take 500 MiB, and a push to all takes half a second of one core.
 pub const WATCHERS_MAX: usize = 20_000;
-/// The most deltas for watchers that fall behind. At one delta a second, they cover a minute of steady change.
+/// The most deltas for watchers that fall behind. At one delta a second, they cover a minute of
+/// steady change.
 pub const DELTAS_MAX: usize = 64;
-/// The most slices of a stored delta. Beyond it, a full assignment costs little more, and travels in parts.
+/// The most slices of a stored delta. Beyond it, a full assignment costs little more, and travels
+/// in parts.
 pub const DELTA_SLICES_MAX: usize = 4_096;
-/// The most slices that are encoded inline, in some 2 ms. Larger assignments are encoded on a blocking thread, because
-/// an assigner's heartbeats run beside this.
+/// The most slices that are encoded inline, in some 2 ms. Larger assignments are encoded on a
+/// blocking thread, because an assigner's heartbeats run beside this.
 const INLINE_SLICES_MAX: usize = 20_000;
 
 /// The hub has reached its limit of watchers.
@@ -92,8 +95,8 @@ pub struct Hub {
 
 #[derive(Debug)]
 struct HubInner {
-    /// Locked first, by `publish`, `subscribe`, `forget` and the sweep. The log of a topic comes second, never the
-    /// other way round.
+    /// Locked first, by `publish`, `subscribe`, `forget` and the sweep. The log of a topic comes
+    /// second, never the other way round.
     topics: Mutex<Topics>,
     flags: watch::Sender<Option<EncodedFlags>>,
     documents: watch::Sender<Option<Arc<PublishedDocuments>>>,
@@ -112,7 +115,8 @@ struct Topic {
     watchers: WatcherList,
 }
 
-/// The data for watchers of a job. Invariant: `deltas` lead without a gap to the assignment of `latest`.
+/// The data for watchers of a job. Invariant: `deltas` lead without a gap to the assignment of
+/// `latest`.
 #[derive(Debug, Default)]
 struct DeltaLog {
     latest: Option<Arc<EncodedAssignment>>,
@@ -173,7 +177,8 @@ impl Hub {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Publishes a newer assignment of a job. `delta` is the step from the previous assignment, if there is one.
+    /// Publishes a newer assignment of a job. `delta` is the step from the previous assignment, if
+    /// there is one.
     ///
     /// Quick, and never waits. An assignment that is not newer changes nothing.
     pub fn publish(&self, assignment: Arc<Assignment>, delta: Option<&Delta>) {
@@ -283,7 +288,8 @@ impl Hub {
         known.map(|(job, _)| job.clone()).collect()
     }
 
-    /// Watches a job from within this process. The receiver has the latest assignment, and wakes when it changes.
+    /// Watches a job from within this process. The receiver has the latest assignment, and wakes
+    /// when it changes.
     pub fn watch_changes(&self, job: &JobName) -> watch::Receiver<Option<Arc<Assignment>>> {
         topic(&mut lock(&self.inner.topics), job).current.subscribe()
     }
@@ -323,7 +329,8 @@ impl Hub {
         })
     }
 
-    /// Returns the watchers that lack the newest assignment of their job. Most of them get it within a moment.
+    /// Returns the watchers that lack the newest assignment of their job. Most of them get it
+    /// within a moment.
     pub fn lagging_watchers(&self) -> Vec<LaggingWatcher> {
         let topics: Vec<_> = lock(&self.inner.topics).values().cloned().collect();
         let behind = |topic: Arc<Topic>| {
@@ -360,8 +367,8 @@ fn topic(topics: &mut Topics, job: &JobName) -> Arc<Topic> {
     topic
 }
 
-/// Removes a topic without an assignment and without watchers. Otherwise requests for made-up names would fill the
-/// memory.
+/// Removes a topic without an assignment and without watchers. Otherwise requests for made-up names
+/// would fill the memory.
 fn remove_if_idle(topics: &mut Topics, job: &JobName) {
     let idle = |topic: &Arc<Topic>| {
         topic.current.receiver_count() == 0 && topic.current.borrow().is_none()
@@ -455,8 +462,8 @@ enum NextMessage {
 }
 
 impl Subscription {
-    /// Notes why the watcher has rejected an assignment, or that it has accepted one. A watcher that rejects counts as
-    /// lagging.
+    /// Notes why the watcher has rejected an assignment, or that it has accepted one. A watcher
+    /// that rejects counts as lagging.
     pub fn note_rejection(&self, why: Option<&str>) {
         self.topic.watchers.note_rejection(self.number, why);
     }
@@ -481,8 +488,8 @@ impl Subscription {
         }
     }
 
-    /// Returns the next update for protocols other than gRPC, with the place for its text. A watcher uses either this
-    /// or `next`. Safe to cancel, like `next`.
+    /// Returns the next update for protocols other than gRPC, with the place for its text. A
+    /// watcher uses either this or `next`. Safe to cancel, like `next`.
     pub async fn tell(&mut self) -> (SubscriptionUpdate, SharedText) {
         loop {
             self.changed.borrow_and_update();
@@ -542,15 +549,16 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        // The receiver of this subscription still counts. So a receiver of another channel replaces it first.
+        // The receiver of this subscription still counts. So a receiver of another channel replaces
+        // it first.
         self.changed = watch::channel(None).1;
         self.topic.watchers.remove(self.number);
         remove_if_idle(&mut lock(&self.hub.inner.topics), &self.topic.job);
     }
 }
 
-/// The subscription of one watcher to the flags. It gets the current flags, and again whenever they change. A slow
-/// watcher gets only the newest.
+/// The subscription of one watcher to the flags. It gets the current flags, and again whenever they
+/// change. A slow watcher gets only the newest.
 #[derive(Debug)]
 pub struct FlagsSubscription {
     changed: watch::Receiver<Option<EncodedFlags>>,

@@ -1,4 +1,5 @@
-//! Reports to the leader: finds it among the assigners, or a node that relays to it, and stays there.
+//! Reports to the leader: finds it among the assigners, or a node that relays to it, and stays
+//! there.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::dial::{first_connection, leader_request};
 
 /// The timeout of one report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long reports stay with a relay before one tries the leader again. That report may be late by its timeout.
+/// How long reports stay with a relay before one tries the leader again. That report may be late by
+/// its timeout.
 const RELAY_FOR: Duration = Duration::from_secs(30);
 
 /// Sends reports of one kind to the leader.
@@ -58,7 +60,8 @@ impl LeaderClient {
         self.dialer.attached(every);
     }
 
-    /// Sends a caller's load report. Returns the job's interval between reports, or `None` if no leader took it.
+    /// Sends a caller's load report. Returns the job's interval between reports, or `None` if no
+    /// leader took it.
     pub async fn report_load(&mut self, job: &JobName, report: &CallerReport) -> Option<Duration> {
         let message = caller_report_message(job, report);
         let ask = |channel, request| async move {
@@ -71,8 +74,8 @@ impl LeaderClient {
         self.report(message, ask).await.ok()
     }
 
-    /// Asks the assigners in turn until the leader accepts a report. After a refusal, or once all were asked, returns how
-    /// long to wait.
+    /// Asks the assigners in turn until the leader accepts a report. After a refusal, or once all
+    /// were asked, returns how long to wait.
     pub async fn report<M: Clone, A, F>(
         &mut self,
         message: M,

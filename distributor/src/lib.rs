@@ -1,9 +1,10 @@
 //! Serves assignments to watchers, and follows upstream servers.
 //!
-//! `hub` stores the latest assignments and sends each watcher everything once and deltas after that, encoded once for
-//! all. `serve` offers a hub over gRPC. `follow` follows the assignment of a job upstream, and `follow_subject`
-//! what all proxies know: the flags and the documents. Together they are a fan-out tier. In an assigner the hub serves clients; in a slicelet or a
-//! proxy it serves peers.
+//! `hub` stores the latest assignments and sends each watcher everything once and deltas after
+//! that, encoded once for all. `serve` offers a hub over gRPC. `follow` follows the assignment of a
+//! job upstream, and `follow_subject` what all proxies know: the flags and the documents. Together
+//! they are a fan-out tier. In an assigner the hub serves clients; in a slicelet or a proxy it
+//! serves peers.
 
 pub mod node_address;
 pub mod hub;

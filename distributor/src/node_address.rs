@@ -32,7 +32,8 @@ pub struct NodeAddressError {
 impl FromStr for NodeAddress {
     type Err = NodeAddressError;
 
-    /// Reads `HOST`, `HOST:PEER_PORT` (callers use the port before it), or `HOST:CLIENT_PORT/PEER_PORT`.
+    /// Reads `HOST`, `HOST:PEER_PORT` (callers use the port before it), or
+    /// `HOST:CLIENT_PORT/PEER_PORT`.
     fn from_str(text: &str) -> Result<Self, NodeAddressError> {
         let bad = |source| NodeAddressError { text: text.chars().take(300).collect(), source };
         let address = |text: String| text.parse::<Address>().map_err(bad);

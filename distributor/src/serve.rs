@@ -1,9 +1,10 @@
-//! A hub over gRPC: the services `mandoline.v1.Assignments`, `FlagsWatch` and `DocumentsWatch`. They are written by hand, so that all
-//! streams share the same bytes.
+//! A hub over gRPC: the services `mandoline.v1.Assignments`, `FlagsWatch` and `DocumentsWatch`.
+//! They are written by hand, so that all streams share the same bytes.
 //!
-//! Generated code would encode or copy each update for every watcher. Measured at 64 KiB and 10,000 streams, a stream
-//! costs 794 us and 137 KiB with a new encoding, 50 us and 70 KiB with a copy, and 29 us and 3.5 KiB with shared bytes.
-//! The price is the gRPC framing below: a request of one message, status in trailers, no compression.
+//! Generated code would encode or copy each update for every watcher. Measured at 64 KiB and 10,000
+//! streams, a stream costs 794 us and 137 KiB with a new encoding, 50 us and 70 KiB with a copy,
+//! and 29 us and 3.5 KiB with shared bytes. The price is the gRPC framing below: a request of one
+//! message, status in trailers, no compression.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -37,7 +38,8 @@ use crate::hub::{FlagsSubscription, Frame, Hub, Subscription, leader_contact};
 
 /// The most bytes of a request: a job name, a generation and the name of the watcher.
 const REQUEST_MAX_BYTES: usize = 4 * 1024;
-/// The most bytes of a request with the revision of each document. A thousand documents need 160 KB.
+/// The most bytes of a request with the revision of each document. A thousand documents need 160
+/// KB.
 const REVISIONS_MAX_BYTES: usize = 256 * 1024;
 
 /// Defines a gRPC service over a hub. Its method `answer` answers each request.
@@ -88,8 +90,8 @@ macro_rules! grpc_service {
 }
 
 grpc_service! {
-    /// Serves `mandoline.v1.Assignments` from a hub until `stop`. Then each stream ends with `UNAVAILABLE`, so that its
-    /// watcher tries another node.
+    /// Serves `mandoline.v1.Assignments` from a hub until `stop`. Then each stream ends with
+    /// `UNAVAILABLE`, so that its watcher tries another node.
     WatchService, "mandoline.v1.Assignments"
 }
 grpc_service! {
@@ -216,8 +218,8 @@ fn streaming(told: AnySubscription, hub: &Hub, stop: CancellationToken) -> http:
     response
 }
 
-/// Returns the body of a gRPC response from messages that have their frames already. An error must be the last item,
-/// and becomes the status.
+/// Returns the body of a gRPC response from messages that have their frames already. An error must
+/// be the last item, and becomes the status.
 pub fn grpc_body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let ok = stream::once(async { Err(Status::ok("")) });
     let mut has_status = false;
@@ -318,7 +320,8 @@ mod tests {
         let hub = Hub::new();
         hub.publish(large("kv", 1), None);
         let node = TestNode::serve(&hub);
-        // Its window holds a fraction of the first part. Then there are far more changes than the hub stores.
+        // Its window holds a fraction of the first part. Then there are far more changes than the
+        // hub stores.
         let narrow = Connector::default().endpoint(&node.address).unwrap();
         let narrow = narrow.initial_stream_window_size(65_535);
         let narrow = soon("a connection", narrow.connect()).await.unwrap();

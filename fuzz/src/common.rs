@@ -1,6 +1,7 @@
 //! What several targets need.
 
-/// Splits an input into fields, one a line. The last field has the rest, and missing ones are empty.
+/// Splits an input into fields, one a line. The last field has the rest, and missing ones are
+/// empty.
 pub(crate) fn fields<const N: usize>(input: &[u8]) -> [&[u8]; N] {
     let mut lines = input.splitn(N, |byte| *byte == b'\n');
     std::array::from_fn(|_| lines.next().unwrap_or_default())

@@ -1,5 +1,6 @@
 //! Key recipes, and the parts of a request that they decode, beside form_urlencoded, base64 and
-//! serde_json. The input has four lines: a recipe, a request's target, a header's value, and a body.
+//! serde_json. The input has four lines: a recipe, a request's target, a header's value, and a
+//! body.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;

@@ -1,5 +1,5 @@
-//! What people write, in files and at the command line: YAML with positions and likely corrections, durations, sizes and
-//! other values of text.
+//! What people write, in files and at the command line: YAML with positions and likely corrections,
+//! durations, sizes and other values of text.
 
 pub mod number;
 #[macro_use]

@@ -1,5 +1,5 @@
-//! Reads values from text, and prints text safely. Flags and files use the same text forms, through `FromStr`. Output
-//! from other sources is escaped, so it cannot control the terminal.
+//! Reads values from text, and prints text safely. Flags and files use the same text forms, through
+//! `FromStr`. Output from other sources is escaped, so it cannot control the terminal.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -129,8 +129,8 @@ pub fn unwrap_texts<T>(texts: Vec<Text<T>>) -> Vec<T> {
     texts.into_iter().map(|Text(value)| value).collect()
 }
 
-/// Escapes control characters, except line feeds and tabs, and marks for the direction of writing. So the text cannot
-/// control the terminal.
+/// Escapes control characters, except line feeds and tabs, and marks for the direction of writing.
+/// So the text cannot control the terminal.
 pub fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, is_terminal_control, |c| c.escape_unicode().to_string())
 }

@@ -1,5 +1,5 @@
-//! Values with a unit: durations `5s`, shares `10%`, sizes `64MiB`. A number without a unit is an error, because its
-//! meaning would be unclear to readers of the file.
+//! Values with a unit: durations `5s`, shares `10%`, sizes `64MiB`. A number without a unit is an
+//! error, because its meaning would be unclear to readers of the file.
 
 use std::fmt;
 use std::str::FromStr;
@@ -42,7 +42,8 @@ const SIZE_UNITS: &[(&str, f64)] = &[
 
 const PERCENT: &[(&str, f64)] = &[("%", 10_000.0)];
 
-/// Lets a type read itself from text and from files. `$read` returns `None` for text that is not `$allowed`.
+/// Lets a type read itself from text and from files. `$read` returns `None` for text that is not
+/// `$allowed`.
 macro_rules! with_unit {
     ($type:ident, $read:ident, $allowed:literal) => {
         impl FromStr for $type {

@@ -1,4 +1,5 @@
-//! `mandoline demo task`: one task of the sample service as a process. `dev` runs several in one process.
+//! `mandoline demo task`: one task of the sample service as a process. `dev` runs several in one
+//! process.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -37,8 +38,9 @@ use crate::demo::store::Store;
 ///   mandoline demo task --name kv-0 --listen 127.0.0.1:9000
 ///   curl -i -X PUT -d hello 127.0.0.1:9000/kv/greeting
 ///
-/// The task answers 421 for keys of other tasks. Send requests through `mandoline proxy` to reach the
-/// right task. On SIGTERM, the task drains: it serves until its slices have moved away, then stops.
+/// The task answers 421 for keys of other tasks. Send requests through `mandoline proxy` to reach
+/// the right task. On SIGTERM, the task drains: it serves until its slices have moved away, then
+/// stops.
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]
@@ -56,12 +58,13 @@ pub struct TaskArgs {
     /// Address that others use to reach this task [default: the address of --listen]
     #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<Text<Address>>,
-    /// Address for tasks that take over slices and fetch their values, and for watches of the assignment. If others can
-    /// reach it, it needs TLS and a token, or --insecure [default: a free port beside --listen]
+    /// Address for tasks that take over slices and fetch their values, and for watches of the
+    /// assignment. If others can reach it, it needs TLS and a token, or --insecure [default: a free
+    /// port beside --listen]
     #[arg(long, env = "MANDOLINE_WATCH_LISTEN", value_name = "IP:PORT")]
     watch_listen: Option<Text<SocketAddr>>,
-    /// File for the last assignment, so that the task can restart while no assigner answers; not for exclusive jobs
-    /// [default: a file in ~/.cache/mandoline]
+    /// File for the last assignment, so that the task can restart while no assigner answers; not
+    /// for exclusive jobs [default: a file in ~/.cache/mandoline]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
     cache: Option<PathBuf>,
     /// Job of this task [default: kv]

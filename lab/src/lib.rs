@@ -1,5 +1,6 @@
-//! Programs to try and measure Mandoline: the sample service, a cluster in one process, load drivers, benches and the
-//! simulator's commands. The binary mounts them as `demo`, `dev`, `bench` and `sim`.
+//! Programs to try and measure Mandoline: the sample service, a cluster in one process, load
+//! drivers, benches and the simulator's commands. The binary mounts them as `demo`, `dev`, `bench`
+//! and `sim`.
 
 mod demo;
 mod drive;

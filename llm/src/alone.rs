@@ -1,7 +1,7 @@
 //! The policy of a router that gets all turns of its sessions.
 //!
-//! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The session then stays with
-//! its server, until the cache there has forgotten it or its slice moves.
+//! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The
+//! session then stays with its server, until the cache there has forgotten it or its slice moves.
 
 use crate::queues::{OWNER, Queues};
 
@@ -21,5 +21,6 @@ pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64, cached: Option<Cach
     }
 }
 
-/// A longer new prompt needs seconds by itself. So it stays with its owner only if the queue there is short.
+/// A longer new prompt needs seconds by itself. So it stays with its owner only if the queue there
+/// is short.
 const LONG_TOKENS: u64 = 30_000;

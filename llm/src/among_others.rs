@@ -1,7 +1,7 @@
 //! The policy of a router that is one of several.
 //!
-//! Another router may have sent the earlier turns of a session. So this one takes each prompt for cached at its owner, and
-//! remembers nothing. All routers then agree.
+//! Another router may have sent the earlier turns of a session. So this one takes each prompt for
+//! cached at its owner, and remembers nothing. All routers then agree.
 
 use crate::queues::{OWNER, Queues};
 

@@ -37,5 +37,6 @@ impl Placements {
     }
 }
 
-/// As many sessions of 10,000 tokens as the caches of a thousand servers hold. Both maps together need 8 MB.
+/// As many sessions of 10,000 tokens as the caches of a thousand servers hold. Both maps together
+/// need 8 MB.
 const SESSIONS_MIN: usize = 50_000;

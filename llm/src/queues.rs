@@ -1,4 +1,5 @@
-//! The queues of the servers that may get a request, and the rule for leaving one that both policies share.
+//! The queues of the servers that may get a request, and the rule for leaving one that both
+//! policies share.
 
 /// The tokens that wait at each server, in the key's own order. The owner is the first.
 #[derive(Debug)]
@@ -22,14 +23,14 @@ impl Queues {
         self.loads[server] <= cap * self.mean + SLACK_TOKENS + worth as f64
     }
 
-    /// Returns the first server whose queue is about as short as the shortest. Keys differ in their order, so requests that
-    /// arrive at one moment do not all take the same server.
+    /// Returns the first server whose queue is about as short as the shortest. Keys differ in their
+    /// order, so requests that arrive at one moment do not all take the same server.
     pub(crate) fn first_short(&self) -> usize {
         self.first_within(self.shortest + SLACK_TOKENS)
     }
 
-    /// Returns the first server whose queue is no longer than the mean. Routers that see slightly different queues mostly
-    /// find the same one.
+    /// Returns the first server whose queue is no longer than the mean. Routers that see slightly
+    /// different queues mostly find the same one.
     pub(crate) fn first_below_mean(&self) -> usize {
         self.first_within(self.mean)
     }
@@ -48,9 +49,11 @@ impl Queues {
 
 /// The place of the key's owner among the servers.
 pub(crate) const OWNER: usize = 0;
-/// A difference between queues that is no reason to leave a server: a quarter of a second of a usual server's work.
+/// A difference between queues that is no reason to leave a server: a quarter of a second of a
+/// usual server's work.
 const SLACK_TOKENS: f64 = 2_000.0;
 /// So much of a prompt is computed again in a moment. The hosted APIs do not cache a shorter one.
 const CHEAP_TOKENS: u64 = 1_024;
-/// The tokens that may wait for each cached one. With less, overloaded servers have fewer hits in `sim llm` than with a ring.
+/// The tokens that may wait for each cached one. With less, overloaded servers have fewer hits in
+/// `sim llm` than with a ring.
 const CACHED_WORTH: u64 = 16;

@@ -51,7 +51,8 @@ pub enum Affinity {
     None,
     /// The cache. Another server is slower, but can answer.
     Cache,
-    /// What the server stores for later requests of the session. Another server cannot answer these.
+    /// What the server stores for later requests of the session. Another server cannot answer
+    /// these.
     Storage,
 }
 
@@ -106,8 +107,8 @@ impl TokenUsage {
 }
 
 impl LlmRouter {
-    /// Chooses a server among those that `may_use` accepts. `is_alone` overrides the guess whether this router gets all
-    /// turns of its sessions.
+    /// Chooses a server among those that `may_use` accepts. `is_alone` overrides the guess whether
+    /// this router gets all turns of its sessions.
     pub fn choose(
         &mut self,
         now: Time,
@@ -169,23 +170,24 @@ impl LlmRouter {
         }
     }
 
-    /// Records that a server has taken a request for invalid. Several in a row count as [`Self::refused`], since the server
-    /// may have a shorter context than the others.
+    /// Records that a server has taken a request for invalid. Several in a row count as
+    /// [`Self::refused`], since the server may have a shorter context than the others.
     pub fn rejected(&mut self, now: Time, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
             state.reject(now);
         }
     }
 
-    /// Records that a server has answered with an error. It keeps its own sessions, since the request may be to blame. But
-    /// it gets no others for a while, though its queue is short.
+    /// Records that a server has answered with an error. It keeps its own sessions, since the
+    /// request may be to blame. But it gets no others for a while, though its queue is short.
     pub fn refused(&mut self, now: Time, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
             state.refuse(now);
         }
     }
 
-    /// Records that a server cannot be reached, or cannot serve. After some failures in a row its own sessions avoid it, too.
+    /// Records that a server cannot be reached, or cannot serve. After some failures in a row its
+    /// own sessions avoid it, too.
     pub fn failed(&mut self, now: Time, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
             state.fail(now);
@@ -221,7 +223,8 @@ impl LlmRouter {
         Some(CachedAt { server, tokens: placement.tokens })
     }
 
-    /// Returns the last turn of a session, if its server still has it and its slice has not moved since.
+    /// Returns the last turn of a session, if its server still has it and its slice has not moved
+    /// since.
     fn placement(&self, assignment: &Assignment, key: SliceKey) -> Option<Placement> {
         let placement = self.placements.find(key)?;
         let state = self.servers.get(&placement.server)?;
@@ -254,8 +257,9 @@ impl LlmRouter {
     }
 }
 
-/// Returns the servers in a key's own order, which is the same for all routers. Its owners come first, then the others
-/// of their region that take new work. The order is that of [`mandoline_core::spill`].
+/// Returns the servers in a key's own order, which is the same for all routers. Its owners come
+/// first, then the others of their region that take new work. The order is that of
+/// [`mandoline_core::spill`].
 pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
     let owners = &assignment.slices.get(key).1.replicas;
     let is_owner = |task: &Task| owners.of(task.session).is_some();
@@ -281,7 +285,8 @@ fn owner(assignment: &Assignment, key: SliceKey) -> Option<SessionId> {
     assignment.slices.get(key).1.replicas.as_slice().first().map(|replica| replica.session)
 }
 
-/// The tokens in one unit of load. The planner expects the noise of counted events, so a unit is a long prompt.
+/// The tokens in one unit of load. The planner expects the noise of counted events, so a unit is a
+/// long prompt.
 const UNIT_TOKENS: f64 = 10_000.0;
 
 #[cfg(test)]

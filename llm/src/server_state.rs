@@ -107,7 +107,8 @@ impl ServerState {
         self.cache_tokens.unwrap_or(USUAL_CACHE_TOKENS)
     }
 
-    /// Returns the tokens that wait. Each request of other routers counts as a prompt of `usual_prompt` tokens.
+    /// Returns the tokens that wait. Each request of other routers counts as a prompt of
+    /// `usual_prompt` tokens.
     pub(crate) fn load(&self, now: Time, usual_prompt: u64) -> u64 {
         let own = self.queued_tokens + self.in_flight * REQUEST_TOKENS;
         if now >= self.report_ends {
@@ -127,8 +128,8 @@ const USUAL_CACHE_TOKENS: u64 = 1 << 19;
 const REPORTED_TOKENS_MAX: u64 = 1 << 20;
 /// Routers ask every second, so a few lost reports do no harm.
 const REPORT_LASTS: Duration = Duration::from_secs(5);
-/// A server that fails at once has no queue, so it would attract requests. Its own sessions usually show that it works
-/// again. If it has none, one request in this time tries it.
+/// A server that fails at once has no queue, so it would attract requests. Its own sessions usually
+/// show that it works again. If it has none, one request in this time tries it.
 const FAILING_FOR: Duration = Duration::from_secs(30);
 /// One or two failures may be chance, or the fault of a client.
 const FAILURES_MAX: u32 = 3;

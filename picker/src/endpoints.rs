@@ -50,8 +50,8 @@ impl Endpoints {
         if self.is_stale() { Err(Refusal::StaleAssignment) } else { Ok(assignment) }
     }
 
-    /// A clerk is live once it has connected, and the updates that it has missed arrive after that. So a stale assignment
-    /// stays stale a moment longer.
+    /// A clerk is live once it has connected, and the updates that it has missed arrive after that.
+    /// So a stale assignment stays stale a moment longer.
     fn is_stale(&self) -> bool {
         let is_too_old = self.max_staleness.is_some_and(|most| self.clerk.check_age(most).is_err());
         let has_caught_up =
@@ -160,5 +160,6 @@ fn endpoint(task: &Task) -> Option<SocketAddr> {
     task.info.address.as_str().parse().ok()
 }
 
-/// A source sends the missed updates at once, so they need one round trip. The rest is for a busy machine.
+/// A source sends the missed updates at once, so they need one round trip. The rest is for a busy
+/// machine.
 const CATCH_UP: Duration = Duration::from_secs(1);

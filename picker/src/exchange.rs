@@ -1,5 +1,5 @@
-//! The protocol of one stream, which carries one HTTP request and its response. It does no I/O: a message of the gateway
-//! goes in, and the next step comes out.
+//! The protocol of one stream, which carries one HTTP request and its response. It does no I/O: a
+//! message of the gateway goes in, and the next step comes out.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -34,7 +34,8 @@ enum RequestStage {
     Held(Box<HeldRequest>),
     /// The request has its endpoint, and the body passes as it arrives.
     Passing,
-    /// The request has ended or is refused. Envoy may repeat the last piece of a long body, which then gets no answer.
+    /// The request has ended or is refused. Envoy may repeat the last piece of a long body, which
+    /// then gets no answer.
     Closed,
 }
 

@@ -1,5 +1,6 @@
-//! Access to the picker's own port. A gateway has other credentials than the assigners: an InferencePool has no place for a
-//! token, and its gateway expects TLS even if the assigners have none.
+//! Access to the picker's own port. A gateway has other credentials than the assigners: an
+//! InferencePool has no place for a token, and its gateway expects TLS even if the assigners have
+//! none.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,13 +31,15 @@ pub(crate) struct GatewayAccess {
         requires = "gateway_tls_cert"
     )]
     gateway_tls_key: Option<PathBuf>,
-    /// Ask gateways for no token, on any address; let a firewall or a network policy admit only them
+    /// Ask gateways for no token, on any address; let a firewall or a network policy admit only
+    /// them
     #[arg(long, env = "MANDOLINE_ANY_GATEWAY")]
     any_gateway: bool,
 }
 
 impl GatewayAccess {
-    /// Returns the security of the port at `listen`. `cluster` is the picker's access to the assigners.
+    /// Returns the security of the port at `listen`. `cluster` is the picker's access to the
+    /// assigners.
     pub(crate) fn security(
         &self,
         cluster: &AccessConfig,

@@ -70,7 +70,8 @@ impl HeldBody {
         look(decoded.as_deref().unwrap_or(&self.bytes))
     }
 
-    /// Replaces the value of the field `model`. All other bytes stay, since the order of fields can be part of a prompt.
+    /// Replaces the value of the field `model`. All other bytes stay, since the order of fields can
+    /// be part of a prompt.
     pub(crate) fn replace_model(&mut self, name: &str) -> Result<(), Refusal> {
         #[derive(Deserialize)]
         struct Fields<'a> {

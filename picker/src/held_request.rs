@@ -76,7 +76,8 @@ impl HeldRequest {
         is_needed && !is_websocket && !is_upload(&self.head.headers)
     }
 
-    /// Finds the session, and replaces the model if a header asks for that. Both may parse the body.
+    /// Finds the session, and replaces the model if a header asks for that. Both may parse the
+    /// body.
     pub(crate) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
         let has_body = !self.body.as_ref().is_empty();
         let session = match has_body && rules.key.needs_body(&self.key_input()) {
@@ -117,7 +118,8 @@ impl HeldRequest {
         LlmSession { key: self.root_of(key, rules), token: None }
     }
 
-    /// Returns the root of a sub-agent, and remembers its parent. If a request names a parent, `key` is the parent's key.
+    /// Returns the root of a sub-agent, and remembers its parent. If a request names a parent,
+    /// `key` is the parent's key.
     fn root_of(&mut self, key: SliceKey, rules: &RequestRules) -> SliceKey {
         let Some(parents) = &rules.parents else { return key };
         if self.head.headers.remove(PARENT).is_none() {
@@ -150,8 +152,8 @@ impl HeldRequest {
     }
 }
 
-/// Returns true if only a picker or a gateway may set a header. The sidecars of llm-d connect to the address in headers
-/// such as `x-prefiller-host-port`.
+/// Returns true if only a picker or a gateway may set a header. The sidecars of llm-d connect to
+/// the address in headers such as `x-prefiller-host-port`.
 fn is_reserved(name: &str) -> bool {
     let names_a_server =
         name == "x-prefiller-url" || name.ends_with("-host-port") || name.ends_with("-hosts-ports");

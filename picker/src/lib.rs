@@ -1,7 +1,8 @@
 //! `mandoline picker`: the endpoint picker of the Gateway API's inference extension.
 //!
-//! A gateway sends each request and its response through a gRPC stream (Envoy's `ext_proc`), and the picker names the
-//! model server. `exchange` has the protocol, `endpoints` the choice, and `service` the loop around both.
+//! A gateway sends each request and its response through a gRPC stream (Envoy's `ext_proc`), and
+//! the picker names the model server. `exchange` has the protocol, `endpoints` the choice, and
+//! `service` the loop around both.
 
 mod messages;
 mod refusal;
@@ -69,7 +70,8 @@ pub struct PickerArgs {
     /// The job of the model servers
     #[arg(long, env = "MANDOLINE_JOB")]
     job: JobName,
-    /// Where a request names its session, such as header:x-user; the default knows the usual clients
+    /// Where a request names its session, such as header:x-user; the default knows the usual
+    /// clients
     ///
     /// Only with the default do responses have the header `x-session-token`. The token names the
     /// session and not a server, so it stays valid when servers leave.
@@ -86,7 +88,8 @@ pub struct PickerArgs {
     /// Addresses of the assigners [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     assigners: Option<Vec<Address>>,
-    /// Answer 503 and fail the readiness check if no assigner has sent updates for this long [default: no limit]
+    /// Answer 503 and fail the readiness check if no assigner has sent updates for this long
+    /// [default: no limit]
     ///
     /// The picker routes again one second after it has reconnected.
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
@@ -98,8 +101,8 @@ pub struct PickerArgs {
     /// 16 for each cached token of the prompt beyond the first 1,024.
     #[arg(long, env = "MANDOLINE_MAX_QUEUE", value_name = "TOKENS")]
     max_queue: Option<u64>,
-    /// Whether all turns of an LLM session pass this picker, which may then place sessions away from their owners
-    /// [default: a guess, by the servers' metrics]
+    /// Whether all turns of an LLM session pass this picker, which may then place sessions away
+    /// from their owners [default: a guess, by the servers' metrics]
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     llm_alone: Option<bool>,
     /// Further servers to name, for the gateway's retries; Envoy's ORIGINAL_DST takes none
@@ -119,17 +122,20 @@ pub struct PickerArgs {
     // Some six hundred prompts of 100,000 tokens.
     #[arg(long, env = "MANDOLINE_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     body_memory: ByteSize,
-    /// Let the header x-gateway-model-name-rewrite replace the model; the gateway must remove it from clients' requests
+    /// Let the header x-gateway-model-name-rewrite replace the model; the gateway must remove it
+    /// from clients' requests
     #[arg(long, env = "MANDOLINE_MODEL_REWRITE")]
     model_rewrite: bool,
-    /// Remember the parents that headers name, so that sub-agents of any depth join their root; for a single picker
+    /// Remember the parents that headers name, so that sub-agents of any depth join their root; for
+    /// a single picker
     ///
     /// Without it, children join their parent and all agents of Codex join their root, but other
     /// grandchildren go by their parent's id. Each picker has a table of its own, of 100,000
     /// sub-agents, so several pickers may disagree.
     #[arg(long, env = "MANDOLINE_FOLLOW_PARENTS")]
     follow_parents: bool,
-    /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness check
+    /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness
+    /// check
     // Two health checks at a usual interval.
     #[arg(long, env = "MANDOLINE_LINGER", value_name = "DURATION", default_value = "5s")]
     linger: HumanDuration,

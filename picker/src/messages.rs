@@ -1,5 +1,5 @@
-//! Reads and writes the messages of `ext_proc`, with the names that the Gateway API's inference extension gives to
-//! headers and metadata.
+//! Reads and writes the messages of `ext_proc`, with the names that the Gateway API's inference
+//! extension gives to headers and metadata.
 
 use std::net::SocketAddr;
 
@@ -42,7 +42,8 @@ pub(crate) fn headers(message: &HttpHeaders) -> HeaderMap {
     fields(message).filter_map(header).take(HEADERS_MAX).collect()
 }
 
-/// Returns the endpoints that the gateway allows, if it limits them. A value of a wrong type allows none.
+/// Returns the endpoints that the gateway allows, if it limits them. A value of a wrong type allows
+/// none.
 pub(crate) fn candidates(message: &ProcessingRequest) -> Option<Vec<SocketAddr>> {
     let subset =
         metadata(message, "envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset")?;

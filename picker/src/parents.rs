@@ -1,5 +1,5 @@
-//! The parents of recent sub-agents, for `--follow-parents`. A request names only its parent, so the root of a grandchild
-//! is known only from the parent's own requests.
+//! The parents of recent sub-agents, for `--follow-parents`. A request names only its parent, so
+//! the root of a grandchild is known only from the parent's own requests.
 
 use std::iter::successors;
 

@@ -1,4 +1,5 @@
-//! What probes and scrapers ask for, without a token: `grpc.health.v1`, `/livez`, `/readyz` and `/metrics`.
+//! What probes and scrapers ask for, without a token: `grpc.health.v1`, `/livez`, `/readyz` and
+//! `/metrics`.
 //!
 //! The service `liveness` is always `SERVING`. The service `readiness`, that of `ext_proc` and the
 //! empty name are `SERVING` while the picker has a fresh assignment and is not shutting down.

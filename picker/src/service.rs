@@ -35,8 +35,9 @@ pub(crate) struct PickerService(pub(crate) Arc<Picker>);
 impl ExternalProcessor for PickerService {
     type ProcessStream = BoxStream<'static, Result<ProcessingResponse, Status>>;
 
-    /// A stream has no queue: the next message is read once the gateway has taken the answers to the last one. The picker
-    /// never ends a stream without an error, since Envoy would then pass the request on as the client sent it.
+    /// A stream has no queue: the next message is read once the gateway has taken the answers to
+    /// the last one. The picker never ends a stream without an error, since Envoy would then pass
+    /// the request on as the client sent it.
     async fn process(
         &self,
         request: Request<Streaming<ProcessingRequest>>,

@@ -1,7 +1,7 @@
 //! An assignment in the autosharding protocol (gRFC A119).
 //!
-//! Its clients compare the bytes of a header with the borders of slices, and hash nothing. So the borders are slice keys
-//! as text: sixteen hex digits in lower case sort like the numbers.
+//! Its clients compare the bytes of a header with the borders of slices, and hash nothing. So the
+//! borders are slice keys as text: sixteen hex digits in lower case sort like the numbers.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,14 @@ use prost::Message;
 
 use crate::external::autosharding as pb;
 
-/// The slices or endpoints in one chunk. That is some 50 KB, far below the 4 MiB that clients take by default.
+/// The slices or endpoints in one chunk. That is some 50 KB, far below the 4 MiB that clients take
+/// by default.
 const ITEMS_PER_CHUNK: usize = 1_000;
 /// The start of 2020, in seconds since 1970.
 const EPOCH_SECONDS: u64 = 1_577_836_800;
 
-/// Returns a generation as one growing number: 31 bits for the incarnation in seconds since 2020, and 32 for the number.
-/// Returns `None` if one of them does not fit.
+/// Returns a generation as one growing number: 31 bits for the incarnation in seconds since 2020,
+/// and 32 for the number. Returns `None` if one of them does not fit.
 pub fn packed_generation(Generation { incarnation, number }: Generation) -> Option<i64> {
     let seconds = i32::try_from((incarnation / 1_000).saturating_sub(EPOCH_SECONDS)).ok()?;
     Some(i64::from(seconds) << 32 | i64::from(u32::try_from(number).ok()?))

@@ -27,8 +27,8 @@ impl TryFrom<pb::Command> for LogEntry {
     }
 }
 
-/// Converts each command to its message and back, field by field. The messages of `values` have no fields: they are the
-/// value. After a semicolon is a field with another name in the message.
+/// Converts each command to its message and back, field by field. The messages of `values` have no
+/// fields: they are the value. After a semicolon is a field with another name in the message.
 macro_rules! commands {
     (
         messages { $($command:ident { $($same:ident),* $(; $field:ident = $name:ident)? } = $kind:ident($wire:ident),)* }

@@ -11,8 +11,8 @@ use crate::error::WireError;
 use crate::field::{Field, message, nested, pair, read};
 use crate::pb;
 
-/// The bytes of documents after which a message to a watcher ends. So it has up to 320 KiB, and a slow line brings the
-/// next one soon.
+/// The bytes of documents after which a message to a watcher ends. So it has up to 320 KiB, and a
+/// slow line brings the next one soon.
 const PART_BYTES: usize = 64 << 10;
 
 /// Reads the name of a document.

@@ -23,7 +23,8 @@ impl WireError {
     /// Adds the name of the outer message to the path.
     #[must_use]
     pub fn within(self, outer: impl fmt::Display) -> Self {
-        // An error about the whole value has no path yet, and one about an item of a list begins with the index.
+        // An error about the whole value has no path yet, and one about an item of a list begins
+        // with the index.
         let dot = if self.field.is_empty() || self.field.starts_with('[') { "" } else { "." };
         Self { field: format!("{outer}{dot}{}", self.field), problem: self.problem }
     }

@@ -1,7 +1,7 @@
 //! How each kind of value travels in a message.
 //!
-//! [`Field`] converts one value in both directions. The macros `message!`, `pair!` and `numbered!` convert a whole type
-//! with it, so the code for most messages is a list of their fields.
+//! [`Field`] converts one value in both directions. The macros `message!`, `pair!` and `numbered!`
+//! convert a whole type with it, so the code for most messages is a list of their fields.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -203,8 +203,8 @@ macro_rules! required {
 }
 pub(crate) use required;
 
-/// Adds to the [`Field`] of a type and its message what callers and other messages need: `From`, `TryFrom`, and that the
-/// field is required.
+/// Adds to the [`Field`] of a type and its message what callers and other messages need: `From`,
+/// `TryFrom`, and that the field is required.
 macro_rules! nested {
     ($($type:ty = $wire:ident),* $(,)?) => {$(
         impl From<&$type> for $crate::pb::$wire {
@@ -226,8 +226,9 @@ macro_rules! nested {
 }
 pub(crate) use nested;
 
-/// Converts a type to its message and back. After the semicolon are fields with another name in the message: `ours =
-/// theirs`. With `checked as`, the function `check` of the type has the last word, and its errors have this name.
+/// Converts a type to its message and back. After the semicolon are fields with another name in the
+/// message: `ours = theirs`. With `checked as`, the function `check` of the type has the last word,
+/// and its errors have this name.
 macro_rules! message {
     ($type:ty = $wire:ident { $($same:ident),* $(; $($field:ident = $name:ident),*)? }
         $(checked as $what:literal)?) => {

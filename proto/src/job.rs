@@ -1,4 +1,5 @@
-//! Job specs. A field that an older writer did not have is absent, and keeps its meaning from that time.
+//! Job specs. A field that an older writer did not have is absent, and keeps its meaning from that
+//! time.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::field::{Field, message, millis, nested, numbered, read};
 use crate::pb;
 use crate::pb::unavailable::Of;
 
-// The meaning of absent fields. They equal the current defaults, but stay when those change: logs keep their meaning.
+// The meaning of absent fields. They equal the current defaults, but stay when those change: logs
+// keep their meaning.
 const FILL_RATE: u32 = 1_000_000;
 const LEASE_MS: u64 = 5_000;
 const PREPARE_WITHIN_MS: u64 = 10_000;
@@ -21,8 +23,8 @@ const BRAKE: u32 = 500_000;
 const MAX_UNAVAILABLE: MaxUnavailable = MaxUnavailable::Tasks(1);
 const CONFINE_AFTER: u32 = 3;
 
-/// Returns the value to write. It is `None` if an absent field means the same, so that logs keep their bytes from
-/// before the field existed.
+/// Returns the value to write. It is `None` if an absent field means the same, so that logs keep
+/// their bytes from before the field existed.
 fn unless<V: PartialEq>(absent: V, value: V) -> Option<V> {
     Some(value).filter(|value| *value != absent)
 }
@@ -31,7 +33,8 @@ impl Field<pb::JobSpec> for JobSpec {
     fn to_wire(&self) -> pb::JobSpec {
         pb::JobSpec {
             name: self.name.to_string(),
-            // Written for a fixed band, too: a node without support for fixed bands uses the next best.
+            // Written for a fixed band, too: a node without support for fixed bands uses the next
+            // best.
             band: self.band.ratio().millionths(),
             band_of: pb::BandOf::from(self.band).into(),
             churn_budget: self.churn_budget.millionths(),

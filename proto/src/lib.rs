@@ -1,16 +1,19 @@
-//! One schema language for the wire and the disk, and the only place where bytes become domain types.
+//! One schema language for the wire and the disk, and the only place where bytes become domain
+//! types.
 //!
-//! `pb` has the generated types of the schemas in `mandoline/v1`. The other modules convert them to the types of `core`
-//! (`TryFrom`, with errors that name the field) and back (`From`). Code outside this crate never checks again whether a
-//! name is too long.
+//! `pb` has the generated types of the schemas in `mandoline/v1`. The other modules convert them to
+//! the types of `core` (`TryFrom`, with errors that name the field) and back (`From`). Code outside
+//! this crate never checks again whether a name is too long.
 
-/// The types that are generated from the schemas. `tests/generated.rs` writes them anew, and checks that they are current.
+/// The types that are generated from the schemas. `tests/generated.rs` writes them anew, and checks
+/// that they are current.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
 pub mod pb {
     include!("generated/mandoline.v1.rs");
 }
 
-/// Protocols of others, as far as Mandoline speaks them. They are generated from the schemas in `external`.
+/// Protocols of others, as far as Mandoline speaks them. They are generated from the schemas in
+/// `external`.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
 pub mod external {
     pub mod autosharding {

@@ -16,9 +16,11 @@ pub const OPERATOR: &str = "mandoline-operator-bin";
 pub const NOT_LEADER: &str = "mandoline-not-leader";
 /// At the start or the end of a watch: the server hears no leader.
 pub const LEADERLESS: &str = "mandoline-leaderless";
-/// In a session or a report: the id of a leader that the caller cannot reach. A node that hears this leader relays the call.
+/// In a session or a report: the id of a leader that the caller cannot reach. A node that hears
+/// this leader relays the call.
 pub const UNREACHED_LEADER: &str = "mandoline-unreached-leader";
-/// The proven name of the caller of a relayed call; empty for a caller without a name. Only the peers' port believes it.
+/// The proven name of the caller of a relayed call; empty for a caller without a name. Only the
+/// peers' port believes it.
 pub const RELAYED_FOR: &str = "mandoline-relayed-for";
 /// The cluster of a node: in its calls to peers, and in its answer to `/readyz` while it is ready.
 pub const CLUSTER: &str = "mandoline-cluster";

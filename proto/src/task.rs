@@ -18,12 +18,13 @@ use crate::pb;
 
 /// The label with the digest of a task's secret, as 32 lower-case hexadecimal digits.
 ///
-/// It is a label because assigners of earlier versions store labels, and lose fields that they do not know. So a task
-/// that registers while a cluster is updated is protected as soon as the leader knows this label.
+/// It is a label because assigners of earlier versions store labels, and lose fields that they do
+/// not know. So a task that registers while a cluster is updated is protected as soon as the leader
+/// knows this label.
 pub const SECRET_LABEL: &str = "mandoline-secret-digest";
 
-/// Takes the digest of the task's secret out of its labels. Any other text under this name stays a label: earlier
-/// versions may have stored it.
+/// Takes the digest of the task's secret out of its labels. Any other text under this name stays a
+/// label: earlier versions may have stored it.
 fn take_secret_digest(labels: &mut BTreeMap<String, String>) -> Option<SecretDigest> {
     let text = labels.get(SECRET_LABEL)?;
     let digest = SecretDigest(u128::from_str_radix(text, 16).ok()?);
@@ -34,8 +35,8 @@ fn take_secret_digest(labels: &mut BTreeMap<String, String>) -> Option<SecretDig
     Some(digest)
 }
 
-/// The label with the public key for a task's pulls of state, as 64 lower-case hexadecimal digits. It is a label for the
-/// same reason.
+/// The label with the public key for a task's pulls of state, as 64 lower-case hexadecimal digits.
+/// It is a label for the same reason.
 pub const PULL_KEY_LABEL: &str = "mandoline-pull-key";
 
 /// Takes the key out of the task's labels. Any other text under this name stays a label.
@@ -139,7 +140,8 @@ impl Field<pb::HotKey> for HotKey {
     }
 }
 
-/// Writes keys and groups as two lists. An older leader would take a group in the first one for a key.
+/// Writes keys and groups as two lists. An older leader would take a group in the first one for a
+/// key.
 fn hot_to_wire(
     hot: &[HotKey],
     texts: &[(SliceKey, KeyText)],

@@ -35,7 +35,8 @@ impl TaskSecret {
     }
 }
 
-/// The Ed25519 key pair by which a task proves that it may pull the state of a slice. Its private half is never printed.
+/// The Ed25519 key pair by which a task proves that it may pull the state of a slice. Its private
+/// half is never printed.
 #[derive(Debug)]
 pub struct PullKeyPair(Ed25519KeyPair);
 
@@ -72,8 +73,8 @@ pub fn shown_digest(secret: &[u8]) -> Option<SecretDigest> {
     (!secret.is_empty()).then(|| digest_of(secret))
 }
 
-/// Returns the first half of the SHA-256 digest. Finding another secret with the same 128 bits is as hard as guessing a
-/// key, and each task of an assignment carries these bits.
+/// Returns the first half of the SHA-256 digest. Finding another secret with the same 128 bits is
+/// as hard as guessing a key, and each task of an assignment carries these bits.
 fn digest_of(secret: &[u8]) -> SecretDigest {
     let whole = digest(&SHA256, secret);
     let half = whole.as_ref().first_chunk().expect("a SHA-256 digest has 32 bytes");

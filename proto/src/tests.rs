@@ -437,7 +437,8 @@ fn state() -> ClusterState {
     }
 }
 
-/// Checks that a message survives a round trip, and that a cut or a flipped bit leads to an error at worst.
+/// Checks that a message survives a round trip, and that a cut or a flipped bit leads to an error
+/// at worst.
 fn survives<M, T>(value: &T, message: M, parse: impl Fn(M) -> Result<T, WireError>)
 where
     M: Message + Default + Clone,
@@ -776,8 +777,8 @@ fn a_hand_off_that_does_not_fit_its_slice_is_refused() {
     }
 }
 
-/// protoc and buf first look a name up within its service, where a method of that name hides the message. protox does
-/// not.
+/// protoc and buf first look a name up within its service, where a method of that name hides the
+/// message. protox does not.
 #[test]
 fn no_method_hides_a_message_from_other_compilers() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("mandoline/v1");

@@ -14,7 +14,8 @@ use crate::pb::pull_reply::Reply as ReplyKind;
 use crate::pb::pull_request::Request as RequestKind;
 use crate::task_secret::{PullKeyPair, Signature, is_signed_by};
 
-/// The most bytes of a chunk: small beside the 4 MiB limit of a message, and large beside the overhead of a message.
+/// The most bytes of a chunk: small beside the 4 MiB limit of a message, and large beside the
+/// overhead of a message.
 pub const CHUNK_MAX_BYTES: usize = 256 * 1024;
 
 /// One side of a transfer: its session and its process.
@@ -37,7 +38,8 @@ impl fmt::Display for Party {
 pub enum Pass {
     /// The whole state, while the old owner still serves the slice.
     Bulk,
-    /// The changes since the start of the bulk pass, after the old owner has stopped serving the slice.
+    /// The changes since the start of the bulk pass, after the old owner has stopped serving the
+    /// slice.
     Last,
 }
 
@@ -106,7 +108,8 @@ impl PullStart {
         signature.is_some_and(|signature| is_signed_by(key, &self.signed_bytes(), signature))
     }
 
-    /// Returns what the signature covers: all fields that this version knows. So later versions can add others.
+    /// Returns what the signature covers: all fields that this version knows. So later versions can
+    /// add others.
     fn signed_bytes(&self) -> Vec<u8> {
         let pb::Pull { attempt, after, offset, pass, .. } = self.into();
         let HandOffId { began, first } = self.hand_off;

@@ -11,8 +11,8 @@ use crate::error::{WireError, decode, need};
 use crate::pb;
 use crate::pb::update::Update as Kind;
 
-/// The most bytes of one part. A server holds a copy of each part that a slow task has not read yet, so this bounds the
-/// cost of such a task.
+/// The most bytes of one part. A server holds a copy of each part that a slow task has not read
+/// yet, so this bounds the cost of such a task.
 pub const PART_MAX_BYTES: usize = 64 << 10;
 /// The most bytes of all parts together: two million slices of 100 bytes, and some reserve.
 pub const FULL_MAX_BYTES: usize = 256 << 20;
@@ -58,7 +58,8 @@ fn encode(update: Kind) -> Bytes {
     pb::Update { update: Some(update) }.encode_to_vec().into()
 }
 
-/// Reassembles the parts of full assignments. There is one assembler for each stream. It is dropped with the stream.
+/// Reassembles the parts of full assignments. There is one assembler for each stream. It is dropped
+/// with the stream.
 #[derive(Debug, Default)]
 pub struct Assembler {
     parts: BytesMut,

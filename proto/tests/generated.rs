@@ -1,4 +1,5 @@
-//! `src/generated` is what the schemas give. So a build needs neither protoc nor the crates that read schemas.
+//! `src/generated` is what the schemas give. So a build needs neither protoc nor the crates that
+//! read schemas.
 
 use std::path::Path;
 

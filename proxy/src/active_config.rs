@@ -50,7 +50,8 @@ pub struct RunningServices {
     pub lookups: BTreeMap<Box<str>, Lookup>,
     /// The ways for callers to prove who they are, by name.
     pub auth: BTreeMap<Arc<str>, Arc<AuthMethod>>,
-    /// The proxy's own region and the gateways of other regions. With `None` requests go directly to their tasks.
+    /// The proxy's own region and the gateways of other regions. With `None` requests go directly
+    /// to their tasks.
     pub gateways: Option<Gateways>,
     /// The flags that operators set for all proxies, such as pauses.
     pub flags: watch::Receiver<Arc<Flags>>,

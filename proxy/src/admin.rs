@@ -1,6 +1,6 @@
-//! The admin address for operators and probes: `/metrics`, `/livez`, `/readyz`, a status page and its JSON,
-//! explanations of requests, reloads and cache flushes. It has an address of its own, so clients cannot reach it. Nor
-//! can web pages (`core::web`).
+//! The admin address for operators and probes: `/metrics`, `/livez`, `/readyz`, a status page and
+//! its JSON, explanations of requests, reloads and cache flushes. It has an address of its own, so
+//! clients cannot reach it. Nor can web pages (`core::web`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,12 +33,13 @@ use crate::explain::explain_request::ExplainRequest;
 use crate::metrics::stats::CounterTotals;
 use crate::status_page::{self, ProxyState};
 
-/// The most connections at a time: enough for a few probes and scrapers. A new connection replaces the one that has
-/// been idle longest, so idle clients cannot lock out probes.
+/// The most connections at a time: enough for a few probes and scrapers. A new connection replaces
+/// the one that has been idle longest, so idle clients cannot lock out probes.
 const CONNECTIONS_MAX: usize = 64;
 /// The longest time a connection may be idle.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The longest time to wait for a worker's explanation of a request. No worker is ever busy for so long.
+/// The longest time to wait for a worker's explanation of a request. No worker is ever busy for so
+/// long.
 const EXPLAIN_WAIT: Duration = Duration::from_secs(5);
 /// The time to wait after the kernel refused a socket.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -89,8 +90,8 @@ impl AdminServer {
         }
     }
 
-    /// Rejects requests that a browser could send for a foreign web page. Probes and scrapers may use any host name,
-    /// because their pages hold no secrets.
+    /// Rejects requests that a browser could send for a foreign web page. Probes and scrapers may
+    /// use any host name, because their pages hold no secrets.
     fn check(&self, request: &Request<Incoming>) -> Result<(), CrossSiteError> {
         let said = |name| {
             request.headers().get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"))
@@ -217,8 +218,8 @@ fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     response
 }
 
-/// Serves the admin address until the proxy has stopped. It also runs during the shutdown, so that `/readyz` can report
-/// it.
+/// Serves the admin address until the proxy has stopped. It also runs during the shutdown, so that
+/// `/readyz` can report it.
 pub(crate) async fn run(
     admin: Arc<AdminServer>,
     listener: TcpListener,
@@ -236,7 +237,8 @@ pub(crate) async fn run(
                     () = stopped.cancelled() => break,
                     accepted = listener.accept() => match accepted {
                         Ok((stream, client)) => {
-                            // All connections are busy: this client sees its connection close, and tries again.
+                            // All connections are busy: this client sees its connection close, and
+                            // tries again.
                             let Ok(slot) = places.acquire(client.ip()) else { continue };
                             // A client that does not read its answer must not keep its place.
                             #[cfg(target_os = "linux")]

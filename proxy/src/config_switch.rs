@@ -1,5 +1,6 @@
-//! Replaces the configuration of a running proxy. Each worker switches between two requests, and either all workers
-//! switch or none. The caller first refuses changes that need a restart: see `reload/needs_restart.rs`.
+//! Replaces the configuration of a running proxy. Each worker switches between two requests, and
+//! either all workers switch or none. The caller first refuses changes that need a restart: see
+//! `reload/needs_restart.rs`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -78,7 +79,8 @@ impl Reloader {
         (Self(Arc::new(inner)), changes)
     }
 
-    /// Returns the receiver of reload requests from the admin address. A later call replaces the receiver.
+    /// Returns the receiver of reload requests from the admin address. A later call replaces the
+    /// receiver.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (tell, asked) = mpsc::channel(1);
         *lock(&self.0.reader) = Some(tell);
@@ -97,7 +99,8 @@ impl Reloader {
         }
     }
 
-    /// Applies a configuration. When this returns, all new requests use it. Sockets and threads stay as they are.
+    /// Applies a configuration. When this returns, all new requests use it. Sockets and threads
+    /// stay as they are.
     pub async fn reload(&self, config: ActiveConfig) {
         for worker in self.apply(config) {
             // A worker that has ended needs no configuration.

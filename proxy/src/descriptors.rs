@@ -2,8 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the limit as far as the process may, and returns it. Most systems start a process with 1,024, for programs
-/// that use `select`.
+/// Raises the limit as far as the process may, and returns it. Most systems start a process with
+/// 1,024, for programs that use `select`.
 pub fn raise() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -18,8 +18,8 @@ pub fn for_clients() -> usize {
     share(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
 }
 
-/// Reserves four fifths for clients. The rest is for connections to tasks, which many requests share, and for other
-/// files.
+/// Reserves four fifths for clients. The rest is for connections to tasks, which many requests
+/// share, and for other files.
 fn share(descriptors: u64) -> usize {
     let share = usize::try_from(descriptors / 5 * 4).unwrap_or(usize::MAX);
     share.clamp(1, CONNECTIONS_MAX)

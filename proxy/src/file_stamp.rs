@@ -1,5 +1,5 @@
-//! A stamp to detect changes of a file. Take the stamp before reading the file, so that the next stamp reveals a change
-//! in between.
+//! A stamp to detect changes of a file. Take the stamp before reading the file, so that the next
+//! stamp reveals a change in between.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -11,8 +11,8 @@ pub struct FileStamp {
     device: u64,
     inode: u64,
     length: u64,
-    // Seconds and nanoseconds. Copies may preserve the time of the last write, but nobody can preserve the time of the
-    // last change.
+    // Seconds and nanoseconds. Copies may preserve the time of the last write, but nobody can
+    // preserve the time of the last change.
     written: (i64, i64),
     changed: (i64, i64),
 }

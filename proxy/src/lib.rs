@@ -1,7 +1,7 @@
 //! The L7 proxy of Mandoline: sends each request to the task that owns its key.
 //!
-//! Each core has a single-threaded runtime. On a request's path the cores share nothing except the assignment. A request
-//! passes through these stages, all called from `serve::serve`:
+//! Each core has a single-threaded runtime. On a request's path the cores share nothing except the
+//! assignment. A request passes through these stages, all called from `serve::serve`:
 //!
 //! ```text
 //! listen -> identify -> admit -> shield -> authenticate -> cache -> key -> pause -> route -> overload -> forward -> observe

@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use crate::lock::lock;
 
-/// The shortest time between two such lines. During a failure the log has a recent line, but is not flooded.
+/// The shortest time between two such lines. During a failure the log has a recent line, but is not
+/// flooded.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A throttle for one kind of log line.

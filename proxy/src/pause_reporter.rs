@@ -11,7 +11,8 @@ use tokio::time::sleep;
 use crate::hold::pause_registry::PauseRegistry;
 use crate::metrics::stats::PauseStats;
 
-/// The proxy's report about its pauses. It is available to any thread at any time, even after the proxy has stopped.
+/// The proxy's report about its pauses. It is available to any thread at any time, even after the
+/// proxy has stopped.
 #[derive(Clone)]
 pub struct PauseReporter {
     book: Arc<PauseRegistry>,
@@ -24,13 +25,14 @@ impl PauseReporter {
         Self { book, changes }
     }
 
-    /// Returns the version of the flags that every worker has applied. No request that one of its pauses covers begins
-    /// any more, and all earlier ones are counted.
+    /// Returns the version of the flags that every worker has applied. No request that one of its
+    /// pauses covers begins any more, and all earlier ones are counted.
     pub fn version(&self) -> Generation {
         self.book.version()
     }
 
-    /// Returns the report for the assigners: the version in force in the whole proxy, and the requests of each pause.
+    /// Returns the report for the assigners: the version in force in the whole proxy, and the
+    /// requests of each pause.
     pub fn standing(&self) -> PauseReport {
         // Read the version first: its requests are counted from then on.
         let version = self.version();

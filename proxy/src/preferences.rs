@@ -2,7 +2,8 @@
 
 use http::header::{HeaderMap, HeaderName};
 
-/// Returns the items of a header, each with its weight from 0 to 1000. A weight that cannot be read counts as 0.
+/// Returns the items of a header, each with its weight from 0 to 1000. A weight that cannot be read
+/// counts as 0.
 pub(crate) fn weighted(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = (&str, u16)> {
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(|item| {

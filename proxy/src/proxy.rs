@@ -1,4 +1,5 @@
-//! Starts and stops a proxy. It binds the sockets first, so the caller learns at once about the address or the error.
+//! Starts and stops a proxy. It binds the sockets first, so the caller learns at once about the
+//! address or the error.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -182,13 +183,14 @@ impl Proxy {
         self.pauses.clone()
     }
 
-    /// Returns a handle to the statistics. It also works in other threads and after the proxy has stopped.
+    /// Returns a handle to the statistics. It also works in other threads and after the proxy has
+    /// stopped.
     pub fn totals(&self) -> CounterTotals {
         self.tally.clone()
     }
 
-    /// Returns the token to cancel before a stop if another process has taken over the sockets. Requests held by a
-    /// pause then stay until it ends.
+    /// Returns the token to cancel before a stop if another process has taken over the sockets.
+    /// Requests held by a pause then stay until it ends.
     pub fn handed_over(&self) -> CancellationToken {
         self.handed_over.clone()
     }
@@ -200,7 +202,8 @@ impl Proxy {
         self.stop().await;
     }
 
-    /// Stops the proxy. It accepts no new connections, and closes the remaining ones after the grace period.
+    /// Stops the proxy. It accepts no new connections, and closes the remaining ones after the
+    /// grace period.
     pub async fn stop(mut self) {
         self.stop.cancel();
         for thread in self.threads.drain(..) {
@@ -345,7 +348,8 @@ async fn keep_certificates_fresh(entrances: Vec<Arc<Entrance>>) {
     }
 }
 
-/// The interval between checks of the files. People who renew a certificate check the result after a second or two.
+/// The interval between checks of the files. People who renew a certificate check the result after
+/// a second or two.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs a future on a new thread with its own runtime. `prepare` makes the future there.

@@ -14,12 +14,14 @@ use mandoline_core::named_enum;
 use mandoline_core::task::{Address, SessionId};
 
 named_enum! {
-    /// The outcome of a request, from the client's point of view, with the name in logs and metrics.
+    /// The outcome of a request, from the client's point of view, with the name in logs and
+    /// metrics.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
     pub enum RequestOutcome {
         /// A task answered with a status below 500, and the response was complete.
         Answered = "answered",
-        /// The client's request was invalid: the proxy answered with a 4xx, with 501 to an upgrade, or with 508 to a loop.
+        /// The client's request was invalid: the proxy answered with a 4xx, with 501 to an upgrade,
+        /// or with 508 to a loop.
         Refused = "refused",
         /// The task or the proxy answered with a 5xx, or the response was incomplete.
         Failed = "failed",
@@ -42,8 +44,8 @@ pub struct RequestRecord {
     pub first: Option<SessionId>,
     /// The last task that got the request. After a retry it may differ from the first.
     pub last: Option<SessionId>,
-    /// True if the first task accepted the request: the proxy reached it, and it answered with a status other than 421
-    /// or 503.
+    /// True if the first task accepted the request: the proxy reached it, and it answered with a
+    /// status other than 421 or 503.
     pub first_try_right: bool,
     /// The number of attempts, including failed connections.
     pub tries: u32,
@@ -53,7 +55,8 @@ pub struct RequestRecord {
     pub outcome: RequestOutcome,
     /// The time on hold, for pauses and moving slices.
     pub held: Duration,
-    /// The time spent waiting for tasks, from the start of each attempt to the head of its response, added up.
+    /// The time spent waiting for tasks, from the start of each attempt to the head of its
+    /// response, added up.
     pub upstream: Duration,
     /// The time from the complete request head to the last byte of the response.
     pub duration: Duration,
@@ -107,7 +110,8 @@ impl RequestInfo {
     }
 }
 
-/// A callback for each finished request. It runs on the thread that served the request, so it must be fast.
+/// A callback for each finished request. It runs on the thread that served the request, so it must
+/// be fast.
 #[derive(Clone)]
 pub struct RequestObserver(Arc<dyn Fn(&RequestRecord) + Send + Sync>);
 

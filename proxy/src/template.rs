@@ -11,8 +11,8 @@ pub enum TemplatePart<V> {
     Value(V),
 }
 
-/// Splits a template at its values, which `value` finds by their names. A literal brace is written twice; `unmatched`
-/// is the error for any other one.
+/// Splits a template at its values, which `value` finds by their names. A literal brace is written
+/// twice; `unmatched` is the error for any other one.
 pub(crate) fn parse_template<V, E>(
     text: &str,
     value: impl Fn(&str) -> Result<V, E>,

@@ -1,8 +1,10 @@
-//! Distributed tracing: the trace context of a request (W3C Trace Context), and the proxy's own spans for an exporter.
+//! Distributed tracing: the trace context of a request (W3C Trace Context), and the proxy's own
+//! spans for an exporter.
 //!
-//! The caller's `traceparent` decides whether a request is recorded. Requests without one are sampled. A request that
-//! is not recorded only costs a check of that header. Others collect a few spans and queue them for the exporter at
-//! their end. If the queue is full, the spans are dropped and counted, so no request waits.
+//! The caller's `traceparent` decides whether a request is recorded. Requests without one are
+//! sampled. A request that is not recorded only costs a check of that header. Others collect a few
+//! spans and queue them for the exporter at their end. If the queue is full, the spans are dropped
+//! and counted, so no request waits.
 
 use std::fmt;
 use std::str;
@@ -20,8 +22,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::output_counts::{OutputCounts, OutputStats};
 
-/// The most requests whose spans may wait for the exporter: a few seconds' worth of a busy proxy that samples one per
-/// cent.
+/// The most requests whose spans may wait for the exporter: a few seconds' worth of a busy proxy
+/// that samples one per cent.
 const QUEUE: usize = 4096;
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -30,7 +32,8 @@ const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 /// The tracing settings: the sampled share, and the queue to the exporter.
 #[derive(Clone)]
 pub struct TraceConfig {
-    /// The share of requests without a `traceparent` that is recorded. The others carry the decision themselves.
+    /// The share of requests without a `traceparent` that is recorded. The others carry the
+    /// decision themselves.
     pub share: Ratio,
     /// The queue to the exporter.
     pub sink: SpanQueue,
@@ -43,7 +46,8 @@ pub struct TraceContext {
     pub trace: u128,
     /// The span ID.
     pub span: u64,
-    /// The flags for a recorded trace and for a random trace ID. Other bits have no meaning yet and are not forwarded.
+    /// The flags for a recorded trace and for a random trace ID. Other bits have no meaning yet and
+    /// are not forwarded.
     pub flags: u8,
 }
 
@@ -194,8 +198,8 @@ pub(crate) struct RequestTrace {
 }
 
 impl TraceConfig {
-    /// Begins to record a request. A request without a valid context gets a new one. Returns `None` if this one is not
-    /// recorded: then its context is forwarded unchanged.
+    /// Begins to record a request. A request without a valid context gets a new one. Returns `None`
+    /// if this one is not recorded: then its context is forwarded unchanged.
     pub(crate) fn begin(
         &self,
         headers: &mut HeaderMap,

@@ -1,5 +1,5 @@
-//! The state of a worker, which serves the requests of one core, and the configuration as prepared for it. A request keeps the one with
-//! which it began, even after a reload.
+//! The state of a worker, which serves the requests of one core, and the configuration as prepared
+//! for it. A request keeps the one with which it began, even after a reload.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -106,7 +106,8 @@ impl RouteSetup {
 pub(crate) const ANY_KEY: SliceKey = SliceKey(0);
 
 impl WorkerSetup {
-    /// Prepares a configuration. Unchanged jobs are taken from `before`, with their requests in progress.
+    /// Prepares a configuration. Unchanged jobs are taken from `before`, with their requests in
+    /// progress.
     pub(crate) fn new(
         config: Arc<ActiveConfig>,
         before: Option<&Self>,
@@ -359,7 +360,8 @@ impl Worker {
         self.setup.replace(setup);
     }
 
-    /// Starts the background task of each new job. It runs while any request uses the job, even after another reload.
+    /// Starts the background task of each new job. It runs while any request uses the job, even
+    /// after another reload.
     fn start_jobs(&self, setup: &WorkerSetup, before: Option<&WorkerSetup>) {
         for job in setup.jobs_not_in(before) {
             let queue = Rc::clone(&job.owner_queue);

@@ -1,4 +1,5 @@
-//! Measures an owner's checks for each request, in nanoseconds: `cargo bench -p mandoline --bench acquire`.
+//! Measures an owner's checks for each request, in nanoseconds:
+//! `cargo bench -p mandoline --bench acquire`.
 //!
 //! For comparison, Slicer took 153 us to get a handle and 94 us to check it (OSDI'16, 5.2.5).
 

@@ -1,8 +1,9 @@
 //! Measures the time to count a request, in nanoseconds: `cargo bench -p mandoline --bench count`.
 //!
-//! The figures are the thread's CPU time, so a busy machine does not matter. They show the cost of each part alone, and
-//! the whole cost for a task with one thread and with two. Slices have equal sizes, and the task owns all of them. Keys
-//! are drawn from a million, by Zipf's law (0.99) and evenly.
+//! The figures are the thread's CPU time, so a busy machine does not matter. They show the cost of
+//! each part alone, and the whole cost for a task with one thread and with two. Slices have equal
+//! sizes, and the task owns all of them. Keys are drawn from a million, by Zipf's law (0.99) and
+//! evenly.
 
 use std::hint::black_box;
 use std::sync::Arc;

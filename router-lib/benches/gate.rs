@@ -1,8 +1,8 @@
 //! Measures the parts of a guard, in nanoseconds: `cargo bench -p mandoline --bench gate`.
 //!
-//! Enters and leaves a gate with one thread, with two threads at the same gate, and with two threads at two gates. Also
-//! measures a refused entry, and both checks of "do I still own this": the flag and the clock of leases. For
-//! comparison, it measures the clock that stops in suspend.
+//! Enters and leaves a gate with one thread, with two threads at the same gate, and with two
+//! threads at two gates. Also measures a refused entry, and both checks of "do I still own this":
+//! the flag and the clock of leases. For comparison, it measures the clock that stops in suspend.
 
 use std::hint::black_box;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Measures the transfer of a slice's state: `cargo bench -p mandoline --bench transfer`.
 //!
-//! Two tasks talk over loopback, each on its own thread, as slicelets do. There is a bulk pass over a new connection,
-//! then a last pass over the same one, and the application's calls at the end. The results are the wall time at the
-//! median and the 99th percentile, and the processor time of both sides together.
+//! Two tasks talk over loopback, each on its own thread, as slicelets do. There is a bulk pass over
+//! a new connection, then a last pass over the same one, and the application's calls at the end.
+//! The results are the wall time at the median and the 99th percentile, and the processor time of
+//! both sides together.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

@@ -1,8 +1,9 @@
 //! The clock for leases. Only this file reads it.
 //!
-//! A lease from before a suspend must be over after it, so the clock has to count suspend. Rust's `Instant` does not do
-//! so on Linux. There this is `CLOCK_BOOTTIME`, read through the vDSO without a system call. Every check therefore
-//! reads the clock anew: after a pause of the process, a remembered time would be wrong.
+//! A lease from before a suspend must be over after it, so the clock has to count suspend. Rust's
+//! `Instant` does not do so on Linux. There this is `CLOCK_BOOTTIME`, read through the vDSO without
+//! a system call. Every check therefore reads the clock anew: after a pause of the process, a
+//! remembered time would be wrong.
 //!
 //! | system | clock | counts suspend |
 //! |---|---|---|
@@ -25,7 +26,8 @@ use rustix::time::Timespec;
 #[inline]
 pub(crate) fn now() -> Time {
     let Timespec { tv_sec, tv_nsec } = read();
-    // Both parts count from the start of the machine, so neither is negative. The sum lasts for five centuries.
+    // Both parts count from the start of the machine, so neither is negative. The sum lasts for
+    // five centuries.
     Time::from_nanos(tv_sec as u64 * 1_000_000_000 + tv_nsec as u64)
 }
 

@@ -1,8 +1,9 @@
 //! Finds the slice of a key by a table that is indexed by the key's top bits.
 //!
-//! With eight buckets for each slice, thirteen of fourteen buckets lie within one slice. In the others, the key is nearly
-//! always in the first or second slice. Where slices crowd (half of them in a hundredth of the key space), a binary
-//! search takes over. Beyond 10,000 slices there are two buckets for each, so that the table fits the second-level cache.
+//! With eight buckets for each slice, thirteen of fourteen buckets lie within one slice. In the
+//! others, the key is nearly always in the first or second slice. Where slices crowd (half of them
+//! in a hundredth of the key space), a binary search takes over. Beyond 10,000 slices there are two
+//! buckets for each, so that the table fits the second-level cache.
 
 use mandoline_core::key_hash::SliceKey;
 
@@ -14,7 +15,8 @@ const SCAN_MAX: usize = 8;
 /// The table for one list of slices. The caller keeps that list.
 #[derive(Debug)]
 pub(crate) struct Buckets {
-    /// The slice with the first key of each bucket, and one extra entry for the end of the last one.
+    /// The slice with the first key of each bucket, and one extra entry for the end of the last
+    /// one.
     starts: Box<[u32]>,
     /// The right shift from a key to its bucket.
     shift: u32,
@@ -27,7 +29,8 @@ impl Buckets {
         let density = if slices <= DENSE_SLICES_MAX { 8 } else { 2 };
         let buckets = (slices * density).next_power_of_two();
         let shift = u64::BITS - buckets.trailing_zeros();
-        // Counts each slice but the first in the first bucket that begins at or after it, and adds the counts up.
+        // Counts each slice but the first in the first bucket that begins at or after it, and adds
+        // the counts up.
         let mut starts = vec![0_u32; buckets + 1];
         for first in firsts.skip(1) {
             starts[((first - 1) >> shift) as usize + 1] += 1;

@@ -1,9 +1,9 @@
 //! The caller's half of the library: finds the owner of a key.
 //!
-//! A clerk holds the newest assignment as a `Snapshot`. One thread keeps all clerks of a process up to date, so callers
-//! need no runtime, and a busy caller does not delay updates. Lookups never wait for the thread: they read the current
-//! snapshot. If all sources are down, the clerk continues with its last assignment, reports so in its state, and
-//! retries with random pauses.
+//! A clerk holds the newest assignment as a `Snapshot`. One thread keeps all clerks of a process up
+//! to date, so callers need no runtime, and a busy caller does not delay updates. Lookups never
+//! wait for the thread: they read the current snapshot. If all sources are down, the clerk
+//! continues with its last assignment, reports so in its state, and retries with random pauses.
 
 use std::fmt;
 use std::ops::Deref;
@@ -55,8 +55,8 @@ pub use crate::clerk::error::{
 pub use crate::clerk::router::Router;
 pub use crate::clerk::state::State;
 
-/// The caller's view of a job: finds the owner of every key. Clones share one clerk, and its updates end with the last
-/// clone. All clerks of a process share one thread.
+/// The caller's view of a job: finds the owner of every key. Clones share one clerk, and its
+/// updates end with the last clone. All clerks of a process share one thread.
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), Box<dyn std::error::Error>> {
@@ -94,12 +94,13 @@ struct ClerkInner {
     /// The counts of each task, which outlive the snapshots.
     _gauges: Arc<TaskHealthTable>,
     stop: CancellationToken,
-    /// The task that updates the rest; none for a frozen clerk. It ends by itself soon after `stop`.
+    /// The task that updates the rest; none for a frozen clerk. It ends by itself soon after
+    /// `stop`.
     updates: Option<JoinHandle<()>>,
 }
 
-/// Returns true if an assignment shows the slice of a key settled. It must be newer than `told`, the generation in the
-/// releasing task's answer. It must not show the slice as being released.
+/// Returns true if an assignment shows the slice of a key settled. It must be newer than `told`,
+/// the generation in the releasing task's answer. It must not show the slice as being released.
 pub fn is_settled(assignment: &Assignment, key: SliceKey, told: Generation) -> bool {
     assignment.generation > told && !assignment.get(key).1.is_releasing()
 }
@@ -146,8 +147,8 @@ impl Clerk {
 
     /// Finds the task for a key.
     ///
-    /// Never waits, and allocates only at a thread's first call. The result keeps its snapshot alive, so drop it soon.
-    /// For many lookups on one thread, [`Clerk::router`] is faster.
+    /// Never waits, and allocates only at a thread's first call. The result keeps its snapshot
+    /// alive, so drop it soon. For many lookups on one thread, [`Clerk::router`] is faster.
     #[inline]
     pub fn route(&self, key: &[u8]) -> Result<Target<SnapshotGuard>, NoTask> {
         self.route_at(SliceKey::of(key))
@@ -165,7 +166,8 @@ impl Clerk {
         Ok(Target::new(held, key, routed.found).with_spill(routed.sent, routed.is_spilled))
     }
 
-    /// Finds the task for a key, unless the assignment may be older than `most`: see [`Clerk::check_age`].
+    /// Finds the task for a key, unless the assignment may be older than `most`: see
+    /// [`Clerk::check_age`].
     pub fn route_within(
         &self,
         key: &[u8],
@@ -176,9 +178,9 @@ impl Clerk {
         Ok(target)
     }
 
-    /// Returns an error if the assignment may be older than `most`. That is so if no source has sent updates for this
-    /// long, or none since the clerk started. While a source is connected the assignment is current, however long ago
-    /// its last change was.
+    /// Returns an error if the assignment may be older than `most`. That is so if no source has
+    /// sent updates for this long, or none since the clerk started. While a source is connected the
+    /// assignment is current, however long ago its last change was.
     pub fn check_age(&self, most: Duration) -> Result<(), StaleAssignment> {
         let now = self.inner.clock.now();
         let heard = self.inner.last_contact.age(now);
@@ -191,13 +193,14 @@ impl Clerk {
         Err(StaleAssignment { most, heard, lasting, generation, state })
     }
 
-    /// Returns how long no source of this clerk has heard a leader. Zero while one does. The state is live as long as any
-    /// source answers, but without a leader the assignment may be outdated.
+    /// Returns how long no source of this clerk has heard a leader. Zero while one does. The state
+    /// is live as long as any source answers, but without a leader the assignment may be outdated.
     pub fn leaderless_for(&self) -> Duration {
         self.inner.leaderless.borrow().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the tasks that this clerk avoids because requests to them fail: see [`Target::begin`].
+    /// Returns the tasks that this clerk avoids because requests to them fail: see
+    /// [`Target::begin`].
     pub fn avoided(&self) -> Vec<Arc<Task>> {
         self.inner.snapshot.load().avoided().map(Arc::clone).collect()
     }
@@ -209,8 +212,8 @@ impl Clerk {
         self.inner.shared_spill.get_or_init(SharedSpill::new).route(cap, snapshot, key)
     }
 
-    /// Records the load of a task from its answer (`mandoline-load`), for jobs with spill. The more answers you record,
-    /// the better callers know the tasks above the cap.
+    /// Records the load of a task from its answer (`mandoline-load`), for jobs with spill. The more
+    /// answers you record, the better callers know the tasks above the cap.
     pub fn record_utilisation(&self, sent: SendReceipt, told: Utilisation) {
         if let Some(lanes) = self.inner.shared_spill.get() {
             lanes.record(sent, told);
@@ -223,8 +226,9 @@ impl Clerk {
         self.record_utilisation(sent, told);
     }
 
-    /// Counts a request as it is sent, with its cost: 1, unless your tasks count in another unit. Does nothing without
-    /// [`Builder::report_offered`]. Never waits. Allocates only for the first request after a pause.
+    /// Counts a request as it is sent, with its cost: 1, unless your tasks count in another unit.
+    /// Does nothing without [`Builder::report_offered`]. Never waits. Allocates only for the first
+    /// request after a pause.
     pub fn offer(&self, key: &[u8], cost: f64) -> Result<(), CostError> {
         self.offer_at(SliceKey::of(key), cost)
     }
@@ -238,8 +242,8 @@ impl Clerk {
         Ok(())
     }
 
-    /// Records a socket to a task, such as a WebSocket. With [`Builder::report_offered`] it counts as
-    /// load of its key. With `closes_on_move`, close it when [`OpenSocket::moved`] returns.
+    /// Records a socket to a task, such as a WebSocket. With [`Builder::report_offered`] it counts
+    /// as load of its key. With `closes_on_move`, close it when [`OpenSocket::moved`] returns.
     pub fn open_socket(&self, key: SliceKey, task: Arc<Task>, closes_on_move: bool) -> OpenSocket {
         let offered = self.inner.offered.clone();
         self.inner.sockets.open(key, Some(task), closes_on_move, move |rest| {
@@ -247,8 +251,8 @@ impl Clerk {
         })
     }
 
-    /// Records the text of an offered key. If the key is hot, `mandoline hot` shows its first 64 bytes, so leave out
-    /// secret keys. Calls `text` only for a sample of the requests.
+    /// Records the text of an offered key. If the key is hot, `mandoline hot` shows its first 64
+    /// bytes, so leave out secret keys. Calls `text` only for a sample of the requests.
     pub fn name_offered(&self, key: SliceKey, text: impl FnOnce() -> Option<Vec<u8>>) {
         if let Some(offered) = &self.inner.offered
             && key_texts::is_due()
@@ -272,8 +276,8 @@ impl Clerk {
         Ok(())
     }
 
-    /// Makes a handle for one thread or one connection. A lookup takes 11 ns instead of the 14 ns of `route` (10,000
-    /// slices, 16-byte keys).
+    /// Makes a handle for one thread or one connection. A lookup takes 11 ns instead of the 14 ns
+    /// of `route` (10,000 slices, 16-byte keys).
     pub fn router(&self) -> Router {
         Router::new(self)
     }
@@ -303,8 +307,8 @@ impl Clerk {
         self.wait_until(|_| true).await
     }
 
-    /// Waits until an assignment is known, with a timeout. The error names the last problem; the clerk keeps trying.
-    /// Needs a tokio runtime with time.
+    /// Waits until an assignment is known, with a timeout. The error names the last problem; the
+    /// clerk keeps trying. Needs a tokio runtime with time.
     pub async fn ready_within(&self, limit: Duration) -> Result<Arc<Assignment>, NotReady> {
         let ready = tokio::time::timeout(limit, self.ready()).await;
         ready.map_err(|_| NotReady { job: self.inner.job.clone(), limit, state: self.state() })
@@ -322,12 +326,13 @@ impl Clerk {
         reached.map_err(|_| WaitTimeout { wanted, waited: patience, state: self.state() })
     }
 
-    /// Waits for the end of a slice's hand-off and returns the new owner. Call it after a task answered that it is
-    /// releasing the key's slice.
+    /// Waits for the end of a slice's hand-off and returns the new owner. Call it after a task
+    /// answered that it is releasing the key's slice.
     ///
-    /// `told` is the generation in that answer: `mandoline-generation`, beside `mandoline-transit`, in an HTTP 503. The
-    /// request had no effect, so any request may be sent again to the new owner. Needs a tokio runtime with time.
-    /// [`crate::retry::Attempts`] does this and all other retries of a request.
+    /// `told` is the generation in that answer: `mandoline-generation`, beside `mandoline-transit`,
+    /// in an HTTP 503. The request had no effect, so any request may be sent again to the new
+    /// owner. Needs a tokio runtime with time. [`crate::retry::Attempts`] does this and all other
+    /// retries of a request.
     pub async fn wait_moved(
         &self,
         key: SliceKey,
@@ -345,8 +350,8 @@ impl Clerk {
         }
     }
 
-    /// Tells the clerk about a generation seen elsewhere, such as in a task's refusal. If its source does not send that
-    /// generation soon, the clerk asks another source.
+    /// Tells the clerk about a generation seen elsewhere, such as in a task's refusal. If its
+    /// source does not send that generation soon, the clerk asks another source.
     pub fn refresh(&self, seen: Generation) {
         let known = self.inner.snapshot.load().assignment().generation;
         let news = |told: &mut Option<Generation>| {

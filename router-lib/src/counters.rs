@@ -1,8 +1,9 @@
 //! Load by slice, counted for every request.
 //!
-//! A request adds to one relaxed atomic and takes no lock. Threads add in separate lanes, so that they do not share a
-//! cache line (measured: 10 ns instead of 90). A change of the assignment neither loses a count nor doubles one: see
-//! `owned_slices/current_view.rs`, which drains replaced counters until no thread can add to them.
+//! A request adds to one relaxed atomic and takes no lock. Threads add in separate lanes, so that
+//! they do not share a cache line (measured: 10 ns instead of 90). A change of the assignment
+//! neither loses a count nor doubles one: see `owned_slices/current_view.rs`, which drains replaced
+//! counters until no thread can add to them.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,9 +14,11 @@ use mandoline_core::report::HotKey;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 
-/// The highest cost of one request, in units. A `u64` of thousandths holds 10^10 such requests in a window.
+/// The highest cost of one request, in units. A `u64` of thousandths holds 10^10 such requests in a
+/// window.
 pub const COST_MAX_UNITS: f64 = 1e6;
-/// The most counters of one assignment (8 MiB), lanes times slices. Beyond it there are fewer lanes.
+/// The most counters of one assignment (8 MiB), lanes times slices. Beyond it there are fewer
+/// lanes.
 const CELLS_MAX: usize = 1 << 20;
 /// The most lanes. With more, threads hardly meet less often.
 const LANES_MAX: usize = 16;
@@ -25,7 +28,8 @@ const LANES_MAX: usize = 16;
 #[error("invalid cost {0}: give 0 to {COST_MAX_UNITS:e} units")]
 pub struct CostError(pub f64);
 
-/// Converts a cost from units to thousandths, unless it is NaN, negative or beyond `COST_MAX_UNITS`.
+/// Converts a cost from units to thousandths, unless it is NaN, negative or beyond
+/// `COST_MAX_UNITS`.
 pub(crate) fn thousandths(units: f64) -> Result<u64, CostError> {
     if (0.0..=COST_MAX_UNITS).contains(&units) {
         Ok((units * 1_000.0).round() as u64)
@@ -111,8 +115,9 @@ impl ServedTotals {
     }
 }
 
-/// Distributes the count of an old slice over the current slices. The sorted `hot` keys and groups bring their own counts
-/// to their slices; the rest is shared by width. The parts add up to the whole.
+/// Distributes the count of an old slice over the current slices. The sorted `hot` keys and groups
+/// bring their own counts to their slices; the rest is shared by width. The parts add up to the
+/// whole.
 pub(crate) fn redistribute<V>(
     mut counted: u64,
     slice: Slice,
@@ -142,7 +147,8 @@ fn spread<V>(counted: u64, slice: Slice, now: &SliceMap<V>, into: &mut [u64]) {
     }
 }
 
-/// Returns `counted * covered / width`, rounded down, and exactly `counted` if `covered` is `width`.
+/// Returns `counted * covered / width`, rounded down, and exactly `counted` if `covered` is
+/// `width`.
 fn share(counted: u64, covered: u128, width: u128) -> u64 {
     // Widths go up to 2^64: halve both until the product fits.
     let shift = u32::from(width > u128::from(u64::MAX));

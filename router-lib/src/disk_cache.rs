@@ -1,11 +1,12 @@
-//! Files with the last assignment, flags and documents, so that a caller can start while no assigner answers.
+//! Files with the last assignment, flags and documents, so that a caller can start while no
+//! assigner answers.
 //!
-//! Each file has a magic number, a version, a length, a checksum (XXH3-64) and an encoded message (`CacheContent`). It
-//! is written under a temporary name, synced, and renamed. A reader therefore finds the old file or the new one, never a
-//! part.
+//! Each file has a magic number, a version, a length, a checksum (XXH3-64) and an encoded message
+//! (`CacheContent`). It is written under a temporary name, synced, and renamed. A reader therefore
+//! finds the old file or the new one, never a part.
 //!
-//! An outdated assignment costs a caller one redirect. The file is only a hint, so a problem with it is never an error
-//! of the application.
+//! An outdated assignment costs a caller one redirect. The file is only a hint, so a problem with
+//! it is never an error of the application.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -31,7 +32,8 @@ use crate::startup_warning::warn_or_print;
 
 const VERSION: u32 = 1;
 const HEAD_BYTES: usize = 8 + 4 + 8 + 8;
-/// The least time between two writes of an assignment. An assignment one second old costs little after a restart.
+/// The least time between two writes of an assignment. An assignment one second old costs little
+/// after a restart.
 pub(crate) const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// The content of a cache file.
@@ -109,8 +111,8 @@ pub(crate) fn load_assignment(
     }
 }
 
-/// Reads a cache file at the start of a program, and warns if it cannot be used. A file of another program or job stays
-/// as it is, and nothing is saved then.
+/// Reads a cache file at the start of a program, and warns if it cannot be used. A file of another
+/// program or job stays as it is, and nothing is saved then.
 pub(crate) fn load_at_start<T: CacheContent>(
     cache: &mut Option<PathBuf>,
     load: impl FnOnce(&Path) -> Result<Option<T>, CacheError>,

@@ -1,6 +1,8 @@
-//! Documents: small named texts that every proxy has, and that operators set with `mandoline config`.
+//! Documents: small named texts that every proxy has, and that operators set with
+//! `mandoline config`.
 //!
-//! [`flags::Follower`](crate::flags::Follower) follows them. [`DocumentCache`] keeps them for the next process.
+//! [`flags::Follower`](crate::flags::Follower) follows them. [`DocumentCache`] keeps them for the
+//! next process.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,7 +14,8 @@ use crate::disk_cache;
 
 pub use mandoline_core::documents::{Document, DocumentName, Documents};
 
-/// A file with the documents that are in force, so that a process can start while no assigner answers.
+/// A file with the documents that are in force, so that a process can start while no assigner
+/// answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DocumentCache {
     path: PathBuf,
@@ -33,8 +36,8 @@ impl DocumentCache {
         })
     }
 
-    /// Replaces the stored documents, whole or not at all. A file of another program stays as it is. Call this within
-    /// a Tokio runtime.
+    /// Replaces the stored documents, whole or not at all. A file of another program stays as it
+    /// is. Call this within a Tokio runtime.
     pub async fn save(&self, documents: Arc<Documents>) -> io::Result<()> {
         let path = self.path.clone();
         let saving =

@@ -1,4 +1,5 @@
-//! How errors look if a program's `main` returns them. Rust prints them by `Debug` then, so `Debug` is the sentence.
+//! How errors look if a program's `main` returns them. Rust prints them by `Debug` then, so `Debug`
+//! is the sentence.
 
 /// Implements `Debug` as the error's text with its causes.
 macro_rules! debug_as_text {

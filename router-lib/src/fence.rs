@@ -1,12 +1,14 @@
-//! Keeps delayed writes of former owners out of a storage. The storage stores the newest fencing token for each range
-//! of keys.
+//! Keeps delayed writes of former owners out of a storage. The storage stores the newest fencing
+//! token for each range of keys.
 //!
-//! When a lease ends, its task stops writing. But an earlier write may still sit in a queue, a retry or the network,
-//! and no clock bounds how long. Each write therefore carries its owner's token, and the storage rejects tokens older
-//! than the newest owner's. `docs/fencing.md` explains the protection and does the same in SQL.
+//! When a lease ends, its task stops writing. But an earlier write may still sit in a queue, a
+//! retry or the network, and no clock bounds how long. Each write therefore carries its owner's
+//! token, and the storage rejects tokens older than the newest owner's. `docs/fencing.md` explains
+//! the protection and does the same in SQL.
 //!
-//! A new owner calls [`Fence::advance`] before its first read. Its first write would be too late: a delayed write of
-//! the former owner could still get in after the read, and the new owner would overwrite it from stale data.
+//! A new owner calls [`Fence::advance`] before its first read. Its first write would be too late: a
+//! delayed write of the former owner could still get in after the read, and the new owner would
+//! overwrite it from stale data.
 //!
 //! ```
 //! use mandoline::fence::{Fence, Token};
@@ -29,20 +31,21 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 
-/// A fencing token: the generation at which an owner got the slice. For each key, a later owner has a greater token.
+/// A fencing token: the generation at which an owner got the slice. For each key, a later owner has
+/// a greater token.
 pub type Token = Generation;
 
 /// The newest token for every key of one job, stored by ranges.
 ///
-/// `check` takes `&self`; `advance`, which is rare, takes `&mut self`. Share the fence as `Arc<RwLock<Fence>>`, and
-/// hold the read lock from the check *until the write is done*. Otherwise the new owner's `advance` and read may come
-/// in between.
+/// `check` takes `&self`; `advance`, which is rare, takes `&mut self`. Share the fence as
+/// `Arc<RwLock<Fence>>`, and hold the read lock from the check *until the write is done*. Otherwise
+/// the new owner's `advance` and read may come in between.
 ///
-/// The fence must live as long as the data. If the data is on disk, store the tokens there too: write
-/// [`tokens`](Self::tokens), and restore them by `advance`.
+/// The fence must live as long as the data. If the data is on disk, store the tokens there too:
+/// write [`tokens`](Self::tokens), and restore them by `advance`.
 ///
-/// Neighbouring ranges with the same token are joined. Exclusive slices merge only where their tokens agree, so once
-/// all owners have advanced there is at most one range for each slice.
+/// Neighbouring ranges with the same token are joined. Exclusive slices merge only where their
+/// tokens agree, so once all owners have advanced there is at most one range for each slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     // Invariant: two neighbouring ranges have different tokens.
@@ -69,8 +72,8 @@ impl Fence {
         Self { tokens: SliceMap::uniform(Token::ZERO) }
     }
 
-    /// Registers the owner of `range`: from then on, older tokens are rejected. Call it before the first read and
-    /// write; a second call does no harm.
+    /// Registers the owner of `range`: from then on, older tokens are rejected. Call it before the
+    /// first read and write; a second call does no harm.
     ///
     /// If any part of the range has a newer owner, nothing changes, and the error names that part.
     pub fn advance(&mut self, range: Slice, token: Token) -> Result<(), StaleToken> {
@@ -85,10 +88,10 @@ impl Fence {
 
     /// Accepts a write of `key`, unless its token is older than the newest owner's.
     ///
-    /// A newer token is accepted but not stored. It proves the ownership of this key only, not of the rest of the
-    /// slice. Stored key by key, the fence would grow with the keys, and would still be open at the owner's first read.
-    /// A rejection would only hurt the rightful owner, after the storage was restored from a backup older than its
-    /// `advance`.
+    /// A newer token is accepted but not stored. It proves the ownership of this key only, not of
+    /// the rest of the slice. Stored key by key, the fence would grow with the keys, and would
+    /// still be open at the owner's first read. A rejection would only hurt the rightful owner,
+    /// after the storage was restored from a backup older than its `advance`.
     pub fn check(&self, key: SliceKey, token: Token) -> Result<(), StaleToken> {
         let (range, known) = self.tokens.get(key);
         if *known > token {

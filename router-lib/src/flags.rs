@@ -1,12 +1,13 @@
-//! What all proxies know: the flags, which are pauses set by operators, and the documents. And the proxy's reports about
-//! pauses.
+//! What all proxies know: the flags, which are pauses set by operators, and the documents. And the
+//! proxy's reports about pauses.
 //!
-//! A follower runs on the thread of the clerks. Its flags never go back to an older version. With a cache file, it
-//! continues after a restart, even if no source answers. Pauses keep their age then, and end on time.
+//! A follower runs on the thread of the clerks. Its flags never go back to an older version. With a
+//! cache file, it continues after a restart, even if no source answers. Pauses keep their age then,
+//! and end on time.
 //!
-//! A proxy puts its request counts for each pause into [`Follower::standing`]. The follower reports urgent changes to
-//! the leader at once and others after a delay. Urgent are a new version, a new or ended pause, and the first and the
-//! last request in flight.
+//! A proxy puts its request counts for each pause into [`Follower::standing`]. The follower reports
+//! urgent changes to the leader at once and others after a delay. Urgent are a new version, a new
+//! or ended pause, and the first and the last request in flight.
 
 use std::io;
 use std::path::PathBuf;
@@ -97,12 +98,14 @@ impl Follower {
         Builder::default()
     }
 
-    /// Returns a receiver of the newest flags. It holds no pause until a source has answered, and wakes at each change.
+    /// Returns a receiver of the newest flags. It holds no pause until a source has answered, and
+    /// wakes at each change.
     pub fn flags(&self) -> watch::Receiver<Arc<Flags>> {
         self.flags.clone()
     }
 
-    /// Returns a receiver of the newest documents. It has those that the builder was given, and wakes at each change.
+    /// Returns a receiver of the newest documents. It has those that the builder was given, and
+    /// wakes at each change.
     pub fn documents(&self) -> watch::Receiver<Arc<Documents>> {
         self.documents.clone()
     }
@@ -112,8 +115,8 @@ impl Follower {
         self.standing.clone()
     }
 
-    /// Reports the documents whose newest version the proxy cannot use, with the reason for each. `mandoline check` shows
-    /// them.
+    /// Reports the documents whose newest version the proxy cannot use, with the reason for each.
+    /// `mandoline check` shows them.
     pub fn report_rejected<'a>(&self, documents: impl IntoIterator<Item = (&'a str, String)>) {
         let short = |text: &str| text.chars().take(WHY_MAX_CHARS).collect();
         let rejected = documents.into_iter().take(REJECTED_MAX).map(|(document, why)| {
@@ -127,8 +130,8 @@ impl Follower {
         });
     }
 
-    /// Reports that the proxy has stopped with nothing in flight, so that no pause waits for it. Blocks for at most
-    /// a second.
+    /// Reports that the proxy has stopped with nothing in flight, so that no pause waits for it.
+    /// Blocks for at most a second.
     pub fn leave(self) {
         self.stop.cancel();
         let ended = lock(&self.ended);
@@ -151,8 +154,8 @@ impl Drop for Follower {
 }
 
 impl Builder {
-    /// Adds sources: assigner nodes or distributors. All are equally good. The assigners among them receive the proxy's
-    /// reports.
+    /// Adds sources: assigner nodes or distributors. All are equally good. The assigners among them
+    /// receive the proxy's reports.
     pub fn sources(mut self, sources: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         self.sources.extend(sources.into_iter().map(|source| source.as_ref().to_owned()));
         self

@@ -1,19 +1,24 @@
-//! A gate counts the guards of a slice and closes for its release. The count and the flags share one atomic word.
+//! A gate counts the guards of a slice and closes for its release. The count and the flags share
+//! one atomic word.
 //!
-//! A release asks one question about both: "is the gate empty, and can no guard enter any more?" All changes of one
-//! word have a single order for every thread. So an entry comes either before the close, and the release waits for it,
-//! or after the close, and it is refused. Two words would need a fence between a store and a load on either side.
+//! A release asks one question about both: "is the gate empty, and can no guard enter any more?"
+//! All changes of one word have a single order for every thread. So an entry comes either before
+//! the close, and the release waits for it, or after the close, and it is refused. Two words would
+//! need a fence between a store and a load on either side.
 //!
-//! * `enter` is wait-free: one load, and one addition that cannot fail. If the addition finds the gate closed, the
-//!   thread subtracts again. In between, the count is one too high. So this thread may be the one to take it to zero,
-//!   and then has to report that. Because of the load at the start, a thread does this at most once for each close, and
-//!   callers that keep asking cannot keep a closed gate from draining.
-//! * `DRAINED` is set once, when a closed gate is first found empty. The thread that sets it reports the empty gate:
-//!   the closing one, the last guard, or a refused entry. So there is *exactly one* report. `reopen` clears the flag.
-//! * Orderings. `leave` releases and `try_mark_drained` acquires. Every change in between is a read-modify-write, which
-//!   continues the release sequence. So the thread that finds the gate drained sees all work done inside. `close`,
-//!   `reopen` and `revoke` release; `enter` and `is_revoked` acquire. So an entry refused after a split finds the new
-//!   view, an entry after an aborted release sees the restored state, and a revoked guard sees the reason. Nothing here
+//! * `enter` is wait-free: one load, and one addition that cannot fail. If the addition finds the
+//!   gate closed, the thread subtracts again. In between, the count is one too high. So this thread
+//!   may be the one to take it to zero, and then has to report that. Because of the load at the
+//!   start, a thread does this at most once for each close, and callers that keep asking cannot
+//!   keep a closed gate from draining.
+//! * `DRAINED` is set once, when a closed gate is first found empty. The thread that sets it
+//!   reports the empty gate: the closing one, the last guard, or a refused entry. So there is
+//!   *exactly one* report. `reopen` clears the flag.
+//! * Orderings. `leave` releases and `try_mark_drained` acquires. Every change in between is a
+//!   read-modify-write, which continues the release sequence. So the thread that finds the gate
+//!   drained sees all work done inside. `close`, `reopen` and `revoke` release; `enter` and
+//!   `is_revoked` acquire. So an entry refused after a split finds the new view, an entry after an
+//!   aborted release sees the restored state, and a revoked guard sees the reason. Nothing here
 //!   needs `SeqCst`: there is no second word to order with.
 //!
 //! `tests/gate.rs` checks every interleaving of this file with loom.
@@ -46,7 +51,8 @@ pub(crate) enum CloseReason {
 pub(crate) struct RefusedEntry {
     /// The reason.
     pub(crate) why: CloseReason,
-    /// True if this attempt delayed a release and must report the empty gate, as [`Gate::leave`] does.
+    /// True if this attempt delayed a release and must report the empty gate, as [`Gate::leave`]
+    /// does.
     pub(crate) wake: bool,
 }
 
@@ -67,10 +73,12 @@ impl Gate {
         }
     }
 
-    /// Removes one guard. Returns true if it was the last one of a closed gate: then wake the waiting release. Only one
-    /// caller gets true for each close, and never while a guard is inside.
+    /// Removes one guard. Returns true if it was the last one of a closed gate: then wake the
+    /// waiting release. Only one caller gets true for each close, and never while a guard is
+    /// inside.
     ///
-    /// The release may have been aborted since, so it checks [`is_drained`](Self::is_drained) again.
+    /// The release may have been aborted since, so it checks [`is_drained`](Self::is_drained)
+    /// again.
     #[must_use]
     pub(crate) fn leave(&self) -> bool {
         let before = self.word.fetch_sub(1, Ordering::Release);
@@ -78,14 +86,15 @@ impl Gate {
         before & (CLOSED | COUNT) == CLOSED | 1 && self.try_mark_drained()
     }
 
-    /// Closes the gate. Returns true if it is empty; otherwise exactly one later `leave` returns true.
+    /// Closes the gate. Returns true if it is empty; otherwise exactly one later `leave` returns
+    /// true.
     #[must_use]
     pub(crate) fn close(&self) -> bool {
         self.close_with(CLOSED)
     }
 
-    /// Closes the gate for good because newer gates have its keys. Guards inside stay valid. Publish the newer gates
-    /// first: refused callers look for them next.
+    /// Closes the gate for good because newer gates have its keys. Guards inside stay valid.
+    /// Publish the newer gates first: refused callers look for them next.
     ///
     /// Returns true if the gate is empty, as [`close`](Self::close) does.
     #[must_use]
@@ -100,7 +109,8 @@ impl Gate {
         let _reopened = self.word.fetch_update(Ordering::Release, Ordering::Relaxed, open);
     }
 
-    /// Revokes every guard inside for good, and closes the gate. The guards still count until they leave.
+    /// Revokes every guard inside for good, and closes the gate. The guards still count until they
+    /// leave.
     pub(crate) fn revoke(&self) {
         self.word.fetch_or(REVOKED, Ordering::Release);
     }
@@ -122,7 +132,8 @@ impl Gate {
 
     /// Sets `DRAINED` on a closed, empty gate. Returns true for the thread that set it.
     ///
-    /// It retries only if another thread changed the word meanwhile, which each thread can do only a few times.
+    /// It retries only if another thread changed the word meanwhile, which each thread can do only
+    /// a few times.
     fn try_mark_drained(&self) -> bool {
         let empty = |word| (word & (CLOSED | DRAINED | COUNT) == CLOSED).then_some(word | DRAINED);
         self.word.fetch_update(Ordering::Acquire, Ordering::Relaxed, empty).is_ok()
@@ -140,9 +151,10 @@ fn close_reason(word: u64) -> Option<CloseReason> {
 
 /// The gate of a slice, and its gates from before a split or merge while they still have guards.
 ///
-/// A guard of an older gate may belong to any of the slices after a split. A release therefore waits for all of them,
-/// and a loss revokes all of them. At worst a release takes a little longer, or a guard is revoked without need. A
-/// guard that looks at its key changes to the gate of its own slice.
+/// A guard of an older gate may belong to any of the slices after a split. A release therefore
+/// waits for all of them, and a loss revokes all of them. At worst a release takes a little longer,
+/// or a guard is revoked without need. A guard that looks at its key changes to the gate of its own
+/// slice.
 #[derive(Debug)]
 pub(crate) struct Gates {
     own: Arc<Gate>,
@@ -179,15 +191,15 @@ impl Gates {
         &self.own
     }
 
-    /// Redirects new guards to the gates that replace these. Guards inside stay. Call it before one of the new gates is
-    /// closed, since an open gate never reports its last guard.
+    /// Redirects new guards to the gates that replace these. Guards inside stay. Call it before one
+    /// of the new gates is closed, since an open gate never reports its last guard.
     pub(crate) fn supersede(&self) {
         // No release waits for these yet: a release of a successor checks `is_drained` first.
         let _drained = self.own.supersede();
     }
 
-    /// Starts a release. Returns true if no guard is inside. Otherwise check [`is_drained`](Self::is_drained) each time
-    /// `leave` reports a drained gate.
+    /// Starts a release. Returns true if no guard is inside. Otherwise check
+    /// [`is_drained`](Self::is_drained) each time `leave` reports a drained gate.
     #[must_use]
     pub(crate) fn close(&self) -> bool {
         self.own.close() && self.older_are_drained()
@@ -207,8 +219,8 @@ impl Gates {
 
     /// Returns true if the release can be acknowledged: the gates are closed and empty.
     ///
-    /// A check of one gate after the other is enough. Each stays drained until `reopen`, and only the caller of this
-    /// function calls that.
+    /// A check of one gate after the other is enough. Each stays drained until `reopen`, and only
+    /// the caller of this function calls that.
     pub(crate) fn is_drained(&self) -> bool {
         self.own.is_drained() && self.older_are_drained()
     }

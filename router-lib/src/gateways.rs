@@ -1,7 +1,7 @@
 //! The gateways to other regions, and their health as this process knows it.
 //!
-//! `mandoline_core::region` decides. This adds the clock, a short lock, and a log line when a gateway fails or
-//! recovers. Only requests to other regions take the lock.
+//! `mandoline_core::region` decides. This adds the clock, a short lock, and a log line when a
+//! gateway fails or recovers. Only requests to other regions take the lock.
 //!
 //! ```
 //! use mandoline::gateways::Gateways;
@@ -72,8 +72,8 @@ impl Gateways {
         self.0.regions.home()
     }
 
-    /// Returns the route of a request: straight to a task, or through a gateway. The look-up found `task` among
-    /// `replicas`; `failed` is a task that just did not answer.
+    /// Returns the route of a request: straight to a task, or through a gateway. The look-up found
+    /// `task` among `replicas`; `failed` is a task that just did not answer.
     pub fn way<'a>(
         &'a self,
         task: &'a Arc<Task>,
@@ -83,8 +83,9 @@ impl Gateways {
         self.0.regions.way(task, replicas, failed)
     }
 
-    /// Returns the route of a request for a looked-up `target`. If the clerk knows its region, a target far away is on
-    /// purpose: the replicas at home are overloaded or failing. `failed` is a task that just did not answer.
+    /// Returns the route of a request for a looked-up `target`. If the clerk knows its region, a
+    /// target far away is on purpose: the replicas at home are overloaded or failing. `failed` is a
+    /// task that just did not answer.
     pub fn way_of<'a, H: Deref<Target = Snapshot>>(
         &'a self,
         target: &'a Target<H>,
@@ -96,8 +97,9 @@ impl Gateways {
         self.way(target.task(), target.replicas(), failed)
     }
 
-    /// Returns the next gateway of a region for a request, after those in `tried`. Returns `None` at once while no
-    /// gateway of the region answers. Then call `answered`, `failed` or, after the last one, `lost`.
+    /// Returns the next gateway of a region for a request, after those in `tried`. Returns `None`
+    /// at once while no gateway of the region answers. Then call `answered`, `failed` or, after the
+    /// last one, `lost`.
     pub fn next(&self, region: &Region, key: SliceKey, tried: &[Address]) -> Option<Gateway> {
         let GatewaysInner { regions, clock, links, .. } = &*self.0;
         lock(links).next(regions, region, key, tried, clock.now())

@@ -1,8 +1,8 @@
 //! Guards: the proof that this task owns a key while it works on a request.
 //!
-//! A guard does not hold the slice: when the lease ends, the slice is lost despite all guards. A regular hand-off does
-//! wait for the guards, so keep them only as long as the work takes. Work without an end, such as a socket, waits for
-//! [`Guard::leaving`] and then drops its guard.
+//! A guard does not hold the slice: when the lease ends, the slice is lost despite all guards. A
+//! regular hand-off does wait for the guards, so keep them only as long as the work takes. Work
+//! without an end, such as a socket, waits for [`Guard::leaving`] and then drops its guard.
 
 use std::fmt;
 use std::pin::pin;
@@ -21,7 +21,8 @@ use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::OwnershipView;
 use crate::sync::lock;
 
-/// The longest timer before the next look at the clock. The clock counts suspend, and timers do not.
+/// The longest timer before the next look at the clock. The clock counts suspend, and timers do
+/// not.
 const MAX_TIMER: Duration = Duration::from_millis(500);
 
 /// The proof that this task owns a key. Drop it when the work on the key is done.
@@ -108,7 +109,8 @@ impl Guard {
                         since: holding.since,
                         token: holding.token,
                     };
-                    // Check after the entry: if the lease ends from here on, it revokes this guard too.
+                    // Check after the entry: if the lease ends from here on, it revokes this guard
+                    // too.
                     if !holdings.lease_end.may_serve(u64::MAX) {
                         return Err(NotOwner::NoLease { generation: view.assignment().generation });
                     }
@@ -150,8 +152,8 @@ impl Guard {
         Ok(Self { owned: Arc::clone(owned), hold, key, session, since, token })
     }
 
-    /// Returns true if the key is still owned, without a break since the guard was taken. Check it before you answer.
-    /// After the first `false` it never returns `true` again.
+    /// Returns true if the key is still owned, without a break since the guard was taken. Check it
+    /// before you answer. After the first `false` it never returns `true` again.
     pub fn still_owned(&self) -> bool {
         let mut hold = lock(&self.hold);
         let view = self.owned.view();
@@ -194,8 +196,8 @@ impl Guard {
         }
     }
 
-    /// Returns true if the key's slice is being released, or if the key is no longer owned. A release
-    /// can be aborted, so this may become false again.
+    /// Returns true if the key's slice is being released, or if the key is no longer owned. A
+    /// release can be aborted, so this may become false again.
     pub fn is_leaving(&self) -> bool {
         let is_released = |view: &OwnershipView| {
             view.holding(self.key).is_some_and(|(_, holding)| holding.release.is_some())
@@ -237,15 +239,16 @@ impl Guard {
         }
     }
 
-    /// Returns the time until the ownership ends, unless the lease is renewed. A release gets no more time than
-    /// this. `None` in an affinity job, and after the key is gone.
+    /// Returns the time until the ownership ends, unless the lease is renewed. A release gets no
+    /// more time than this. `None` in an affinity job, and after the key is gone.
     pub fn time_left(&self) -> Option<Duration> {
         let view = self.owned.view();
         let (lease_end, holding) = view.holding(self.key)?;
         Some(lease_end.time().min(Time::from_nanos(holding.limit())).since(lease_end.now()))
     }
 
-    /// Returns the key's fencing token, with which storage rejects former owners: see `docs/fencing.md`.
+    /// Returns the key's fencing token, with which storage rejects former owners: see
+    /// `docs/fencing.md`.
     pub const fn fencing_token(&self) -> Generation {
         self.token
     }

@@ -1,16 +1,18 @@
 //! Finds the keys and groups with the most load, at a few nanoseconds for each request.
 //!
-//! Each thread counts down to its next sample, and only samples touch the sketches of the thread's lane. One in `every`
-//! requests is a sample, at random and independent of the others (the gaps follow the geometric distribution). A sample
-//! counts `every` times its cost, so the estimate of a key has no bias, whatever the pattern and the costs. `every` is
-//! 1 in a quiet window and grows with the samples of the window, up to 32.
+//! Each thread counts down to its next sample, and only samples touch the sketches of the thread's
+//! lane. One in `every` requests is a sample, at random and independent of the others (the gaps
+//! follow the geometric distribution). A sample counts `every` times its cost, so the estimate of a
+//! key has no bias, whatever the pattern and the costs. `every` is 1 in a quiet window and grows
+//! with the samples of the window, up to 32.
 //!
-//! Errors: the sketch hides at most a 512th of all load (`core::sketch`). Sampling adds a standard error of
-//! `sqrt((every - 1) / n)` for a key with `n` requests of equal cost. With 20,000 requests for each window and lane, a
-//! key of 1 % is off by at most 11 %, one of 10 % by 4 %; with ten million, by 1.8 % and 0.6 %.
+//! Errors: the sketch hides at most a 512th of all load (`core::sketch`). Sampling adds a standard
+//! error of `sqrt((every - 1) / n)` for a key with `n` requests of equal cost. With 20,000 requests
+//! for each window and lane, a key of 1 % is off by at most 11 %, one of 10 % by 4 %; with ten
+//! million, by 1.8 % and 0.6 %.
 //!
-//! No thread waits for the lock of a lane. If it is taken, by another thread or by a report, the thread uses the next
-//! lane. If all are taken, the sample is lost.
+//! No thread waits for the lock of a lane. If it is taken, by another thread or by a report, the
+//! thread uses the next lane. If all are taken, the sample is lost.
 
 use std::cell::Cell;
 use std::sync::{Mutex, MutexGuard, TryLockError};
@@ -28,18 +30,20 @@ use crate::counters::{ONE_UNIT, lane, lanes, per_second};
 use crate::key_texts::KeyTexts;
 use crate::sync::lock;
 
-/// The size of a sketch. It finds each key above a 512th of the load, half the threshold for reports. So the error of
-/// the sketch (at most a 512th) does not decide about a report. It takes 48 KiB, which only samples touch.
+/// The size of a sketch. It finds each key above a 512th of the load, half the threshold for
+/// reports. So the error of the sketch (at most a 512th) does not decide about a report. It takes
+/// 48 KiB, which only samples touch.
 const CAPACITY: usize = 512;
-/// Each time a lane has this many samples in a window, the sampling interval grows by one: 9,000 of 20,000 requests are
-/// sampled.
+/// Each time a lane has this many samples in a window, the sampling interval grows by one: 9,000 of
+/// 20,000 requests are sampled.
 const SAMPLES_PER_STEP: u32 = 4_096;
-/// The longest sampling interval. A sample costs some 50 ns in each sketch, so about three for each request then.
+/// The longest sampling interval. A sample costs some 50 ns in each sketch, so about three for each
+/// request then.
 const MAX_SAMPLE_INTERVAL: u32 = 32;
 /// With fewer samples, a key may be heavy by chance.
 const MIN_SAMPLES: u64 = 4;
-/// A reported key has more than this fraction of the task's load. So tasks with up to five times the mean load report a
-/// key with 2 % of the mean. There are never more than `HOT_MAX` such keys.
+/// A reported key has more than this fraction of the task's load. So tasks with up to five times
+/// the mean load report a key with 2 % of the mean. There are never more than `HOT_MAX` such keys.
 const MIN_LOAD_FRACTION: u64 = 256;
 
 /// A finder of the keys with the most load.
@@ -211,8 +215,8 @@ impl HotKeySample {
     }
 }
 
-/// The countdown of a thread to its next sample. All finders of a thread share it; each request still has the same
-/// chance.
+/// The countdown of a thread to its next sample. All finders of a thread share it; each request
+/// still has the same chance.
 struct SampleCountdown {
     left: Cell<u32>,
     every: Cell<u32>,
@@ -272,8 +276,8 @@ mod tests {
         let rounds = 40;
         let found: Vec<u64> = (0..rounds).map(|_| window(&hot, 20_000, &mut prng)).collect();
         let mean = found.iter().sum::<u64>() / rounds / ONE_UNIT;
-        // 200 are expected, with an error of 26 for one window and 4 for the mean. Each thread draws its own, so allow
-        // five times that.
+        // 200 are expected, with an error of 26 for one window and 4 for the mean. Each thread
+        // draws its own, so allow five times that.
         assert!((180..220).contains(&mean), "{mean}");
         assert!(found.iter().all(|each| (70_000..330_000).contains(each)), "{found:?}");
     }

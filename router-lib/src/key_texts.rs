@@ -1,8 +1,8 @@
 //! The texts of hot keys. A task counts keys only by their hash, but people want to read them.
 //!
-//! One request in seventeen stores its key's text in a table, at a place chosen by the hash. A hot key comes often, so
-//! mostly its text is the last one there. Nothing waits and nothing allocates: while the table is being read, new texts
-//! are dropped.
+//! One request in seventeen stores its key's text in a table, at a place chosen by the hash. A hot
+//! key comes often, so mostly its text is the last one there. Nothing waits and nothing allocates:
+//! while the table is being read, new texts are dropped.
 
 use std::cell::Cell;
 use std::sync::Mutex;
@@ -13,11 +13,12 @@ use crate::sync::lock;
 
 /// The places of the table: four for each key of a report, so that few hot keys collide. 80 KB.
 const PLACES: usize = 1_024;
-/// One request in this many stores its key's text. A prime, so that clients that repeat the same few keys in turn hide
-/// none of them.
+/// One request in this many stores its key's text. A prime, so that clients that repeat the same
+/// few keys in turn hide none of them.
 const EVERY: u32 = 17;
 
-/// The texts of recently requested keys. The table is empty before the first text, since many callers have none.
+/// The texts of recently requested keys. The table is empty before the first text, since many
+/// callers have none.
 #[derive(Default)]
 pub(crate) struct KeyTexts(Mutex<Box<[KeyTextSlot]>>);
 

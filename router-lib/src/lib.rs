@@ -1,9 +1,9 @@
 //! Finds the owner of a key in nanoseconds, and tells a task which keys it owns.
 //!
-//! A sharded service has two sides. A task holds a [`slicelet::Slicelet`]: it knows the task's keys and reports the
-//! task's load. A caller holds a [`Clerk`], which finds the owner of a key. Both follow the assignments of the
-//! assigner. If no assigner is reachable, both continue with the last assignment. Here are a server and its client,
-//! with a protocol of one line:
+//! A sharded service has two sides. A task holds a [`slicelet::Slicelet`]: it knows the task's keys
+//! and reports the task's load. A caller holds a [`Clerk`], which finds the owner of a key. Both
+//! follow the assignments of the assigner. If no assigner is reachable, both continue with the last
+//! assignment. Here are a server and its client, with a protocol of one line:
 //!
 //! ```no_run
 //! use std::error::Error;

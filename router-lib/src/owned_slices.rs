@@ -1,8 +1,8 @@
 //! The slices that a task owns.
 //!
-//! Requests read one `OwnershipView` behind an `ArcSwap`. A new view is installed on a thread that may wait for the
-//! application. New slices are announced before their first request is accepted. Lost slices are announced when no new
-//! request can start.
+//! Requests read one `OwnershipView` behind an `ArcSwap`. A new view is installed on a thread that
+//! may wait for the application. New slices are announced before their first request is accepted.
+//! Lost slices are announced when no new request can start.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -50,8 +50,8 @@ pub(crate) type SliceMeter = Box<dyn Fn(&[Slice]) -> Vec<Size> + Send + Sync>;
 pub(crate) enum TransferStep<'a> {
     /// Commit or discard the staged state of a slice.
     Settle(StagedAction),
-    /// Let other tasks fetch the state of their slices: all of it while this task serves them, and the last changes once
-    /// it does not, by this view.
+    /// Let other tasks fetch the state of their slices: all of it while this task serves them, and
+    /// the last changes once it does not, by this view.
     Export(&'a OwnershipView),
 }
 
@@ -96,7 +96,8 @@ impl OwnedSlices {
         self.view.load()
     }
 
-    /// Installs a new assignment or session, and announces new and lost slices. One caller at a time.
+    /// Installs a new assignment or session, and announces new and lost slices. One caller at a
+    /// time.
     pub(crate) fn install(
         &self,
         session: Option<SessionId>,
@@ -107,8 +108,9 @@ impl OwnedSlices {
         self.release_lost();
     }
 
-    /// Stops serving lost slices, announces new slices, and serves them. The application keeps the lost ones until
-    /// [`Self::release_lost`], since their new owners fetch the last changes. One caller at a time.
+    /// Stops serving lost slices, announces new slices, and serves them. The application keeps the
+    /// lost ones until [`Self::release_lost`], since their new owners fetch the last changes. One
+    /// caller at a time.
     pub(crate) fn switch(
         &self,
         session: Option<SessionId>,
@@ -190,8 +192,8 @@ impl OwnedSlices {
         self.announce_changes(|_| ());
     }
 
-    /// Sets the session's holdings as of an assignment. Slices lost since, even for a moment, are gone when this
-    /// returns. New slices wait for [`OwnedSlices::announce_changes`].
+    /// Sets the session's holdings as of an assignment. Slices lost since, even for a moment, are
+    /// gone when this returns. New slices wait for [`OwnedSlices::announce_changes`].
     pub(crate) fn hold(&self, assignment: Arc<Assignment>, held: Vec<HeldSlice>) {
         let lease_end = lock(&self.pending).lease_end.clone();
         self.replace_holdings(lease_end, assignment, held, AfterSession::Release);
@@ -209,8 +211,8 @@ impl OwnedSlices {
         self.publish_holdings(&pending, assignment);
     }
 
-    /// Records that a hand-off has brought a slice, by an assignment about to be installed. Its staged state is
-    /// committed before the slice is served.
+    /// Records that a hand-off has brought a slice, by an assignment about to be installed. Its
+    /// staged state is committed before the slice is served.
     pub(crate) fn arrived(&self, id: HandOffId, by: &Assignment) {
         lock(&self.pending).arrive(id, by);
     }
@@ -221,8 +223,8 @@ impl OwnedSlices {
         has_lost || lock(&self.pending).has_changes()
     }
 
-    /// Announces lost slices, then new ones, and serves the new ones. Runs beside the session, since the application
-    /// may take long. A slice lost in between is not served afterwards.
+    /// Announces lost slices, then new ones, and serves the new ones. Runs beside the session,
+    /// since the application may take long. A slice lost in between is not served afterwards.
     pub(crate) fn announce_changes(&self, transfer: impl Fn(TransferStep<'_>)) {
         while let Some(Announcement { gone, staged, coming }) = self.take_announcement() {
             self.announce_removed(&gone);
@@ -241,7 +243,8 @@ impl OwnedSlices {
         pending.take_announcement(known)
     }
 
-    /// Releases the slices that the application still holds from an ended session. Returns true if there were any.
+    /// Releases the slices that the application still holds from an ended session. Returns true if
+    /// there were any.
     pub(crate) fn release_retained(&self) -> bool {
         lock(&self.pending).release_retained()
     }

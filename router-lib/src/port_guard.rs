@@ -1,7 +1,8 @@
 //! Admits callers at the port of a task for other processes.
 //!
-//! A task has no access file. The leader tells it the callers that may follow its job, and again after each change. Until
-//! then, or without an access file at the assigners, only the task's own token counts, and plain text needs none.
+//! A task has no access file. The leader tells it the callers that may follow its job, and again
+//! after each change. Until then, or without an access file at the assigners, only the task's own
+//! token counts, and plain text needs none.
 
 use std::sync::Arc;
 
@@ -67,7 +68,8 @@ impl PortGuard {
         &self.token
     }
 
-    /// Takes over what the leader tells. Open watches end if that has changed, and their callers ask again.
+    /// Takes over what the leader tells. Open watches end if that has changed, and their callers
+    /// ask again.
     pub(crate) fn set_callers(&self, callers: Option<CallerList>) {
         if self.told.load().callers != callers {
             let told = ToldCallers { callers, replaced: self.stop.child_token() };
@@ -114,7 +116,8 @@ impl PortGuard {
         Ok(Admitted { caller, until: told.replaced.clone() })
     }
 
-    /// Returns the names in the certificate of a client. The TLS handshake has verified its authority.
+    /// Returns the names in the certificate of a client. The TLS handshake has verified its
+    /// authority.
     fn client_names(
         &self,
         extensions: &Extensions,

@@ -1,9 +1,10 @@
-//! The choice among replicas on the request path: `core::replica_choice` with the counts of a clerk.
+//! The choice among replicas on the request path: `core::replica_choice` with the counts of a
+//! clerk.
 //!
-//! A clerk keeps one `TaskHealth` for each session of a task, over all assignments. The snapshot refers to it, so a
-//! look-up of a task finds its counts at once. Counting touches only these counts and takes no lock. After a failure
-//! the clerk compares all tasks, behind a lock, and ejects outliers. A slice with one replica needs no choice, and its
-//! look-up does none of this.
+//! A clerk keeps one `TaskHealth` for each session of a task, over all assignments. The snapshot
+//! refers to it, so a look-up of a task finds its counts at once. Counting touches only these
+//! counts and takes no lock. After a failure the clerk compares all tasks, behind a lock, and
+//! ejects outliers. A slice with one replica needs no choice, and its look-up does none of this.
 //!
 //! The clerk takes the less loaded of two replicas among the nearest. It asks a farther one only if
 //! the near one has more than twice as many requests under way, and at least four more.
@@ -39,7 +40,8 @@ pub(crate) struct TaskHealthTable {
     clock: TokioClock,
     /// The tasks of the newest assignment, by session.
     known: Mutex<JudgedTasks>,
-    /// The next comparison of all tasks. It comes sooner if a task reaches too many failures in a row.
+    /// The next comparison of all tasks. It comes sooner if a task reaches too many failures in a
+    /// row.
     judge_at: AtomicU64,
 }
 
@@ -79,7 +81,8 @@ struct OtherCallers {
     estimate: Mutex<OthersInFlight>,
 }
 
-/// The least time between two comparisons of all tasks. Without it, a total outage would cause one after each request.
+/// The least time between two comparisons of all tasks. Without it, a total outage would cause one
+/// after each request.
 const MIN_JUDGE_INTERVAL_NANOS: u64 = 50_000_000;
 
 impl TaskHealthTable {
@@ -233,11 +236,13 @@ const fn mix(mut z: u32) -> u32 {
 pub enum Verdict {
     /// The task served the request, even if the caller dislikes the answer.
     Served,
-    /// The task was unreachable, broke off, was too late, or answered with a failure of its own (500).
+    /// The task was unreachable, broke off, was too late, or answered with a failure of its own
+    /// (500).
     Failed,
 }
 
-/// A request in progress. The task counts as busier until this is dropped. See [`crate::Target::begin`].
+/// A request in progress. The task counts as busier until this is dropped. See
+/// [`crate::Target::begin`].
 #[derive(Debug)]
 pub struct Call {
     gauge: Arc<TaskHealth>,
@@ -267,8 +272,8 @@ impl Call {
         self.set_timeout(limit);
     }
 
-    /// Records how many requests the task has served in all, from its answer (`mandoline-load`). The difference to this
-    /// caller's own requests is the load by others.
+    /// Records how many requests the task has served in all, from its answer (`mandoline-load`).
+    /// The difference to this caller's own requests is the load by others.
     pub fn record_served(&self, served: u64) {
         // If another thread is busy with this, skip the answer: more will come.
         let Ok(mut estimate) = self.gauge.others.estimate.try_lock() else { return };
@@ -285,8 +290,8 @@ impl Call {
         self.record_served(served);
     }
 
-    /// Ends the call and records its result. Only drop the call if the result says nothing about the task: if the
-    /// caller left, or if the task refused the request because of the key's owner.
+    /// Ends the call and records its result. Only drop the call if the result says nothing about
+    /// the task: if the caller left, or if the task refused the request because of the key's owner.
     pub fn finish(mut self, verdict: Verdict) {
         self.is_finished = true;
         self.gauge.record(verdict);

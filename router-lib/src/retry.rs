@@ -1,7 +1,7 @@
 //! The attempts of a request until a task accepts it, within the caller's timeout.
 //!
-//! A task that refuses a request has done nothing, and its answer has the generation of its assignment. This decides
-//! the next step:
+//! A task that refuses a request has done nothing, and its answer has the generation of its
+//! assignment. This decides the next step:
 //!
 //! * The task has a newer assignment: wait until the clerk has it too.
 //! * The task is releasing the slice: wait for an assignment without this hand-off.
@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::clerk::{Clerk, SnapshotGuard, WaitMovedError};
 use crate::snapshot::{NoTask, Target};
 
-/// The first and the longest pause for a task behind the clerk. Tasks and callers get an assignment at the same moment,
-/// so the first pause is nearly always enough.
+/// The first and the longest pause for a task behind the clerk. Tasks and callers get an assignment
+/// at the same moment, so the first pause is nearly always enough.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(320));
 
 /// The attempts of one request.
 ///
-/// In HTTP a task refuses with 421, or with 503 and `mandoline-transit`. Its `mandoline-generation` is the generation
-/// of its assignment. Any other protocol needs the same two answers.
+/// In HTTP a task refuses with 421, or with 503 and `mandoline-transit`. Its `mandoline-generation`
+/// is the generation of its assignment. Any other protocol needs the same two answers.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -96,8 +96,9 @@ impl<'a> Attempts<'a> {
         Self { clerk, key, began, deadline, asked_by, refusal: None, backoff: BACKOFF }
     }
 
-    /// Returns the next task to ask. The first time it returns at once. After a refusal it waits until a retry can
-    /// succeed. Without a refusal in between, it returns the current owner. Needs a tokio runtime with time.
+    /// Returns the next task to ask. The first time it returns at once. After a refusal it waits
+    /// until a retry can succeed. Without a refusal in between, it returns the current owner. Needs
+    /// a tokio runtime with time.
     pub async fn next(&mut self) -> Result<Target<SnapshotGuard>, AttemptsError> {
         if let Some(refusal) = self.refusal.take()
             && !self.wait(refusal).await?
@@ -134,8 +135,8 @@ impl<'a> Attempts<'a> {
         self.refusal = Some(Refusal::Unreached);
     }
 
-    /// Waits until a task serves the key. Returns false after the caller's timeout. Use it to wait instead of failing
-    /// with [`AttemptsError::NoTask`].
+    /// Waits until a task serves the key. Returns false after the caller's timeout. Use it to wait
+    /// instead of failing with [`AttemptsError::NoTask`].
     pub async fn wait_for_task(&self) -> bool {
         let mut changes = self.clerk.changes();
         let comes = async {

@@ -1,4 +1,5 @@
-//! Threads with a runtime of their own, so that a busy application delays neither heartbeats nor updates.
+//! Threads with a runtime of their own, so that a busy application delays neither heartbeats nor
+//! updates.
 //!
 //! Each task has one, since nothing may delay its heartbeats. Clerks and followers share one.
 
@@ -15,11 +16,11 @@ use crate::sync::lock;
 
 /// The most callbacks of a task at once.
 pub(crate) const CALLBACKS_MAX: usize = 512;
-/// The most threads that write caches and look up host names for the shared thread. A look-up at a dead name server
-/// keeps its thread for a while, and must not stop those of other jobs.
+/// The most threads that write caches and look up host names for the shared thread. A look-up at a
+/// dead name server keeps its thread for a while, and must not stop those of other jobs.
 const SHARED_HELPERS_MAX: usize = 64;
-/// How long a thread for blocking calls waits for the next one. Idle threads take turns, so with tokio's ten seconds a
-/// few calls each second keep all threads of a past burst alive.
+/// How long a thread for blocking calls waits for the next one. Idle threads take turns, so with
+/// tokio's ten seconds a few calls each second keep all threads of a past burst alive.
 const IDLE_THREAD_ENDS_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs a future on the thread that all clerks and followers of this process share.
@@ -37,7 +38,8 @@ pub(crate) fn spawn_shared(
     Ok(shared.insert((process, runtime)).1.spawn(work))
 }
 
-/// Runs a future on a thread and a runtime of its own. The runtime has further threads for calls that block.
+/// Runs a future on a thread and a runtime of its own. The runtime has further threads for calls
+/// that block.
 pub(crate) fn spawn_thread(
     name: &str,
     blocking_max: usize,
@@ -60,7 +62,8 @@ pub(crate) fn spawn_thread(
     Ok(handle)
 }
 
-/// Says which limit keeps a thread from starting. The system's own text is "resource temporarily unavailable".
+/// Says which limit keeps a thread from starting. The system's own text is "resource temporarily
+/// unavailable".
 fn name_limit(error: &io::Error) -> io::Error {
     let advice = "raise the limit on threads (ulimit -u, TasksMax of systemd, pids of a container) or on memory (ulimit -v)";
     io::Error::new(error.kind(), format!("{error}: {advice}"))

@@ -1,11 +1,12 @@
 //! A task's session with the leader, from the registration to the end.
 //!
-//! The session has one loop on a thread of its own, so a busy application cannot end it. It finds the leader, registers
-//! once, and attaches the same session again after each broken connection. It sends heartbeats and reports, and
-//! receives assignments. While no assigner answers, the task continues with its last assignment.
+//! The session has one loop on a thread of its own, so a busy application cannot end it. It finds
+//! the leader, registers once, and attaches the same session again after each broken connection. It
+//! sends heartbeats and reports, and receives assignments. While no assigner answers, the task
+//! continues with its last assignment.
 //!
-//! The task registers a new session only after the leader has ended the old one or the lease has run out. It drops all
-//! its slices first.
+//! The task registers a new session only after the leader has ended the old one or the lease has
+//! run out. It drops all its slices first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -160,7 +161,8 @@ impl Session {
         }
     }
 
-    /// Without a connection the notice is dropped. The lease holder repeats it after the next attach.
+    /// Without a connection the notice is dropped. The lease holder repeats it after the next
+    /// attach.
     fn notify(&mut self, notice: HandOffNotice) {
         if let LeaderLink::Attached(connection) = &mut self.link {
             connection.notify(notice);
@@ -201,8 +203,8 @@ impl Session {
     }
 
     fn report(&mut self) {
-        // Close the period even if no leader hears the report. A period that spans an outage would blur the next
-        // figures.
+        // Close the period even if no leader hears the report. A period that spans an outage would
+        // blur the next figures.
         let report = self.reports.close(&self.setup.owned, Instant::now());
         let own = self.registration.session();
         if let Some(report) = report.filter(|report| Some(report.session) == own) {
@@ -319,7 +321,8 @@ impl Session {
             return;
         }
         self.setup.hub.publish(Arc::clone(&next), delta);
-        // Removes ended hand-offs before the application releases their state. `view_changed` adds the new ones.
+        // Removes ended hand-offs before the application releases their state. `view_changed` adds
+        // the new ones.
         self.steps.update_outgoing(&self.setup.owned, &next);
         self.handle(LeaseEvent::Assigned(Arc::clone(&next)));
         if !self.lease.exists() {
@@ -347,7 +350,8 @@ impl Session {
             self.drain = DrainState::Asked;
             self.ask_to_drain();
         }
-        // A task without slices can leave silently. If it is registered, the leader will find it lost.
+        // A task without slices can leave silently. If it is registered, the leader will find it
+        // lost.
         if !matches!(self.link, LeaderLink::Attached(_)) && self.setup.owned.view().owned() == 0 {
             self.drain = DrainState::Done;
         }

@@ -55,15 +55,15 @@ pub use crate::slicelet::builder::Builder;
 pub use crate::slicelet::error::{NotReady, NotReadyWithin, StartError};
 pub use crate::slicelet::shutdown::Shutdown;
 
-/// The wait of a registered task for its first slices before it counts as ready without any. The leader plans for an
-/// empty task at once.
+/// The wait of a registered task for its first slices before it counts as ready without any. The
+/// leader plans for an empty task at once.
 const READY_WITHOUT_SLICES_AFTER: Duration = Duration::from_secs(2);
 
 /// A task's own view of its slices.
 ///
-/// Lookups and counts never wait. They allocate only for the first request after a pause. The session with the leader
-/// runs on a thread of its own. Dropping the slicelet ends the session at once; [`Slicelet::shutdown`] first moves the
-/// slices to other tasks.
+/// Lookups and counts never wait. They allocate only for the first request after a pause. The
+/// session with the leader runs on a thread of its own. Dropping the slicelet ends the session at
+/// once; [`Slicelet::shutdown`] first moves the slices to other tasks.
 pub struct Slicelet {
     owned: Arc<OwnedSlices>,
     totals: ServedTotals,
@@ -98,7 +98,8 @@ impl Slicelet {
         Builder::new(job, task, address)
     }
 
-    /// Makes a slicelet that owns the slices of `session` for good and reports nothing. For tests and benchmarks.
+    /// Makes a slicelet that owns the slices of `session` for good and reports nothing. For tests
+    /// and benchmarks.
     pub fn frozen(session: SessionId, assignment: Arc<Assignment>) -> Self {
         let start = Assignment::new(assignment.job.clone(), Generation::ZERO);
         let owned = OwnedSlices::new(start, Box::new(|_| ()), Box::new(|_| ()));
@@ -161,8 +162,8 @@ impl Slicelet {
         })
     }
 
-    /// Returns [`Claim::Mine`] if this task owns the key of a request, and counts one unit of load for its slice.
-    /// Misrouted requests count too, since they also cost something.
+    /// Returns [`Claim::Mine`] if this task owns the key of a request, and counts one unit of load
+    /// for its slice. Misrouted requests count too, since they also cost something.
     pub fn claim(&self, key: &[u8]) -> Claim {
         let place = SliceKey::of(key);
         self.name_at(place, key);
@@ -176,8 +177,8 @@ impl Slicelet {
 
     /// Takes a guard of a key: the proof that this task owns it. Counts one unit of load.
     ///
-    /// In an exclusive job no other task gives out a guard of the key at the same time. Check [`Guard::still_owned`]
-    /// before you answer, and pass [`Guard::fencing_token`] to storage.
+    /// In an exclusive job no other task gives out a guard of the key at the same time. Check
+    /// [`Guard::still_owned`] before you answer, and pass [`Guard::fencing_token`] to storage.
     pub fn acquire(&self, key: &[u8]) -> Result<Guard, NotOwner> {
         let place = SliceKey::of(key);
         self.name_at(place, key);
@@ -190,8 +191,8 @@ impl Slicelet {
     }
 
     /// Returns [`Claim::Mine`] if this task may serve a spilled request (`mandoline-spill`,
-    /// [`crate::Target::is_spilled`]). It may do so for any key while the job allows spill. Counts as
-    /// [`Slicelet::claim`] does.
+    /// [`crate::Target::is_spilled`]). It may do so for any key while the job allows spill. Counts
+    /// as [`Slicelet::claim`] does.
     pub fn claim_spilled(&self, key: &[u8]) -> Claim {
         self.claim_spilled_thousandths(SliceKey::of(key), ONE_UNIT)
     }
@@ -220,8 +221,9 @@ impl Slicelet {
         }
     }
 
-    /// Returns the load that this task has served since it began, for its answers (`mandoline-load`). With it, callers
-    /// of a job with spill find the tasks above the load cap. Other jobs do not need it, and it stays unchanged there.
+    /// Returns the load that this task has served since it began, for its answers
+    /// (`mandoline-load`). With it, callers of a job with spill find the tasks above the load cap.
+    /// Other jobs do not need it, and it stays unchanged there.
     pub fn utilisation(&self) -> Utilisation {
         let (requests, thousandths) = self.totals.sum();
         Utilisation { requests, thousandths }
@@ -278,8 +280,8 @@ impl Slicelet {
         lock(&self.owned.misrouting).note(Instant::now(), caller, self.generation())
     }
 
-    /// Records the text of a slice key, for requests counted by slice key. If the key is hot, `mandoline hot` shows its
-    /// first 64 bytes. Calls with a key's bytes do this themselves.
+    /// Records the text of a slice key, for requests counted by slice key. If the key is hot,
+    /// `mandoline hot` shows its first 64 bytes. Calls with a key's bytes do this themselves.
     pub fn name_at(&self, key: SliceKey, text: &[u8]) {
         if key_texts::is_due() {
             self.owned.view().name(key, text);
@@ -327,12 +329,12 @@ impl Slicelet {
         self.watch_address.as_ref()
     }
 
-    /// Waits until the task owns its first slices. If the leader gives it none, such as in a frozen job, it is ready
-    /// after two seconds.
+    /// Waits until the task owns its first slices. If the leader gives it none, such as in a frozen
+    /// job, it is ready after two seconds.
     ///
-    /// It keeps waiting while no assigner answers or the job does not exist. A warning says so after two seconds, and
-    /// [`Slicelet::ready_within`] has a timeout. If the leader refuses the task, this returns an error, and the
-    /// slicelet itself keeps trying.
+    /// It keeps waiting while no assigner answers or the job does not exist. A warning says so
+    /// after two seconds, and [`Slicelet::ready_within`] has a timeout. If the leader refuses the
+    /// task, this returns an error, and the slicelet itself keeps trying.
     pub async fn ready(&self) -> Result<(), NotReady> {
         self.registered().await?;
         let nothing_comes = tokio::time::sleep(READY_WITHOUT_SLICES_AFTER);
@@ -357,7 +359,8 @@ impl Slicelet {
         }
     }
 
-    /// Waits until the task is ready, with a timeout. The error names the problem, and the slicelet keeps trying.
+    /// Waits until the task is ready, with a timeout. The error names the problem, and the slicelet
+    /// keeps trying.
     pub async fn ready_within(&self, limit: Duration) -> Result<(), NotReadyWithin> {
         match tokio::time::timeout(limit, self.ready()).await {
             Ok(ready) => Ok(ready?),
@@ -397,8 +400,8 @@ impl Slicelet {
 }
 
 impl Drop for Slicelet {
-    /// Ends the session at once, in the background. The leader gives the slices to other tasks. [`Slicelet::shutdown`]
-    /// moves them first.
+    /// Ends the session at once, in the background. The leader gives the slices to other tasks.
+    /// [`Slicelet::shutdown`] moves them first.
     fn drop(&mut self) {
         self.control.stop.cancel();
     }

@@ -1,9 +1,9 @@
-//! An assignment prepared for lookups. A table indexed by the top bits of the slice key gives the task, or the slices
-//! to search.
+//! An assignment prepared for lookups. A table indexed by the top bits of the slice key gives the
+//! task, or the slices to search.
 //!
-//! Most buckets of that table lie within one slice. If that slice has one replica, the bucket holds the answer: a read of
-//! two bytes, instead of 20 ns for a binary search in 10,000 slices. A snapshot never changes, so any number of threads
-//! may read it.
+//! Most buckets of that table lie within one slice. If that slice has one replica, the bucket holds
+//! the answer: a read of two bytes, instead of 20 ns for a binary search in 10,000 slices. A
+//! snapshot never changes, so any number of threads may read it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -49,7 +49,8 @@ pub struct Snapshot {
     pub(crate) spill: Option<Ratio>,
     /// True if any slice is being released. If false, a lookup need not read the key's slice.
     is_any_releasing: bool,
-    /// The first key and the replicas of each slice, in order. One extra entry at the end gives each slice a next one.
+    /// The first key and the replicas of each slice, in order. One extra entry at the end gives
+    /// each slice a next one.
     entries: Box<[SliceEntry]>,
     /// The task for all keys of a bucket, as an index into `tasks`, or [`SEARCH_SLICES`].
     table: Box<[u16]>,
@@ -230,7 +231,8 @@ pub struct Target<H> {
     is_spilled: bool,
 }
 
-/// A receipt for a sent request. Return it with the answer: see [`crate::Clerk::record_utilisation`].
+/// A receipt for a sent request. Return it with the answer: see
+/// [`crate::Clerk::record_utilisation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendReceipt {
     pub(crate) session: SessionId,
@@ -250,17 +252,17 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
         Self { ticket: Some(sent.ticket), lane: sent.lane, is_spilled, ..self }
     }
 
-    /// Returns the receipt of the request, for jobs with spill. Pass it to [`crate::Clerk::record_utilisation`] with
-    /// the load in the answer.
+    /// Returns the receipt of the request, for jobs with spill. Pass it to
+    /// [`crate::Clerk::record_utilisation`] with the load in the answer.
     pub fn sent(&self) -> Option<SendReceipt> {
         let session = self.session();
         let lane = self.lane;
         self.ticket.map(|ticket| SendReceipt { session, ticket, lane })
     }
 
-    /// Returns true if the request is spilled: the task does not own the key, and replaces owners above the load cap.
-    /// Tell the task so, by `mandoline-spill` or in your own protocol. It accepts the request by
-    /// [`crate::Slicelet::claim_spilled`].
+    /// Returns true if the request is spilled: the task does not own the key, and replaces owners
+    /// above the load cap. Tell the task so, by `mandoline-spill` or in your own protocol. It
+    /// accepts the request by [`crate::Slicelet::claim_spilled`].
     pub fn is_spilled(&self) -> bool {
         self.is_spilled
     }
@@ -270,9 +272,9 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
         self.held.gauges.first().is_some_and(|gauge| gauge.is_by_region)
     }
 
-    /// Counts a request to the task, until the result is dropped. With these counts a clerk chooses better among
-    /// replicas: it prefers the less loaded of two, and avoids failing ones. In a job with spill it also relieves a
-    /// slow task.
+    /// Counts a request to the task, until the result is dropped. With these counts a clerk chooses
+    /// better among replicas: it prefers the less loaded of two, and avoids failing ones. In a job
+    /// with spill it also relieves a slow task.
     pub fn begin(&self) -> Call {
         Call::begin(&self.held.gauges[self.task as usize])
     }

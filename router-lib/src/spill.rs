@@ -1,8 +1,9 @@
 //! Spill on the request path: applies `core::spill` to a snapshot, for one thread or several.
 //!
-//! A router has a `SpillRouter` of its own. A clerk shared by threads has one for each lane of threads, behind a lock
-//! with little contention. Each acts as a separate caller: it knows only its own requests and the loads in the answers.
-//! `core::spill` is made for such callers. None is created before the first request of a job with spill.
+//! A router has a `SpillRouter` of its own. A clerk shared by threads has one for each lane of
+//! threads, behind a lock with little contention. Each acts as a separate caller: it knows only its
+//! own requests and the loads in the answers. `core::spill` is made for such callers. None is
+//! created before the first request of a job with spill.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -24,14 +25,18 @@ use crate::counters::{ONE_UNIT, lane, lanes};
 use crate::snapshot::{NoTask, SendReceipt, Snapshot};
 use crate::sync::lock;
 
-/// The default balancing interval of a job. A window of spill is at most as long, and mostly shorter.
+/// The default balancing interval of a job. A window of spill is at most as long, and mostly
+/// shorter.
 const DEFAULT_ROUND: Duration = Duration::from_secs(10);
-/// 2^32 divided by the golden ratio: steps of this size visit the replicas of a slice evenly, whatever their number.
+/// 2^32 divided by the golden ratio: steps of this size visit the replicas of a slice evenly,
+/// whatever their number.
 pub(crate) const TURN_STEP: u32 = 0x9E37_79B9;
 
-/// The total load that a task has served since it began, as in its answers: `requests=5120, units=5120.5`.
+/// The total load that a task has served since it began, as in its answers:
+/// `requests=5120, units=5120.5`.
 ///
-/// It only grows, so a caller that misses answers loses nothing, and needs no clock in common with the task.
+/// It only grows, so a caller that misses answers loses nothing, and needs no clock in common with
+/// the task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Utilisation {
     /// The number of requests.
@@ -125,7 +130,8 @@ impl CallerSpill {
         }
     }
 
-    /// Chooses the task for a key, and creates the spill state at the first call. `cap` is the snapshot's.
+    /// Chooses the task for a key, and creates the spill state at the first call. `cap` is the
+    /// snapshot's.
     #[inline(never)]
     pub(crate) fn route(
         spill: &mut Option<Box<Self>>,
@@ -157,8 +163,8 @@ impl CallerSpill {
         Ok(SpillRoute { found: choice.seat, sent, is_spilled: choice.spilled })
     }
 
-    /// Reads the requests under way at a key's first holders, and at a few other tasks in turn. So the work does not
-    /// grow with the job, and the counts of a small job are all fresh.
+    /// Reads the requests under way at a key's first holders, and at a few other tasks in turn. So
+    /// the work does not grow with the job, and the counts of a small job are all fresh.
     fn read_in_flight(&mut self, snapshot: &Snapshot, holders: &[u32]) {
         let tasks = snapshot.tasks.len();
         for seat in holders.iter().take(POLLED_MAX) {
@@ -211,7 +217,8 @@ impl CallerSpill {
     }
 }
 
-/// How many tasks' counts to read for a request. Other threads write them, so each may be a cache miss.
+/// How many tasks' counts to read for a request. Other threads write them, so each may be a cache
+/// miss.
 const POLLED_MAX: usize = 4;
 /// The number of requests between two updates of the mean cost.
 const REQUESTS_PER_COST_UPDATE: u64 = 1_000;

@@ -1,5 +1,5 @@
-//! Warnings that a program shows even without a log, such as that it waits for an assigner after its start. Without
-//! them, a wrong address looks like a hang.
+//! Warnings that a program shows even without a log, such as that it waits for an assigner after
+//! its start. Without them, a wrong address looks like a hang.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use tracing::subscriber::NoSubscriber;
 /// The wait for the first assignment before a warning. Elections are over by then.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
-/// Warns while a program waits for its first assignment, once for each kind of problem. `problem` returns the kind and
-/// the warning. Ends when there is no problem, or when `started` is cancelled.
+/// Warns while a program waits for its first assignment, once for each kind of problem. `problem`
+/// returns the kind and the warning. Ends when there is no problem, or when `started` is cancelled.
 pub(crate) async fn warn_while_starting<K: PartialEq>(
     started: CancellationToken,
     problem: impl Fn() -> Option<(K, String)>,

@@ -89,7 +89,8 @@ impl Owner {
         found.optional().unwrap()
     }
 
-    /// Returns the table, merged like the ranges of `Fence`. Panics unless it covers every key once.
+    /// Returns the table, merged like the ranges of `Fence`. Panics unless it covers every key
+    /// once.
     fn tokens(&self) -> Vec<(Slice, Token)> {
         let mut select =
             self.0.prepare("SELECT first, last, token FROM fence ORDER BY first").unwrap();

@@ -1,12 +1,16 @@
-//! Tests every interleaving of threads at a gate with loom. The tests compile `gate.rs` itself with loom's atomics.
+//! Tests every interleaving of threads at a gate with loom. The tests compile `gate.rs` itself with
+//! loom's atomics.
 //!
-//! A loom cell stands for the data behind a guard, so a memory ordering that is too weak always fails a test.
+//! A loom cell stands for the data behind a guard, so a memory ordering that is too weak always
+//! fails a test.
 //!
 //! Each of these changes to `gate.rs` was tried, one at a time, and makes a test fail:
 //!
 //! - `enter`, `leave`, `close`, `reopen` or `revoke` as a load and a store
-//! - `try_mark_drained` that ignores the count, `CLOSED` or `DRAINED`, that tries only once, or that does nothing
-//! - `enter` that does not take back its count after a refusal, or takes it back without reporting the drain
+//! - `try_mark_drained` that ignores the count, `CLOSED` or `DRAINED`, that tries only once, or
+//!   that does nothing
+//! - `enter` that does not take back its count after a refusal, or takes it back without reporting
+//!   the drain
 //! - `leave` that always reports a drain
 //! - `is_drained` that looks at the count
 //! - `reopen` that keeps `DRAINED`, or opens a superseded gate
@@ -43,8 +47,8 @@ impl Slice {
         Arc::new(Self { gate, state, told: AtomicU64::new(0) })
     }
 
-    /// Enters, reads the state as guards do at the same time, and leaves. Hands the slice over if this thread was the
-    /// last.
+    /// Enters, reads the state as guards do at the same time, and leaves. Hands the slice over if
+    /// this thread was the last.
     fn visit(&self) -> Result<(), CloseReason> {
         let (came, last) = self.look();
         if last {
@@ -53,7 +57,8 @@ impl Slice {
         came
     }
 
-    /// Enters, reads the state and leaves. Returns true with the result if this thread has to report the drain.
+    /// Enters, reads the state and leaves. Returns true with the result if this thread has to
+    /// report the drain.
     fn look(&self) -> (Result<(), CloseReason>, bool) {
         match self.gate.enter() {
             Ok(()) => {
@@ -82,8 +87,8 @@ impl Slice {
     }
 }
 
-/// Tries all interleavings with at most three preemptions for each thread. All others were tried, too, with
-/// `LOOM_MAX_PREEMPTIONS=99`, but take minutes.
+/// Tries all interleavings with at most three preemptions for each thread. All others were tried,
+/// too, with `LOOM_MAX_PREEMPTIONS=99`, but take minutes.
 fn model_in_bounds(act: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = builder.preemption_bound.or(Some(3));
@@ -312,7 +317,8 @@ fn gates_are_kept_only_while_someone_is_inside() {
         assert!(one.own().leave() && !both.is_drained());
         both.reopen();
 
-        // Merges and splits the gates again. The guard of one old half still counts, and the other half's guard leaves.
+        // Merges and splits the gates again. The guard of one old half still counts, and the other
+        // half's guard leaves.
         let parts = [Gates::replacing([&both]), Gates::replacing([&both])];
         both.supersede();
         let again = Gates::replacing(&parts);

@@ -1,4 +1,5 @@
-//! Stops a task by signals. The test has a process of its own, since a signal goes to the whole process.
+//! Stops a task by signals. The test has a process of its own, since a signal goes to the whole
+//! process.
 
 use std::pin::pin;
 use std::time::Duration;

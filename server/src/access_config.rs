@@ -1,5 +1,5 @@
-//! The configuration of the access to and from a process: TLS proves the identity of the server, and a token or a
-//! certificate that of the caller.
+//! The configuration of the access to and from a process: TLS proves the identity of the server,
+//! and a token or a certificate that of the caller.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -28,7 +28,8 @@ pub struct AccessConfig {
     pub callers: Option<AccessFile>,
     /// Allows plain text without a token on any address, for isolated networks.
     pub insecure: bool,
-    /// Additional host names for browsers and scripts, beside the detected ones. They matter only without a token.
+    /// Additional host names for browsers and scripts, beside the detected ones. They matter only
+    /// without a token.
     pub known_hosts: Vec<String>,
 }
 
@@ -67,7 +68,8 @@ impl ClusterTls {
         !self.certificate.is_empty() || self.files.as_ref().is_some_and(has_file)
     }
 
-    /// Returns the authority from its file. Returns the one from the start if the file is missing or incomplete.
+    /// Returns the authority from its file. Returns the one from the start if the file is missing
+    /// or incomplete.
     pub fn current_authority(&self) -> Vec<u8> {
         let is_whole = |pem: &Vec<u8>| {
             let mut all = CertificateDer::pem_slice_iter(pem).peekable();
@@ -77,8 +79,8 @@ impl ClusterTls {
         read.filter(is_whole).unwrap_or_else(|| self.authority.clone())
     }
 
-    /// Returns the certificate of this process and its key, to show them as a client. Returns `None` if there are none,
-    /// or if they do not fit together while they are replaced.
+    /// Returns the certificate of this process and its key, to show them as a client. Returns
+    /// `None` if there are none, or if they do not fit together while they are replaced.
     fn current_identity(&self) -> Option<Identity> {
         let certificate = self.read(|files| &files.certificate)?;
         let key = self.read(|files| &files.key)?;
@@ -95,8 +97,8 @@ impl ClusterTls {
     }
 }
 
-/// Reads the lists of revoked certificates from a file. A part of them would admit revoked callers, so an error says what is
-/// wrong with the file.
+/// Reads the lists of revoked certificates from a file. A part of them would admit revoked callers,
+/// so an error says what is wrong with the file.
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<u8>, String> {
     let pem = std::fs::read(path).map(strip_byte_order_mark).map_err(|error| error.to_string())?;
     let mut lists = CertificateRevocationListDer::pem_slice_iter(&pem).peekable();
@@ -158,7 +160,8 @@ pub fn connector(access: &AccessConfig) -> Connector {
     }
 }
 
-/// Returns the TLS configuration of a client. It shows the certificate of this process to servers that ask for one.
+/// Returns the TLS configuration of a client. It shows the certificate of this process to servers
+/// that ask for one.
 pub fn client_tls(tls: &ClusterTls) -> ClientTlsConfig {
     let authority = Certificate::from_pem(tls.current_authority());
     let config = ClientTlsConfig::new().ca_certificate(authority);
@@ -173,8 +176,9 @@ pub fn server_tls(tls: &ClusterTls) -> ServerTlsConfig {
     ServerTlsConfig::new().identity(Identity::from_pem(&tls.certificate, &tls.key))
 }
 
-/// Returns the authority for the certificates of a task's clients. Returns `None` if the task's own certificate is only for
-/// servers. Those of other tasks are so, too, and a server of tonic ends the handshake of such a client.
+/// Returns the authority for the certificates of a task's clients. Returns `None` if the task's own
+/// certificate is only for servers. Those of other tasks are so, too, and a server of tonic ends
+/// the handshake of such a client.
 pub fn client_authority(tls: &ClusterTls) -> Option<Certificate> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(&tls.certificate).flatten().collect();
     let clients = ClientCertificates::new(&tls.authority, &tls.revoked).ok()?;
@@ -182,8 +186,8 @@ pub fn client_authority(tls: &ClusterTls) -> Option<Certificate> {
     Some(Certificate::from_pem(&tls.authority))
 }
 
-/// Returns the check of a client's certificate at the port of a task. An error says what is wrong with it. The check reads
-/// the revocation list each time, because only few clients connect there.
+/// Returns the check of a client's certificate at the port of a task. An error says what is wrong
+/// with it. The check reads the revocation list each time, because only few clients connect there.
 pub fn client_check(
     tls: &ClusterTls,
 ) -> Option<impl Fn(&[CertificateDer<'_>]) -> Result<(), &'static str> + Send + Sync + use<>> {

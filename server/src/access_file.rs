@@ -1,4 +1,5 @@
-//! The access file of a process: its callers with their names and rights. It is read again while the process runs.
+//! The access file of a process: its callers with their names and rights. It is read again while
+//! the process runs.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,8 +1,8 @@
 //! The admission of requests, in one place for all services of a port, before any body is read.
 //!
-//! No web page may control a cluster. So calls need a content type that a page cannot send by itself. Requests from
-//! pages of other sites are rejected, and requests for unknown host names, too (`cross_site`). A call also has to pass
-//! the guard of the port.
+//! No web page may control a cluster. So calls need a content type that a page cannot send by
+//! itself. Requests from pages of other sites are rejected, and requests for unknown host names,
+//! too (`cross_site`). A call also has to pass the guard of the port.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ pub struct PortRoutes {
 }
 
 impl PortRoutes {
-    /// Adds the checks for every request. `known` has the host names of this port, or is `None` if callers need a
-    /// token.
+    /// Adds the checks for every request. `known` has the host names of this port, or is `None` if
+    /// callers need a token.
     pub fn guarded(self, guard: AccessGuard, known: Option<KnownHosts>) -> Routes {
         let Self { mut calls, api, pages } = self;
         let router = std::mem::take(calls.axum_router_mut());
@@ -75,8 +75,8 @@ async fn check_call(
     }
 }
 
-/// Returns true for the content types of calls. A web page can send them only with the permission of this port, and
-/// never gets it.
+/// Returns true for the content types of calls. A web page can send them only with the permission
+/// of this port, and never gets it.
 fn is_call(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map_or(&b""[..], |kind| kind.as_bytes());
     let kind = kind.to_ascii_lowercase();
@@ -87,8 +87,8 @@ fn is_json(kind: &[u8]) -> bool {
     kind.strip_prefix(b"application/json").is_some_and(|rest| rest.is_empty() || rest[0] == b';')
 }
 
-/// Returns true if a request of plain HTTP may change the cluster. It needs an empty body, or a content type that no
-/// page can send by itself.
+/// Returns true if a request of plain HTTP may change the cluster. It needs an empty body, or a
+/// content type that no page can send by itself.
 pub fn may_change(headers: &HeaderMap) -> bool {
     !headers.contains_key(CONTENT_TYPE) || is_call(headers)
 }
@@ -148,8 +148,8 @@ pub fn answer(status: StatusCode, why: &str) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], format!("{page}\n")).into_response()
 }
 
-/// Answers a rejected request, and still reads its body. Otherwise an HTTP/2 client may see a broken stream and never
-/// the reason.
+/// Answers a rejected request, and still reads its body. Otherwise an HTTP/2 client may see a
+/// broken stream and never the reason.
 fn refuse(request: Request, answer: impl FnOnce(&Uri) -> Response) -> Response {
     let answer = answer(request.uri());
     let mut body = request.into_body();
@@ -173,7 +173,8 @@ const REFUSED_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The header with the origin of a browser's request. Programs do not send it.
 pub const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Marks the connection as busy until the response is complete. Ends the response early if its caller has lost rights.
+/// Marks the connection as busy until the response is complete. Ends the response early if its
+/// caller has lost rights.
 async fn track_request(State(guard): State<AccessGuard>, request: Request, next: Next) -> Response {
     let under_way = request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::begin_request);
     let admission = guard.admission(request.headers(), request.extensions());
@@ -265,7 +266,8 @@ mod tests {
     use super::*;
     use crate::access_config::AccessConfig;
 
-    /// Returns the port's answer to a request with these lines: the HTTP status, and the gRPC status.
+    /// Returns the port's answer to a request with these lines: the HTTP status, and the gRPC
+    /// status.
     async fn ask(access: &AccessConfig, request: &str) -> (u16, Option<Code>) {
         let watch = WatchService::new(Hub::new(), CancellationToken::new());
         let services = PortRoutes {

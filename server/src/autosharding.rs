@@ -1,7 +1,7 @@
 //! The autosharding protocol of gRPC's own clients (gRFC A119). `docs/grpc.md` describes its use.
 //!
-//! The protocol has no deltas, so a client gets all slices after each move. All clients of a job share one encoding. A
-//! slow client skips outdated assignments.
+//! The protocol has no deltas, so a client gets all slices after each move. All clients of a job
+//! share one encoding. A slow client skips outdated assignments.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -176,8 +176,8 @@ impl ClientStream {
         }
     }
 
-    /// Returns the messages of the newest assignment, unless the client has its slices already. Many generations differ
-    /// only in loads and hand-offs, which the protocol does not have.
+    /// Returns the messages of the newest assignment, unless the client has its slices already.
+    /// Many generations differ only in loads and hand-offs, which the protocol does not have.
     async fn news(&mut self) -> Result<Option<Vec<ServerMessage>>, Status> {
         let assignment = affinity_assignment(&self.jobs, &self.job)?;
         let generation = packed_generation(assignment.generation).ok_or_else(|| {

@@ -1,5 +1,6 @@
-//! Checks the TLS files of a process at its start, as its callers will check them. A fault would otherwise show only in
-//! the logs of others. Some callers may accept what ours refuse, so each fault is a warning.
+//! Checks the TLS files of a process at its start, as its callers will check them. A fault would
+//! otherwise show only in the logs of others. Some callers may accept what ours refuse, so each
+//! fault is a warning.
 
 use mandoline_access::certificate::{self, CertificateName};
 use mandoline_access::tls_advice::advice;

@@ -1,4 +1,5 @@
-//! The certificate of a port. It is reloaded when its files change, and there are warnings before it expires.
+//! The certificate of a port. It is reloaded when its files change, and there are warnings before
+//! it expires.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -73,13 +74,14 @@ struct ActiveCertificate {
 struct PemFiles {
     certificate: Vec<u8>,
     key: Vec<u8>,
-    /// The authorities of clients, and the certificates that they revoked. `None`: the port asks for no certificates.
+    /// The authorities of clients, and the certificates that they revoked. `None`: the port asks
+    /// for no certificates.
     clients: Option<[Vec<u8>; 2]>,
 }
 
 impl ServerTls {
-    /// Starts with the files' content from the start of the process. `asks_clients`: clients may prove their names by
-    /// certificates.
+    /// Starts with the files' content from the start of the process. `asks_clients`: clients may
+    /// prove their names by certificates.
     pub fn new(tls: &ClusterTls, asks_clients: bool) -> Result<Arc<Self>, CertificateError> {
         let pem = PemFiles {
             certificate: tls.certificate.clone(),
@@ -108,8 +110,8 @@ impl ServerTls {
         self.active.load().clients.as_ref()?.names(chain)
     }
 
-    /// Waits until the certificate of a client is no longer valid. Its authority may revoke it, or may itself be removed. If
-    /// `may_expire`, it also ends with its last day.
+    /// Waits until the certificate of a client is no longer valid. Its authority may revoke it, or
+    /// may itself be removed. If `may_expire`, it also ends with its last day.
     pub(crate) async fn until_invalid(
         self: Arc<Self>,
         chain: Vec<CertificateDer<'static>>,
@@ -139,7 +141,8 @@ impl ServerTls {
         shown.certificate.as_ref().map(|certificate| certificate.days_left(now()))
     }
 
-    /// Reads the files again. A valid new certificate replaces the active one; otherwise nothing changes.
+    /// Reads the files again. A valid new certificate replaces the active one; otherwise nothing
+    /// changes.
     pub async fn reload(&self) {
         if let Some(files) = &self.tls.files {
             let certificate = tokio::fs::read(&files.certificate).await;
@@ -226,7 +229,8 @@ impl ServerTls {
 /// The interval between two warnings about the expiry.
 const WARN_EVERY_SECONDS: i64 = 86_400;
 
-/// The longest time between two checks of a client's certificate. The clock of the machine may be set meanwhile.
+/// The longest time between two checks of a client's certificate. The clock of the machine may be
+/// set meanwhile.
 const CHECK_EVERY_SECONDS: i64 = 86_400;
 
 impl ActiveCertificate {

@@ -1,7 +1,8 @@
 //! The certificates of clients. A port with an access file asks for one, and demands none.
 //!
-//! A certificate that does not count never ends a handshake. Its client could only say that TLS failed. So the port
-//! checks the certificate after the handshake, and a refused call hears what is wrong with it.
+//! A certificate that does not count never ends a handshake. Its client could only say that TLS
+//! failed. So the port checks the certificate after the handshake, and a refused call hears what is
+//! wrong with it.
 //!
 //! A connection ends when its certificate expires or is revoked, and the caller connects again with
 //! the certificate in its files. Only connections between assigners outlast an expired certificate.
@@ -28,7 +29,8 @@ pub type ClientNames = Result<Vec<CertificateName>, &'static str>;
 pub(crate) struct ClientCertificates(Arc<dyn ClientCertVerifier>);
 
 impl ClientCertificates {
-    /// Trusts the authorities of a PEM file, without the certificates of the revocation lists in another one.
+    /// Trusts the authorities of a PEM file, without the certificates of the revocation lists in
+    /// another one.
     pub(crate) fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());

@@ -1,9 +1,10 @@
-//! Chooses the connections that a server keeps when it has more than its limit. A new connection replaces the one that
-//! has been idle longest, so idle clients keep nobody out.
+//! Chooses the connections that a server keeps when it has more than its limit. A new connection
+//! replaces the one that has been idle longest, so idle clients keep nobody out.
 
 use std::collections::BTreeMap;
 
-/// The slots for connections. Each slot stores a handle with which the server can close its connection.
+/// The slots for connections. Each slot stores a handle with which the server can close its
+/// connection.
 #[derive(Debug)]
 pub struct ConnectionSlots<T> {
     most: usize,
@@ -35,8 +36,8 @@ impl<T> ConnectionSlots<T> {
         Self { most: most.max(1), last: 0, taken: BTreeMap::new(), idle: BTreeMap::new() }
     }
 
-    /// Gives a new connection a slot. If none is free, also returns the evicted idle connection, which the server must
-    /// close.
+    /// Gives a new connection a slot. If none is free, also returns the evicted idle connection,
+    /// which the server must close.
     pub fn take(&mut self, connection: T) -> Result<(SlotId, Option<T>), AllConnectionsBusy> {
         let gone = if self.taken.len() < self.most {
             None

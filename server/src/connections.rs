@@ -1,7 +1,7 @@
 //! The connections of a port: their number, the timeout for silent ones, and TLS.
 //!
-//! A silent connection costs a descriptor, so silence has a timeout. If all slots are taken, a new connection replaces
-//! the one with the longest idle time (`core::connection_slots`).
+//! A silent connection costs a descriptor, so silence has a timeout. If all slots are taken, a new
+//! connection replaces the one with the longest idle time (`core::connection_slots`).
 
 use std::io;
 use std::net::{IpAddr, TcpListener};
@@ -33,8 +33,9 @@ use crate::connection_slots::{AllConnectionsBusy, ConnectionSlots, SlotId};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a client that does not read an answer. The kernel then closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients retry after a
-/// second. After an outage all callers connect at once, so this asks for the system's limit (`net.core.somaxconn`).
+/// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients
+/// retry after a second. After an outage all callers connect at once, so this asks for the system's
+/// limit (`net.core.somaxconn`).
 const BACKLOG: i32 = 65_535;
 /// The wait after a failed accept. Most likely the process has no descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -55,8 +56,8 @@ pub enum PortKind {
 }
 
 impl PortKind {
-    /// Returns the limit of connections for a port. Peers get a quarter of the descriptors, because they are few. Some
-    /// descriptors stay free for files and outgoing calls.
+    /// Returns the limit of connections for a port. Peers get a quarter of the descriptors, because
+    /// they are few. Some descriptors stay free for files and outgoing calls.
     fn connections_max(self, descriptors: usize) -> usize {
         let peers = (descriptors / 4).min(PEERS_MAX);
         match self {
@@ -151,7 +152,8 @@ fn is_short_of_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// Rejects a client when all slots are busy. Only clients without TLS get the reason, because there was no handshake.
+/// Rejects a client when all slots are busy. Only clients without TLS get the reason, because there
+/// was no handshake.
 fn reject(stream: &TcpStream, in_clear: bool) {
     let text = "this port has reached its limit of connections: use another node, or retry later\n";
     let answer = format!(
@@ -177,7 +179,8 @@ async fn handshake(
                 if let Some(names) = tls.client_names(&stream) {
                     if names.is_ok() {
                         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                        // Nodes stay connected if their certificates expire. Otherwise the cluster would stop at once.
+                        // Nodes stay connected if their certificates expire. Otherwise the cluster
+                        // would stop at once.
                         let may_expire = port == PortKind::Clients;
                         let ends = Arc::clone(&tls).until_invalid(chain.to_vec(), may_expire);
                         certificate_ends = Some(Box::pin(ends));
@@ -227,7 +230,8 @@ impl PortConnections {
         Self(Arc::new(Mutex::new(ConnectionSlots::new(most))))
     }
 
-    /// Takes a slot for a connection from `peer`, if need be that of the connection with the longest idle time.
+    /// Takes a slot for a connection from `peer`, if need be that of the connection with the
+    /// longest idle time.
     pub fn acquire(&self, peer: IpAddr) -> Result<ConnectionSlot, AllConnectionsBusy> {
         let gone = CancellationToken::new();
         let (id, displaced) = self.lock().take(gone.clone())?;
@@ -302,8 +306,8 @@ pub struct ClientConnection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     slot: ConnectionSlot,
     displaced: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Ready when the client's certificate is no longer valid. The client then has to connect again. `None`: the client has
-    /// proved no name by a certificate.
+    /// Ready when the client's certificate is no longer valid. The client then has to connect
+    /// again. `None`: the client has proved no name by a certificate.
     certificate_ends: Option<BoxFuture<'static, ()>>,
     // Set until the client has sent its first bytes.
     first_request_timeout: Option<Pin<Box<Sleep>>>,
@@ -349,7 +353,8 @@ impl AsyncRead for ClientConnection {
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
         self.received_bytes += into.filled().len() - before;
-        // For HTTP/1, hyper has its own timeout for each head, from the first byte that does not belong to HTTP/2.
+        // For HTTP/1, hyper has its own timeout for each head, from the first byte that does not
+        // belong to HTTP/2.
         if self.received_bytes >= HTTP2_PREFACE_BYTES {
             self.first_request_timeout = None;
         }

@@ -1,7 +1,7 @@
 //! Finds out who calls, and admits or rejects the call.
 //!
-//! A caller proves its name in the access file by its token or its certificate. The tokens that all callers share count
-//! beside the names, until they are taken away.
+//! A caller proves its name in the access file by its token or its certificate. The tokens that all
+//! callers share count beside the names, until they are taken away.
 
 use std::sync::Arc;
 
@@ -101,7 +101,8 @@ impl AccessGuard {
         Ok(caller)
     }
 
-    /// Admits or rejects a request, of gRPC or plain HTTP. The services ask the caller for its rights.
+    /// Admits or rejects a request, of gRPC or plain HTTP. The services ask the caller for its
+    /// rights.
     pub fn admit(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Caller, Status> {
         let caller = self.identify(headers, extensions)?;
         if self.port == PortKind::Clients {
@@ -190,7 +191,8 @@ impl AccessGuard {
         Status::unauthenticated(problem.to_string())
     }
 
-    /// Keeps what a request shows. Returns `None` without an access file, since nothing else changes.
+    /// Keeps what a request shows. Returns `None` without an access file, since nothing else
+    /// changes.
     pub(crate) fn admission(
         &self,
         shown: &HeaderMap,
@@ -210,7 +212,8 @@ impl AccessGuard {
         Some(Admission { guard: self.clone(), file, headers, extensions })
     }
 
-    /// Returns a caller with a proven name. A node that forwards a call has proved the name of its caller.
+    /// Returns a caller with a proven name. A node that forwards a call has proved the name of its
+    /// caller.
     fn named(
         &self,
         caller: Arc<NamedCaller>,
@@ -232,8 +235,8 @@ impl AccessGuard {
         }
     }
 
-    /// Returns true if the caller has proved that it is a node. Without an operators' token and an access file no node can
-    /// prove that, so all count as nodes.
+    /// Returns true if the caller has proved that it is a node. Without an operators' token and an
+    /// access file no node can prove that, so all count as nodes.
     fn is_node(&self, headers: &HeaderMap) -> bool {
         let Some(operators) = &self.operators else { return self.file.is_none() };
         let proof = headers.get(NODE_PROOF);

@@ -1,4 +1,5 @@
-//! What all requests about one job begin with: who calls, whether it may, and whether the job is known here.
+//! What all requests about one job begin with: who calls, whether it may, and whether the job is
+//! known here.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::guard::AccessGuard;
 pub enum HubSource {
     /// An assigner node. It knows every job while it follows a leader, which this function reports.
     Node(Arc<dyn Fn() -> bool + Send + Sync>),
-    /// A distributor or a proxy. It knows only its own jobs, once it has received their assignments.
+    /// A distributor or a proxy. It knows only its own jobs, once it has received their
+    /// assignments.
     Follower,
 }
 

@@ -1,6 +1,8 @@
-//! The server of assigner nodes, distributors and proxies: access, certificates, connections and metrics.
+//! The server of assigner nodes, distributors and proxies: access, certificates, connections and
+//! metrics.
 //!
-//! `port` assembles it. It is a crate of its own, because programs that only look up keys serve nothing.
+//! `port` assembles it. It is a crate of its own, because programs that only look up keys serve
+//! nothing.
 
 pub mod access_file;
 pub mod client_certificate;

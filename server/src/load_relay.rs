@@ -1,7 +1,8 @@
-//! Passes load on to the leader, for programs that report it by plain HTTP. They need not know who leads.
+//! Passes load on to the leader, for programs that report it by plain HTTP. They need not know who
+//! leads.
 //!
-//! The relay keeps only the newest report of each caller, and drops a report that no leader takes. The next one follows
-//! within a second or so.
+//! The relay keeps only the newest report of each caller, and drops a report that no leader takes.
+//! The next one follows within a second or so.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +27,8 @@ use tracing::warn;
 const WINDOW: Duration = Duration::from_secs(1);
 /// The most reports that wait for the leader. A large one has 130 KB.
 const WAITING_MAX: usize = 1_000;
-/// The time without a leader after which the log says so, and between two such warnings. An election is shorter.
+/// The time without a leader after which the log says so, and between two such warnings. An
+/// election is shorter.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 /// The load of a counted request.
 const ONE_REQUEST: Load = Load::from_milli(1_000);

@@ -1,7 +1,8 @@
 //! The metrics of a node, as its page `/metrics` shows them.
 //!
-//! Code counts through the crate `metrics`. One process may run several nodes, so there is no global recorder: each node
-//! has a recorder of its own. ADR 0018 says why prometheus-client writes the text.
+//! Code counts through the crate `metrics`. One process may run several nodes, so there is no
+//! global recorder: each node has a recorder of its own. ADR 0018 says why prometheus-client writes
+//! the text.
 
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,8 +24,8 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 
 /// The recorder of one node. Clones share their metrics.
 ///
-/// The text has the metrics in the order of their descriptions, even those without a series. A name that belongs to
-/// another kind of metric counts nothing.
+/// The text has the metrics in the order of their descriptions, even those without a series. A name
+/// that belongs to another kind of metric counts nothing.
 #[derive(Clone, Debug, Default)]
 pub struct OpenMetricsRecorder {
     families: Arc<Mutex<Families>>,
@@ -60,7 +61,8 @@ pub struct CountedHistogram {
 }
 
 impl OpenMetricsRecorder {
-    /// Sets all series of a histogram. The crate `metrics` has no way to hand over values that are already in buckets.
+    /// Sets all series of a histogram. The crate `metrics` has no way to hand over values that are
+    /// already in buckets.
     pub fn set_histograms(
         &self,
         name: &'static str,
@@ -74,8 +76,8 @@ impl OpenMetricsRecorder {
         self.lock().insert(name.into(), Family { series: series.collect(), ..family });
     }
 
-    /// Returns a recorder that begins with the series of this one and counts on with it. Series that come later belong
-    /// only to the recorder that gets them.
+    /// Returns a recorder that begins with the series of this one and counts on with it. Series
+    /// that come later belong only to the recorder that gets them.
     pub fn fork(&self) -> Self {
         Self { families: Arc::new(Mutex::new(self.lock().clone())) }
     }
@@ -137,7 +139,8 @@ impl Recorder for OpenMetricsRecorder {
         }
     }
 
-    /// Records nothing, because the trait does not tell the bounds of the buckets: see `set_histograms`.
+    /// Records nothing, because the trait does not tell the bounds of the buckets: see
+    /// `set_histograms`.
     fn register_histogram(&self, _key: &Key, _metadata: &Metadata<'_>) -> Histogram {
         Histogram::noop()
     }

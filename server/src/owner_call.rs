@@ -1,5 +1,5 @@
-//! `/api/v1/jobs/JOB/owner`: the task of a key by one HTTP call, for programs without a library and for other proxies.
-//! `docs/owner-call.md` describes it.
+//! `/api/v1/jobs/JOB/owner`: the task of a key by one HTTP call, for programs without a library and
+//! for other proxies. `docs/owner-call.md` describes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,8 @@ use mandoline_proto::metadata;
 use crate::job_access::{JobAccess, JobRequestError};
 use crate::load_relay::LoadRelay;
 
-/// Returns the routes of the call. Envoy sends its client's method, and appends its client's path and query.
+/// Returns the routes of the call. Envoy sends its client's method, and appends its client's path
+/// and query.
 pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {
     let key = Argument::named("key");
     let count = Argument::named("count");

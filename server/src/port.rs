@@ -1,4 +1,5 @@
-//! Services on a socket: gRPC and plain HTTP on one port, with or without TLS, until a request to stop.
+//! Services on a socket: gRPC and plain HTTP on one port, with or without TLS, until a request to
+//! stop.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -86,8 +87,8 @@ impl PortSecurity {
     }
 }
 
-/// Serves a socket until `stop`, then waits a moment for the calls in progress. The future is boxed, so this crate compiles the server once for all that
-/// use it.
+/// Serves a socket until `stop`, then waits a moment for the calls in progress. The future is
+/// boxed, so this crate compiles the server once for all that use it.
 pub fn serve(
     listener: TcpListener,
     port: PortKind,
@@ -120,7 +121,8 @@ async fn run_server(
         ReceiverStream::new(incoming),
         stop.clone().cancelled_owned(),
     );
-    // This ends when the server stops accepting connections. The server then finishes the open ones.
+    // This ends when the server stops accepting connections. The server then finishes the open
+    // ones.
     let accepting = async {
         accept(listener, port, tls, file, arrivals).await?;
         std::future::pending().await

@@ -1,11 +1,13 @@
-//! The processor time, memory, threads and files of this process, under the names that all clients of Prometheus give it.
+//! The processor time, memory, threads and files of this process, under the names that all clients
+//! of Prometheus give it.
 
 use std::fmt::Write as _;
 use std::fs;
 
 use rustix::process::{Resource, getrlimit};
 
-/// Puts the metrics of this process in front of a page in OpenMetrics text. Only Linux has them all.
+/// Puts the metrics of this process in front of a page in OpenMetrics text. Only Linux has them
+/// all.
 pub fn with_process_metrics(page: &str) -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let gauges = [
@@ -36,7 +38,8 @@ pub fn with_process_metrics(page: &str) -> String {
 
 /// Returns the number of open files of this process, on Linux.
 pub fn open_files() -> Option<u64> {
-    // Since Linux 6.2, the folder's size is that number. Listing 20,000 sockets would take milliseconds.
+    // Since Linux 6.2, the folder's size is that number. Listing 20,000 sockets would take
+    // milliseconds.
     match fs::metadata("/proc/self/fd").ok()?.len() {
         0 => Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64),
         count => Some(count),

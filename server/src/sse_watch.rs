@@ -1,9 +1,10 @@
-//! A watch over plain HTTP, for languages without gRPC: server-sent events with JSON data. Assigner nodes, distributors
-//! and proxies all serve it.
+//! A watch over plain HTTP, for languages without gRPC: server-sent events with JSON data. Assigner
+//! nodes, distributors and proxies all serve it.
 //!
-//! `docs/internals/protocol.md` describes the client's side. The updates are those of the hub: everything once, then deltas; a
-//! slow reader skips outdated ones. There is no queue. An event is written as fast as the connection takes it, a large
-//! one in pieces. All watchers share the text of an event.
+//! `docs/internals/protocol.md` describes the client's side. The updates are those of the hub:
+//! everything once, then deltas; a slow reader skips outdated ones. There is no queue. An event is
+//! written as fast as the connection takes it, a large one in pieces. All watchers share the text
+//! of an event.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ use tracing::debug;
 
 use crate::job_access::{JobAccess, JobRequestError};
 
-/// The interval between keep-alive comments. There are two within ten seconds, when impatient proxies close a quiet
-/// stream.
+/// The interval between keep-alive comments. There are two within ten seconds, when impatient
+/// proxies close a quiet stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(4);
 /// The slices or tasks in one piece. It takes a tenth of a millisecond, and some 64 KiB.
 const ITEMS_PER_PIECE: usize = 256;
@@ -95,7 +96,8 @@ pub fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Respo
     (headers, Body::from_stream(events)).into_response()
 }
 
-/// Returns the generation that the watcher has: from its last event if it reconnects by itself, else from the query.
+/// Returns the generation that the watcher has: from its last event if it reconnects by itself,
+/// else from the query.
 fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>, String> {
     let mut asked = None;
     for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -182,8 +184,8 @@ fn delta_event(frame: &Frame) -> String {
     format!("event: delta\nid: {}\ndata: {}\n\n", delta.to, delta_json(&delta))
 }
 
-/// A full assignment on its way out, in pieces. Each piece is a `data` line of its own. A client joins the lines of an
-/// event with line feeds, and JSON treats them as white space.
+/// A full assignment on its way out, in pieces. Each piece is a `data` line of its own. A client
+/// joins the lines of an event with line feeds, and JSON treats them as white space.
 struct AssignmentPieces {
     assignment: Arc<Assignment>,
     text: SharedText,

@@ -1,4 +1,5 @@
-//! Advice on sharding a recorded load by a key, in plain words: its limits, a spec to begin with, and warnings.
+//! Advice on sharding a recorded load by a key, in plain words: its limits, a spec to begin with,
+//! and warnings.
 //!
 //! The text depends only on the load and on the results of the policies, so tests can check it.
 
@@ -61,8 +62,9 @@ impl LoadSurvey {
         (gathered.finish(length), length)
     }
 
-    /// Returns the length of an interval for this number of tasks. Each task should get enough requests to tell load
-    /// from chance. But there should be neither too few intervals nor too many.
+    /// Returns the length of an interval for this number of tasks. Each task should get enough
+    /// requests to tell load from chance. But there should be neither too few intervals nor too
+    /// many.
     pub fn interval(&self, tasks: u32) -> Duration {
         let span = self.span.as_secs();
         let enough = u128::from(span) * u128::from(tasks) * u128::from(REQUESTS_ENOUGH)
@@ -97,12 +99,14 @@ pub struct Advice {
     pub tasks: u32,
     /// The number of intervals and their length.
     pub intervals: (usize, Duration),
-    /// The hottest key's share of an interval's load. Intervals with less than a tenth of the mean load do not count.
+    /// The hottest key's share of an interval's load. Intervals with less than a tenth of the mean
+    /// load do not count.
     pub hottest_share: Percentiles,
-    /// From this number of tasks on, the hottest key is more than one task's share in half of the intervals.
+    /// From this number of tasks on, the hottest key is more than one task's share in half of the
+    /// intervals.
     pub tasks_bound: u64,
-    /// The number of tasks that must serve the hottest key for an even load, in all but one interval of a hundred; 1 if
-    /// it never matters.
+    /// The number of tasks that must serve the hottest key for an even load, in all but one
+    /// interval of a hundred; 1 if it never matters.
     pub replicas: u32,
     /// The best possible ratio of the busiest task to the mean: requests come by chance.
     pub floor: f64,
@@ -372,11 +376,13 @@ struct SpecChoice {
 
 /// A more complex spec must bring the imbalance below this part of the simpler one's.
 const WORTH: f64 = 0.97;
-/// Up to this ratio of the busiest task to the mean, a load counts as even: tasks usually have that much room.
+/// Up to this ratio of the busiest task to the mean, a load counts as even: tasks usually have that
+/// much room.
 const EVEN_ENOUGH: f64 = 1.5;
 /// The number of hottest keys to show.
 const HOTTEST: usize = 5;
-/// Spill is advised if the planner alone exceeds this imbalance once in a hundred intervals: twice the usual cap.
+/// Spill is advised if the planner alone exceeds this imbalance once in a hundred intervals: twice
+/// the usual cap.
 const SPILL_FROM: f64 = 1.3;
 /// The length to which keys are cut.
 const SHOWN: usize = 60;

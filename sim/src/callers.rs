@@ -1,13 +1,16 @@
-//! The callers of a service. They send the load of an interval as requests, and learn the results with a delay.
+//! The callers of a service. They send the load of an interval as requests, and learn the results
+//! with a delay.
 //!
-//! An interval has the load of each key but no order. So its requests are spread evenly over it, in random order.
-//! Several callers (`CallerModel::callers`), such as proxies, each send a random part of them and choose tasks by a
-//! `SpillRouter` of their own. A task counts a request when it arrives, and the caller learns of it `delay` later, with
-//! the answer. So no caller knows the requests that others sent in the meantime.
+//! An interval has the load of each key but no order. So its requests are spread evenly over it, in
+//! random order. Several callers (`CallerModel::callers`), such as proxies, each send a random part
+//! of them and choose tasks by a `SpillRouter` of their own. A task counts a request when it
+//! arrives, and the caller learns of it `delay` later, with the answer. So no caller knows the
+//! requests that others sent in the meantime.
 //!
-//! Requests of one key are sent in chunks, because an interval of twenty million single requests would take a minute. A
-//! chunk is at most a five-hundredth of a task's share, and goes to one task. So a task is judged up to 0.2 % too hard.
-//! With fewer than a thousand requests a task, every request is sent by itself.
+//! Requests of one key are sent in chunks, because an interval of twenty million single requests
+//! would take a minute. A chunk is at most a five-hundredth of a task's share, and goes to one
+//! task. So a task is judged up to 0.2 % too hard. With fewer than a thousand requests a task,
+//! every request is sent by itself.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,8 +39,8 @@ pub struct CallerModel {
     pub round: Duration,
 }
 
-/// Four callers with answers after 50 ms, as of a slow service within one region. A round is 10 s, the default of a
-/// job.
+/// Four callers with answers after 50 ms, as of a slow service within one region. A round is 10 s,
+/// the default of a job.
 impl Default for CallerModel {
     fn default() -> Self {
         Self { callers: 4, delay: Duration::from_millis(50), round: Duration::from_secs(10) }
@@ -136,8 +139,8 @@ impl Callers {
         self.callers.iter_mut().for_each(|caller| caller.set_tasks(&seats));
     }
 
-    /// Sends requests for a key and returns the index of the task that serves them. `holders` are indexes, too, at
-    /// least one.
+    /// Sends requests for a key and returns the index of the task that serves them. `holders` are
+    /// indexes, too, at least one.
     pub fn send(&mut self, now: Time, key: SliceKey, holders: &[u32], cost: u64) -> u32 {
         self.deliver(now);
         let caller = self.prng.random_range(0..self.callers.len() as u64) as usize;
@@ -215,8 +218,8 @@ mod tests {
         }
     }
 
-    /// Runs a balanced service in which one key suddenly gets a tenth of all load. Returns the imbalance of each
-    /// second.
+    /// Runs a balanced service in which one key suddenly gets a tenth of all load. Returns the
+    /// imbalance of each second.
     fn flash(tasks: u32, callers: usize, rate: u64, delay_ms: u64, seconds: u64) -> Vec<f64> {
         let network = CallerModel {
             callers,

@@ -1,8 +1,8 @@
 //! Runs policies against each other on one scenario, with the same intervals and the same measures.
 //!
-//! The intervals of a seed are made once and shown to all policies in turn, because 60 intervals of a million keys take
-//! a gigabyte. The next interval is made while the policies plan. The number of threads changes only the time that it
-//! takes.
+//! The intervals of a seed are made once and shown to all policies in turn, because 60 intervals of
+//! a million keys take a gigabyte. The next interval is made while the policies plan. The number of
+//! threads changes only the time that it takes.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -26,8 +26,8 @@ pub struct IntervalFigures {
     pub seed: u64,
     /// The number of the interval, from 0.
     pub interval: usize,
-    /// The load of the busiest task in relation to its share: its load over capacity, divided by that of all tasks
-    /// together. `None` if there was no load.
+    /// The load of the busiest task in relation to its share: its load over capacity, divided by
+    /// that of all tasks together. `None` if there was no load.
     pub imbalance: Option<f64>,
     /// The share of the load on tasks that did not hold its keys before.
     pub load_churn: f64,
@@ -178,7 +178,8 @@ impl PolicyRun {
     }
 }
 
-/// Returns the highest load over capacity, in relation to the even one. Unserved load counts into the even one.
+/// Returns the highest load over capacity, in relation to the even one. Unserved load counts into
+/// the even one.
 pub fn imbalance(
     served: &IntervalResult,
     members: &[FleetMember],
@@ -277,10 +278,12 @@ mod tests {
         assert_eq!(names, ["static", "follower"]);
         let follower = &outcomes[1];
         let series: Vec<_> = follower.series.iter().map(|p| (p.imbalance, p.load_churn)).collect();
-        // The low half is hotter for the first time in interval 1. The planner swaps for interval 2, which is too late.
+        // The low half is hotter for the first time in interval 1. The planner swaps for interval
+        // 2, which is too late.
         let once = [(Some(1.5), 0.0), (Some(1.5), 0.0), (Some(1.5), 1.0), (None, 0.0)];
         assert_eq!(series, [once, once].concat());
-        // The first interval does not count. Of three intervals for each of two seeds, one each moved everything.
+        // The first interval does not count. Of three intervals for each of two seeds, one each
+        // moved everything.
         assert_eq!(follower.load_churn, 1.0 / 3.0);
         assert_eq!(follower.key_churn, 1.0 / 3.0);
         assert_eq!(follower.moves, 4);

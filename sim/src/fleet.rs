@@ -1,7 +1,7 @@
 //! The fleet of a simulated service: the tasks in each interval, and the events that change them.
 //!
-//! A fleet has no state: the tasks of interval `t` follow from `t` alone. So every policy sees the same fleet, in any
-//! order of runs.
+//! A fleet has no state: the tasks of interval `t` follow from `t` alone. So every policy sees the
+//! same fleet, in any order of runs.
 
 use std::ops::Range;
 
@@ -15,8 +15,8 @@ pub const TASKS_MAX: u32 = 10_000;
 /// A task in one interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FleetMember {
-    /// Its id. Ids are small, so they can index tables. The successor of a replaced task gets a new one. A task that
-    /// comes back after a failure keeps its id, but holds nothing.
+    /// Its id. Ids are small, so they can index tables. The successor of a replaced task gets a new
+    /// one. A task that comes back after a failure keeps its id, but holds nothing.
     pub id: u32,
     /// Its capacity, in thousandths of an ordinary task. Never zero.
     pub capacity: u32,
@@ -34,11 +34,14 @@ pub(crate) fn index_of(members: &[FleetMember], id: u32) -> Option<usize> {
 pub struct FleetEvents {
     /// This share of the tasks, at least one, is gone from interval 20 to 40.
     pub fail: Option<f64>,
-    /// Every task is replaced once by one with a new id and a newer revision, evenly from interval 20 over 30 intervals.
+    /// Every task is replaced once by one with a new id and a newer revision, evenly from interval
+    /// 20 over 30 intervals.
     pub rolling: bool,
-    /// The number of tasks is multiplied by this from interval 20 to 45. The added tasks leave at the end.
+    /// The number of tasks is multiplied by this from interval 20 to 45. The added tasks leave at
+    /// the end.
     pub scale: Option<u32>,
-    /// Tasks have these capacities in turn, as multiples of an ordinary task. If empty, all are ordinary.
+    /// Tasks have these capacities in turn, as multiples of an ordinary task. If empty, all are
+    /// ordinary.
     pub hetero: Vec<f64>,
     /// The report of each task is late or missing with this chance, in each interval.
     pub late: Option<f64>,
@@ -125,7 +128,8 @@ impl Fleet {
         members
     }
 
-    /// Returns the tasks without a report of the interval before, sorted: it is missing, or too late for this plan.
+    /// Returns the tasks without a report of the interval before, sorted: it is missing, or too
+    /// late for this plan.
     pub fn silent(&self, interval: usize) -> Vec<u32> {
         let Some(late) = self.events.late.filter(|_| interval > 0) else { return Vec::new() };
         let mut prng = SplitMix64::seed_from_u64(mix(self.seed ^ LATE_STREAM, interval as u64));
@@ -134,8 +138,8 @@ impl Fleet {
         members.iter().map(|member| member.id).collect()
     }
 
-    /// Returns the share of the load that even plans must move in this interval. This is the load of the tasks that
-    /// left, or the share of the new ones if that is more.
+    /// Returns the share of the load that even plans must move in this interval. This is the load
+    /// of the tasks that left, or the share of the new ones if that is more.
     pub fn forced(&self, interval: usize) -> f64 {
         let Some(before) = interval.checked_sub(1) else { return 0.0 };
         let before = self.members(before);
@@ -173,7 +177,8 @@ impl Fleet {
     }
 }
 
-/// Returns the share of the capacity of `members` whose tasks are not in `others`. Both are sorted by id.
+/// Returns the share of the capacity of `members` whose tasks are not in `others`. Both are sorted
+/// by id.
 fn moved_out(members: &[FleetMember], others: &[FleetMember]) -> f64 {
     let capacity = |member: &FleetMember| u64::from(member.capacity);
     let alone = |member: &&FleetMember| index_of(others, member.id).is_none();

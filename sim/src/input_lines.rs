@@ -1,6 +1,8 @@
-//! The lines of a recorded load, with numbers and a length limit, without blank lines and `#` comments.
+//! The lines of a recorded load, with numbers and a length limit, without blank lines and `#`
+//! comments.
 //!
-//! The load is a file, a pipe or standard input; plain, gzip or zstd; UTF-8 or UTF-16. It is read once, from start to end.
+//! The load is a file, a pipe or standard input; plain, gzip or zstd; UTF-8 or UTF-16. It is read
+//! once, from start to end.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -15,7 +17,8 @@ use zstd::stream::read::Decoder as ZstdDecoder;
 use crate::access_log::{AccessLogFormat, LogProblem};
 use crate::trace::TraceProblem;
 
-/// The longest line in bytes: eight times the longest key, because a log line has more than its key.
+/// The longest line in bytes: eight times the longest key, because a log line has more than its
+/// key.
 pub const LINE_MAX_BYTES: usize = 64 * 1024;
 
 /// A recorded load cannot be read, or only in part.
@@ -159,7 +162,8 @@ pub(crate) struct InputLines {
 }
 
 impl InputLines {
-    /// Opens a file, compressed or not: its first bytes decide, not its name. `-` is standard input.
+    /// Opens a file, compressed or not: its first bytes decide, not its name. `-` is standard
+    /// input.
     pub(crate) fn open(path: &Path) -> Result<Self, InputError> {
         let error =
             |problem, source| InputError { path: path.to_owned(), line: None, problem, source };
@@ -203,7 +207,8 @@ impl InputLines {
         InputError { path: self.path.clone(), line, problem, source: None }
     }
 
-    /// Reads ahead until `find` knows the format by a line. Returns it, and the number of the first line.
+    /// Reads ahead until `find` knows the format by a line. Returns it, and the number of the first
+    /// line.
     pub(crate) fn detect<T>(
         &mut self,
         mut find: impl FnMut(&InputLine) -> Option<T>,
@@ -233,7 +238,8 @@ impl InputLines {
         }
         loop {
             let read = self.read_into(line).map_err(|source| {
-                // Errors of the disk and of the decoder look alike here. Damaged data is far more likely.
+                // Errors of the disk and of the decoder look alike here. Damaged data is far more
+                // likely.
                 let problem = self.compression.map_or(InputProblem::Read, InputProblem::Damaged);
                 InputError { source: Some(source), ..self.error(Some(self.number), problem) }
             })?;
@@ -261,7 +267,8 @@ impl InputLines {
         line.bytes.clear();
         line.is_cut = false;
         let reader = &mut self.text;
-        // A log that was truncated while a server wrote to it begins with zeros in place of the lost part.
+        // A log that was truncated while a server wrote to it begins with zeros in place of the
+        // lost part.
         let zeros = skip(reader, |bytes| bytes.iter().position(|b| *b != 0))?;
         let limit = self.line_max_bytes as u64;
         let read = reader.by_ref().take(limit).read_until(b'\n', &mut line.bytes)?;
@@ -314,8 +321,8 @@ fn skip(reader: &mut dyn BufRead, find: fn(&[u8]) -> Option<usize>) -> io::Resul
     }
 }
 
-/// Returns true if a file that starts with `head` is Zstandard: by its magic number, or that of a skippable frame (RFC
-/// 8878, 3.1).
+/// Returns true if a file that starts with `head` is Zstandard: by its magic number, or that of a
+/// skippable frame (RFC 8878, 3.1).
 fn is_zstd(head: &[u8]) -> bool {
     head.starts_with(&[0x28, 0xB5, 0x2F, 0xFD])
         || matches!(head, [first, 0x2A, 0x4D, 0x18, ..] if first & 0xF0 == 0x50)

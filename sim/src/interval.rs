@@ -1,7 +1,7 @@
 //! The load of each key in one interval, and a trace cut into such intervals.
 //!
-//! Policies are judged interval by interval, so every load comes in this form. It is sorted by slice key, because every
-//! question about it is one pass beside a sorted list of slices.
+//! Policies are judged interval by interval, so every load comes in this form. It is sorted by
+//! slice key, because every question about it is one pass beside a sorted list of slices.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// Makes an interval from keys and loads in any order. Loads of one key are added up, and loads of zero are left
-    /// out.
+    /// Makes an interval from keys and loads in any order. Loads of one key are added up, and loads
+    /// of zero are left out.
     pub fn new(mut loads: Vec<(SliceKey, u64)>) -> Self {
         if !loads.is_sorted_by(|a, b| a.0 < b.0) {
             loads.sort_unstable_by_key(|(key, _)| *key);
@@ -70,7 +70,8 @@ impl Interval {
         slices.iter().map(load).collect()
     }
 
-    /// Returns the keys with more load than `above`, hottest first, as heavy-hitter sketches would report them.
+    /// Returns the keys with more load than `above`, hottest first, as heavy-hitter sketches would
+    /// report them.
     pub fn hotter_than(&self, above: u64) -> Vec<(SliceKey, u64)> {
         let mut hot: Vec<_> =
             self.loads.iter().copied().filter(|(_, load)| *load > above).collect();
@@ -93,8 +94,8 @@ pub enum FoldError {
     Input(#[from] InputError),
 }
 
-/// Cuts a recorded load into intervals of this length, at most `count`. Requests come in order of time, the first at
-/// zero. Intervals without requests are empty.
+/// Cuts a recorded load into intervals of this length, at most `count`. Requests come in order of
+/// time, the first at zero. Intervals without requests are empty.
 pub fn cut(
     events: impl IntoIterator<Item = Result<TimedRequest, InputError>>,
     length: Duration,
@@ -176,8 +177,8 @@ impl GrowingIntervals {
         self.intervals.take(number, event);
     }
 
-    /// Returns the intervals, merged up to the given length. That must be one of `lengths` and at least the current
-    /// one.
+    /// Returns the intervals, merged up to the given length. That must be one of `lengths` and at
+    /// least the current one.
     pub(crate) fn finish(mut self, length: Duration) -> Vec<Interval> {
         while self.lengths[self.length] < length.as_secs() && self.length + 1 < self.lengths.len() {
             self.grow();

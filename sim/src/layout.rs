@@ -1,8 +1,8 @@
-//! A layout assigns keys to tasks. This module measures it under the load of an interval: the load of each task, and
-//! the load that a change moves.
+//! A layout assigns keys to tasks. This module measures it under the load of an interval: the load
+//! of each task, and the load that a change moves.
 //!
-//! Each measure is one pass beside the sorted keys of the interval. All policies are judged by the same two functions,
-//! `task_loads` and `churn`, never by a number of their own.
+//! Each measure is one pass beside the sorted keys of the interval. All policies are judged by the
+//! same two functions, `task_loads` and `churn`, never by a number of their own.
 
 use std::ops::Deref;
 
@@ -53,7 +53,8 @@ pub struct LayoutChurn {
     pub moves: u64,
 }
 
-/// Cuts the key space into slices of equal width, at least one. `holders` names the holders of each.
+/// Cuts the key space into slices of equal width, at least one. `holders` names the holders of
+/// each.
 pub fn even(slices: usize, mut holders: impl FnMut(usize) -> Holders) -> Layout {
     let slices = slices.max(1);
     let start = |index: usize| SliceKey((((index as u128) << 64) / slices as u128) as u64);
@@ -61,8 +62,9 @@ pub fn even(slices: usize, mut holders: impl FnMut(usize) -> Holders) -> Layout 
     Layout::from_runs(runs).expect("starts are strictly sorted")
 }
 
-/// Updates the load of each slice from the reports of an interval. Slices whose holders are all `silent` (sorted) keep
-/// their load. One report is enough, because a slice's load is spread evenly over its holders.
+/// Updates the load of each slice from the reports of an interval. Slices whose holders are all
+/// `silent` (sorted) keep their load. One report is enough, because a slice's load is spread evenly
+/// over its holders.
 pub fn update_loads(layout: &Layout, loads: &mut [f64], interval: &Interval, silent: &[u32]) {
     let measured = interval.by_slice(layout);
     for ((load, measured), (_, holders)) in loads.iter_mut().zip(measured).zip(layout.iter()) {
@@ -72,8 +74,8 @@ pub fn update_loads(layout: &Layout, loads: &mut [f64], interval: &Interval, sil
     }
 }
 
-/// Returns the load of each task in the order of the members, and the load without a living holder. A slice's load is
-/// spread evenly over its living holders.
+/// Returns the load of each task in the order of the members, and the load without a living holder.
+/// A slice's load is spread evenly over its living holders.
 pub fn task_loads(
     layout: &Layout,
     interval: &Interval,
@@ -93,8 +95,8 @@ pub fn task_loads(
     (loads, unserved)
 }
 
-/// Measures a change of layout by the load of an interval. A slice with `r` holders, one of them new, moves 1/r of its
-/// load.
+/// Measures a change of layout by the load of an interval. A slice with `r` holders, one of them
+/// new, moves 1/r of its load.
 pub fn churn(before: &Layout, after: &Layout, interval: &Interval) -> LayoutChurn {
     if before == after {
         return LayoutChurn::default();
@@ -180,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_slices_load_is_spread_over_the_holders_that_live() {
-        // Task A has 10. A and B share 20. B has 30, since the other holder is gone. The last 40 have no living holder.
+        // Task A has 10. A and B share 20. B has 30, since the other holder is gone. The last 40
+        // have no living holder.
         let layout = layout(&[(0, &[A]), (Q, &[A, B]), (2 * Q, &[B, 9]), (3 * Q, &[9])]);
         let loads = task_loads(&layout, &interval(), &members());
         assert_eq!(loads, (vec![20.0, 40.0, 0.0], 40.0));
@@ -216,7 +219,8 @@ mod tests {
 
     #[test]
     fn stretches_that_neither_layout_knows_alone_are_weighed_alone() {
-        // Before, A has three quarters and C one. After, A has the first and B the rest. So B gets 20 + 30 + 40.
+        // Before, A has three quarters and C one. After, A has the first and B the rest. So B gets
+        // 20 + 30 + 40.
         let before = layout(&[(0, &[A]), (3 * Q, &[C])]);
         let after = layout(&[(0, &[A]), (Q, &[B])]);
         let moved = churn(&before, &after, &interval());

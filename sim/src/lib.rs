@@ -1,8 +1,9 @@
-//! Simulation of Mandoline's decisions on a virtual clock, and the loads for it: real traces, access logs and synthetic
-//! keys.
+//! Simulation of Mandoline's decisions on a virtual clock, and the loads for it: real traces,
+//! access logs and synthetic keys.
 //!
-//! The crate is synchronous and has no side effects except reading files. `mandoline dev` drives a running system with
-//! the same requests. Modules are listed in order of use: each uses only those above it.
+//! The crate is synchronous and has no side effects except reading files. `mandoline dev` drives a
+//! running system with the same requests. Modules are listed in order of use: each uses only those
+//! above it.
 
 #[cfg(test)]
 mod recorded_traces;

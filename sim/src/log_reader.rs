@@ -1,5 +1,6 @@
-//! Reads the lines of an access log. Logs come from servers over months, so malformed lines are counted and skipped, unless
-//! they are more than half, and lines out of order are sorted (`timeline`).
+//! Reads the lines of an access log. Logs come from servers over months, so malformed lines are
+//! counted and skipped, unless they are more than half, and lines out of order are sorted
+//! (`timeline`).
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -115,8 +116,8 @@ impl<P: LogPart> LogReader<P> {
     }
 }
 
-/// The requests of an access log in order of time, with all that the log tells of them. The iterator ends after the
-/// first error.
+/// The requests of an access log in order of time, with all that the log tells of them. The
+/// iterator ends after the first error.
 pub struct RequestLog {
     reader: LogReader<WholeRequest>,
     is_over: bool,

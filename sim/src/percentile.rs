@@ -23,8 +23,8 @@ impl Percentiles {
     }
 }
 
-/// Returns the smallest value such that `hundredths` percent of all are at most that. The values are sorted and not
-/// empty.
+/// Returns the smallest value such that `hundredths` percent of all are at most that. The values
+/// are sorted and not empty.
 fn nearest_rank(sorted: &[f64], hundredths: usize) -> f64 {
     let rank = (sorted.len() * hundredths).div_ceil(100);
     sorted[rank.max(1) - 1]

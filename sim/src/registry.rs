@@ -44,9 +44,11 @@ pub const ALL: [(PolicyName, &str); 10] = [
     ),
 ];
 
-/// The band of `slicer+band`: how far above the mean a task may be. Most other measurements use the same.
+/// The band of `slicer+band`: how far above the mean a task may be. Most other measurements use the
+/// same.
 const SLICER_BAND: f64 = 0.10;
-/// The bound of `bounded-ring` on a task's load, in relation to its share; then its virtual nodes for each task.
+/// The bound of `bounded-ring` on a task's load, in relation to its share; then its virtual nodes
+/// for each task.
 const BOUND: f64 = 1.15;
 const BOUNDED_NODES: u32 = 100;
 
@@ -80,7 +82,8 @@ impl fmt::Display for PolicyName {
 }
 
 impl PolicyName {
-    /// Returns the factory of the policy. At most `replicas_max` tasks may serve one key; all of them if unset.
+    /// Returns the factory of the policy. At most `replicas_max` tasks may serve one key; all of
+    /// them if unset.
     pub fn factory(self, replicas_max: Option<u32>) -> PolicyFactory<'static> {
         let slicer =
             move |band| Slicer::new(SlicerConfig { band, replicas_max, ..SlicerConfig::default() });

@@ -1,8 +1,10 @@
-//! A recorded load as requests in order of time. The first lines show whether it is a trace or an access log.
+//! A recorded load as requests in order of time. The first lines show whether it is a trace or an
+//! access log.
 //!
-//! A trace has our own format, so any fault in it is an error with its line. Access logs come from servers over months.
-//! So malformed lines are counted and skipped, unless they are more than half, and lines out of order are sorted
-//! (`timeline`). A lenient reader treats a damaged trace in the same way.
+//! A trace has our own format, so any fault in it is an error with its line. Access logs come from
+//! servers over months. So malformed lines are counted and skipped, unless they are more than half,
+//! and lines out of order are sorted (`timeline`). A lenient reader treats a damaged trace in the
+//! same way.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +15,8 @@ use crate::log_reader::{LogReader, ReadingNotes, text};
 use crate::timed_request::TimedRequest;
 use crate::trace;
 
-/// The requests of a file in order of time, the first at zero. The iterator ends after the first error.
+/// The requests of a file in order of time, the first at zero. The iterator ends after the first
+/// error.
 pub struct LoadReplay {
     source: RequestReader,
     // The time of the first request. All others count from it.
@@ -27,13 +30,14 @@ enum RequestReader {
 }
 
 impl LoadReplay {
-    /// Opens a trace or an access log; `-` is standard input. `key` names the part of a log line that is the key, by
-    /// default the path. A trace takes none.
+    /// Opens a trace or an access log; `-` is standard input. `key` names the part of a log line
+    /// that is the key, by default the path. A trace takes none.
     pub fn open(path: &Path, key: Option<&KeyPart>) -> Result<Self, InputError> {
         Self::open_as(path, key, None)
     }
 
-    /// Opens an access log in a given format, for lines that do not reveal it. Without a format this is `open`.
+    /// Opens an access log in a given format, for lines that do not reveal it. Without a format
+    /// this is `open`.
     pub fn open_as(
         path: &Path,
         key: Option<&KeyPart>,
@@ -53,8 +57,8 @@ impl LoadReplay {
         Ok(Self { source, origin: None, ended: false })
     }
 
-    /// Skips malformed lines of a trace and corrects times that run backwards, where it would otherwise stop. Access
-    /// logs are always read like this.
+    /// Skips malformed lines of a trace and corrects times that run backwards, where it would
+    /// otherwise stop. Access logs are always read like this.
     #[must_use]
     pub fn lenient(mut self) -> Self {
         if let RequestReader::Trace(trace) = &mut self.source {
@@ -113,8 +117,8 @@ impl Iterator for LoadReplay {
     }
 }
 
-/// Finds the format by the first valid line of a trace or a known log. So even a trace with a malformed first line is
-/// recognised, and the error names that line. `None` is a trace.
+/// Finds the format by the first valid line of a trace or a known log. So even a trace with a
+/// malformed first line is recognised, and the error names that line. `None` is a trace.
 fn detect(
     lines: &mut InputLines,
     part: &KeyPart,

@@ -1,6 +1,7 @@
 //! Scenarios for balancing policies: a load, interval by interval, and a fleet.
 //!
-//! A synthetic scenario is written as one line of words with commas, such as `zipf:0.99,keys=1000000,drift,fail`:
+//! A synthetic scenario is written as one line of words with commas, such as
+//! `zipf:0.99,keys=1000000,drift,fail`:
 //!
 //! | word | meaning |
 //! |---|---|
@@ -275,7 +276,8 @@ impl Scenario {
         })
     }
 
-    /// Makes a scenario from recorded intervals. The first does not count, because the plan for it has seen no load.
+    /// Makes a scenario from recorded intervals. The first does not count, because the plan for it
+    /// has seen no load.
     pub fn recorded(name: &str, intervals: Vec<Interval>, fleet: Fleet) -> Self {
         Self {
             name: name.to_owned(),

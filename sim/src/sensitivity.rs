@@ -1,8 +1,9 @@
-//! Measures how much the constants of a balancer matter. Each is varied while the others stay, on loads with different
-//! difficulties.
+//! Measures how much the constants of a balancer matter. Each is varied while the others stay, on
+//! loads with different difficulties.
 //!
-//! Slicer's authors published their constants, but had not studied how much these matter. This study runs all
-//! combinations of theirs, and varies ours one by one. The output is always the same, because it contains no times.
+//! Slicer's authors published their constants, but had not studied how much these matter. This
+//! study runs all combinations of theirs, and varies ours one by one. The output is always the
+//! same, because it contains no times.
 
 use std::fmt::Write as _;
 
@@ -56,7 +57,8 @@ struct Figures {
 }
 
 impl Study {
-    /// Prepares the whole study. `quick` gives a small one that takes seconds, but its figures mean little.
+    /// Prepares the whole study. `quick` gives a small one that takes seconds, but its figures mean
+    /// little.
     pub fn new(quick: bool) -> Result<Self, ScenarioError> {
         if quick {
             let words = ",keys=2000,intervals=6,warmup=2,rate=1000";
@@ -210,8 +212,8 @@ fn percent(share: f64) -> String {
     if percent < 0.1 { format!("{percent:.3}") } else { format!("{percent:.2}") }
 }
 
-/// Returns for each knob how far apart its values lie, as cells of a table. The usual values, `(none)`, belong to every
-/// knob.
+/// Returns for each knob how far apart its values lie, as cells of a table. The usual values,
+/// `(none)`, belong to every knob.
 fn spreads(findings: &[VariantFigures], names: &[&str]) -> Vec<(String, String)> {
     let usual = findings.iter().find(|finding| finding.knob == USUAL);
     knobs(findings)
@@ -229,7 +231,8 @@ fn spreads(findings: &[VariantFigures], names: &[&str]) -> Vec<(String, String)>
                     format!("{:.2} | {}", on(number), names[number])
                 })
             };
-            // Churn below one in a thousand counts as none, or tiny amounts would give large ratios.
+            // Churn below one in a thousand counts as none, or tiny amounts would give large
+            // ratios.
             let cells = [spread(|figures| figures.p99, 1.0), spread(|figures| figures.churn, 1e-3)];
             (knob.to_owned(), cells.join(" | "))
         })
@@ -324,8 +327,8 @@ fn slicer_others() -> Vec<Variant> {
         slicer("split from", format!("{split_factor} x"), SlicerConfig { split_factor, ..base() })
     }));
     for (busy, of_mean) in [("70 %", 0.25 / 0.7), ("22 %", 0.25 / 0.22), ("15 %", 0.25 / 0.15)] {
-        // These limits assume the usual rate of a scenario. The small study has less load, and its figures mean little
-        // anyway.
+        // These limits assume the usual rate of a scenario. The small study has less load, and its
+        // figures mean little anyway.
         let config = SlicerConfig { suppress_below: Some(of_mean * RATE), ..base() };
         variants.push(slicer("suppress below 25 %", format!("tasks {busy} busy"), config));
     }

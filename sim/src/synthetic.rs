@@ -1,8 +1,10 @@
-//! Synthetic load, interval by interval: the popularity of keys by Zipf's law, and its changes over time.
+//! Synthetic load, interval by interval: the popularity of keys by Zipf's law, and its changes over
+//! time.
 //!
-//! Keys are sorted by slice key once, at the start; later only their shares of the load change. In each interval the
-//! count of every key is drawn from Poisson's law, because requests come independently of each other. No planner can
-//! foresee this noise, and a planner that chases it pays with churn.
+//! Keys are sorted by slice key once, at the start; later only their shares of the load change. In
+//! each interval the count of every key is drawn from Poisson's law, because requests come
+//! independently of each other. No planner can foresee this noise, and a planner that chases it
+//! pays with churn.
 
 use mandoline_core::key_hash::SliceKey;
 use rand::{Rng, RngExt, SeedableRng};
@@ -22,15 +24,17 @@ pub struct LoadShape {
     pub intervals: usize,
     /// The number of first intervals that do not count.
     pub warmup: usize,
-    /// The share of the load that goes over to other keys in each interval. Keys drawn by their load swap it with keys
-    /// drawn at random, until the share is reached. A key with more than the rest of the share stays as it is.
+    /// The share of the load that goes over to other keys in each interval. Keys drawn by their
+    /// load swap it with keys drawn at random, until the share is reached. A key with more than the
+    /// rest of the share stays as it is.
     pub drift: Option<f64>,
-    /// Five times, another key gets 10 % of all load and 20 others 1 % each, while the last ones go back to normal.
-    /// This happens in the middle of each fifth of the counted intervals: with 60 intervals and 10 of them for the
-    /// warm-up, in 15, 25, 35, 45 and 55. The other load keeps its shape.
+    /// Five times, another key gets 10 % of all load and 20 others 1 % each, while the last ones go
+    /// back to normal. This happens in the middle of each fifth of the counted intervals: with 60
+    /// intervals and 10 of them for the warm-up, in 15, 25, 35, 45 and 55. The other load keeps its
+    /// shape.
     pub flash: bool,
-    /// Each key belongs to one of four regions. The load of a region rises and falls by 60 % over 48 intervals, a
-    /// quarter of that apart from the next.
+    /// Each key belongs to one of four regions. The load of a region rises and falls by 60 % over
+    /// 48 intervals, a quarter of that apart from the next.
     pub diurnal: bool,
     /// The load doubles over the run.
     pub growing: bool,
@@ -53,7 +57,8 @@ pub struct SyntheticLoad {
     prng: SplitMix64,
     sampler: Sampler,
     number: usize,
-    // The keys, sorted; the share of the load of each; and the index of the key with the load of each rank.
+    // The keys, sorted; the share of the load of each; and the index of the key with the load of
+    // each rank.
     keys: Vec<SliceKey>,
     shares: Vec<f64>,
     places: Vec<u32>,
@@ -219,8 +224,9 @@ impl Poisson {
         count as u64
     }
 
-    /// An approximate draw: a normal number, corrected for the skew of Poisson's law (the first term of Cornish and
-    /// Fisher), and rounded. From a mean of 16 on, all relevant quantiles are right to a fraction of a request.
+    /// An approximate draw: a normal number, corrected for the skew of Poisson's law (the first
+    /// term of Cornish and Fisher), and rounded. From a mean of 16 on, all relevant quantiles are
+    /// right to a fraction of a request.
     fn approximate(&mut self, mean: f64) -> u64 {
         let z = self.normal();
         (mean + mean.sqrt() * z + (z * z - 1.0) / 6.0).round().max(0.0) as u64
@@ -246,10 +252,11 @@ impl Poisson {
 
 /// Below this mean, an exact draw is cheap.
 const EXACT_BELOW: f64 = 16.0;
-/// With a mean below 16, the chance of a greater count is below 1e-60. The limit ends a loop that rounding might keep
-/// alive.
+/// With a mean below 16, the chance of a greater count is below 1e-60. The limit ends a loop that
+/// rounding might keep alive.
 const INVERT_MAX: usize = 200;
-/// Multiplication is several times as fast as division, and half of the time to make a load is spent here.
+/// Multiplication is several times as fast as division, and half of the time to make a load is
+/// spent here.
 static RECIPROCALS: [f64; INVERT_MAX + 1] = {
     let mut table = [1.0; INVERT_MAX + 1];
     let mut number = 1;

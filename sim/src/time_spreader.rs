@@ -1,7 +1,8 @@
 //! Spreads requests with coarse times evenly over their second or minute.
 //!
-//! A log with whole seconds does not mean a burst at each full second, but would be sent as one. The order stays. Times
-//! with fractions stay as they are: requests at the same time really came together.
+//! A log with whole seconds does not mean a burst at each full second, but would be sent as one.
+//! The order stays. Times with fractions stay as they are: requests at the same time really came
+//! together.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ impl TimeSpreader {
         self.held.push(event);
     }
 
-    /// Releases the last requests with their original time: the length of their interval is unknown.
+    /// Releases the last requests with their original time: the length of their interval is
+    /// unknown.
     pub fn finish(&mut self, out: &mut Vec<TimedRequest>) {
         out.append(&mut self.held);
     }
@@ -51,7 +53,8 @@ fn resolution(at: Duration, next: Duration) -> Duration {
     }
 }
 
-/// The most requests of one time to spread, at some 100 bytes each. Beyond that they keep their time.
+/// The most requests of one time to spread, at some 100 bytes each. Beyond that they keep their
+/// time.
 const HELD_MAX: usize = 65_536;
 
 #[cfg(test)]

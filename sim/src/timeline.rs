@@ -1,6 +1,6 @@
-//! Sorts the requests of a log by time. Servers log at the end of an answer, and logs of several servers are joined in
-//! pieces, so lines may be out of order by minutes. A few lines may have a wrong clock, such as 1970, and must not
-//! stretch the log by years.
+//! Sorts the requests of a log by time. Servers log at the end of an answer, and logs of several
+//! servers are joined in pieces, so lines may be out of order by minutes. A few lines may have a
+//! wrong clock, such as 1970, and must not stretch the log by years.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ pub struct SkippedLines {
     pub without_key: u64,
     /// Requests far from the others in time, skipped.
     pub far_off: u64,
-    /// Requests logged more than ten minutes too late; in a trace, any that are late. They get the time of the request
-    /// before.
+    /// Requests logged more than ten minutes too late; in a trace, any that are late. They get the
+    /// time of the request before.
     pub late: u64,
 }
 
@@ -40,7 +40,8 @@ pub(crate) struct Timeline<T> {
     taken: u64,
     /// The latest accepted time.
     newest: Duration,
-    /// Requests far from all before: either the log goes on there, or their clock is wrong. Fewer than `SURE`.
+    /// Requests far from all before: either the log goes on there, or their clock is wrong. Fewer
+    /// than `SURE`.
     doubtful: Vec<(Duration, u64, T)>,
     given: Duration,
     /// Notes about all lines. The timeline adds those about times.
@@ -118,7 +119,8 @@ impl<T> Timeline<T> {
     fn go_on_there(&mut self) {
         let there = std::mem::take(&mut self.doubtful);
         let jump = there.iter().map(|waiting| waiting.0.abs_diff(self.newest)).min();
-        // Then the few requests before them had the wrong clock. None was returned yet, because no newer one had come.
+        // Then the few requests before them had the wrong clock. None was returned yet, because no
+        // newer one had come.
         if self.taken < SURE as u64 && jump.is_some_and(|jump| jump >= YEARS) {
             let odd = std::mem::take(&mut self.window);
             odd.into_keys().for_each(|(_, line)| self.leave_out(line));
@@ -140,7 +142,8 @@ impl<T> Timeline<T> {
     }
 }
 
-/// How far out of order a line may be and still be sorted: load balancers deliver a file every five minutes.
+/// How far out of order a line may be and still be sorted: load balancers deliver a file every five
+/// minutes.
 const WINDOW: Duration = Duration::from_secs(600);
 /// The most requests that wait, at some 100 bytes each. Beyond that, the earliest is returned.
 const WINDOW_REQUESTS: usize = 1 << 17;
@@ -158,8 +161,8 @@ mod tests {
     const DAY: u64 = 86_400;
     const TODAY: u64 = 20_000 * DAY;
 
-    /// Sorts requests with these times. Returns the times in days since `TODAY`, and the numbers of those left out and
-    /// late.
+    /// Sorts requests with these times. Returns the times in days since `TODAY`, and the numbers of
+    /// those left out and late.
     fn sorted(times: &[u64]) -> (Vec<f64>, u64, u64) {
         let mut timeline = Timeline::new();
         let mut out = Vec::new();

@@ -1,7 +1,8 @@
 //! A line of a trace: `seconds key [weight [bytes]]`.
 //!
-//! Fields are separated by a tab each if the line has one, so keys may contain spaces; otherwise by spaces. Seconds may
-//! have a fraction and count from any origin. Weight and bytes are whole numbers.
+//! Fields are separated by a tab each if the line has one, so keys may contain spaces; otherwise by
+//! spaces. Seconds may have a fraction and count from any origin. Weight and bytes are whole
+//! numbers.
 
 use std::time::Duration;
 

@@ -141,7 +141,8 @@ impl VirtualJob {
         Some(session)
     }
 
-    /// Lets time pass, at most that between two heartbeats. Each phase of a hand-off takes one step.
+    /// Lets time pass, at most that between two heartbeats. Each phase of a hand-off takes one
+    /// step.
     pub fn step(&mut self, length: Duration) {
         self.now += length;
         let assignment = Arc::clone(self.assignment());

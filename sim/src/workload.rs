@@ -1,8 +1,9 @@
 //! Synthetic load: keys drawn by Zipf's law, the distribution seen in real caches.
 //!
-//! The method is rejection-inversion (Hörmann and Derflinger, "Rejection-inversion to generate variates from monotone
-//! discrete distributions", TOMACS 6(3), 1996). It is exact and takes a few floating-point steps a draw for any number
-//! of keys. It needs no table of a million sums, which makes the first second of other generators slow.
+//! The method is rejection-inversion (Hörmann and Derflinger, "Rejection-inversion to generate
+//! variates from monotone discrete distributions", TOMACS 6(3), 1996). It is exact and takes a few
+//! floating-point steps a draw for any number of keys. It needs no table of a million sums, which
+//! makes the first second of other generators slow.
 
 use std::str::FromStr;
 
@@ -95,8 +96,8 @@ impl Workload {
 pub struct Sampler {
     alpha: f64,
     keys: f64,
-    // The integral of the hat function at both ends of the range. A draw nearer to its rank than `near` is accepted
-    // without a test.
+    // The integral of the hat function at both ends of the range. A draw nearer to its rank than
+    // `near` is accepted without a test.
     first: f64,
     last: f64,
     near: f64,
@@ -121,7 +122,8 @@ impl Sampler {
         x.powf(-self.alpha)
     }
 
-    /// The integral of the hat function from 1: `(x^(1-alpha) - 1) / (1-alpha)`, or the logarithm if alpha is 1.
+    /// The integral of the hat function from 1: `(x^(1-alpha) - 1) / (1-alpha)`, or the logarithm
+    /// if alpha is 1.
     fn integral(&self, x: f64) -> f64 {
         let log = x.ln();
         log * over_x(f64::exp_m1, (1.0 - self.alpha) * log)
@@ -166,7 +168,8 @@ mod tests {
         }
     }
 
-    /// Compares draws with the law by Pearson's chi-square over the ranks; the rare ones are pooled.
+    /// Compares draws with the law by Pearson's chi-square over the ranks; the rare ones are
+    /// pooled.
     fn chi_square_per_degree(workload: Workload, draws: u32) -> f64 {
         let sampler = workload.sampler();
         let mut prng = SplitMix64::seed_from_u64(42);
@@ -202,8 +205,8 @@ mod tests {
             "zipf:3,keys=50",
         ] {
             let chi = chi_square_per_degree(workload(text), 200_000);
-            // One per degree is a perfect fit. The case with the fewest cells has 8, and exceeds 3.3 once in a
-            // thousand.
+            // One per degree is a perfect fit. The case with the fewest cells has 8, and exceeds
+            // 3.3 once in a thousand.
             assert!(chi < 2.0, "{text}: chi-square {chi} per degree of freedom");
         }
         let wrong = Workload { alpha: 0.9, ..workload("zipf:0.99,keys=5000") }.sampler();

@@ -150,8 +150,8 @@ fn a_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
             let part = share(&job, session, &load.keys) * f64::from(TASKS);
             assert!((0.8..1.2).contains(&part), "{session} has {part:.3} of its part at the end");
         }
-        // Each key moves once. Those of the first task move twice, because no restarted task is there
-        // yet to keep them. The last task can get its keys only from restarted ones.
+        // Each key moves once. Those of the first task move twice, because no restarted task is
+        // there yet to keep them. The last task can get its keys only from restarted ones.
         let last = share(&job, *sessions(&job).last().unwrap(), &load.keys);
         let necessary = 1.0 + first + last;
         let moved = load.moves as f64 / load.keys.len() as f64 / necessary;
@@ -170,7 +170,8 @@ struct Chats {
 }
 
 impl Chats {
-    /// Sends one turn in each step. Returns the old and the new server of each turn that changed it.
+    /// Sends one turn in each step. Returns the old and the new server of each turn that changed
+    /// it.
     fn run(&mut self, job: &mut VirtualJob, seconds: u64) -> Vec<(SessionId, SessionId)> {
         let mut changes = Vec::new();
         for _ in 0..steps(seconds) {

@@ -1,7 +1,7 @@
 //! Options for access to a cluster: certificates, the token, and `--insecure`.
 //!
-//! The token comes from a file or from `MANDOLINE_TOKEN`. It never stands on a command line, because `ps` shows
-//! command lines.
+//! The token comes from a file or from `MANDOLINE_TOKEN`. It never stands on a command line,
+//! because `ps` shows command lines.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -42,17 +42,20 @@ pub struct AccessArgs {
     #[arg(long, env = "MANDOLINE_TOKEN_FILE", value_name = "FILE")]
     #[schemars(description = "A file with the token that calls carry.")]
     pub token_file: Option<PathBuf>,
-    /// File with the callers that this server knows by name, and what each may do: `mandoline access init` writes one
+    /// File with the callers that this server knows by name, and what each may do:
+    /// `mandoline access init` writes one
     #[arg(long, env = "MANDOLINE_ACCESS_FILE", value_name = "FILE")]
     #[schemars(
         description = "A file with the callers that may use `watch_listen`, and their rights."
     )]
     pub access_file: Option<PathBuf>,
-    /// Lists of the certificates that the authority revoked (CRL), PEM; for callers in the access file
+    /// Lists of the certificates that the authority revoked (CRL), PEM; for callers in the access
+    /// file
     #[arg(long, env = "MANDOLINE_TLS_CRL", value_name = "FILE")]
     #[schemars(description = "The revocation lists (PEM) for the callers in `access_file`.")]
     pub tls_crl: Option<PathBuf>,
-    /// Allow plain text without a token on any address; only for networks that nobody else can reach
+    /// Allow plain text without a token on any address; only for networks that nobody else can
+    /// reach
     #[arg(
         long,
         env = "MANDOLINE_INSECURE",
@@ -66,8 +69,8 @@ pub struct AccessArgs {
     )]
     #[schemars(extend("default" = false))]
     pub insecure: Option<bool>,
-    /// Host names that browsers and scripts may use for this server if it requires no token. IP addresses and names of
-    /// private networks are always allowed
+    /// Host names that browsers and scripts may use for this server if it requires no token. IP
+    /// addresses and names of private networks are always allowed
     #[arg(long, env = "MANDOLINE_KNOWN_HOST", value_name = "NAME,..", value_delimiter = ',')]
     #[schemars(
         description = "Host names for the proxy's own ports, besides addresses, private names and the \

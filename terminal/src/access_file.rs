@@ -1,4 +1,5 @@
-//! Reads an access file: the callers of a cluster, how they prove their names, and what each may do.
+//! Reads an access file: the callers of a cluster, how they prove their names, and what each may
+//! do.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -50,7 +51,8 @@ pub fn read_access_file(path: &Path) -> Result<CallerList, UserError> {
     CallerList::new(callers).map_err(|error| UserError::new(format!("{}: {error}", path.display())))
 }
 
-/// Finds likely mistakes in an access file. Released versions accepted them, so a process only warns.
+/// Finds likely mistakes in an access file. Released versions accepted them, so a process only
+/// warns.
 pub fn check_callers(callers: &CallerList, path: &Path) -> Result<(), UserError> {
     if let Some((day, caller)) = callers.mistyped_days().next() {
         let path = path.display();

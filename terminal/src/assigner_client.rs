@@ -1,7 +1,8 @@
-//! The client for assigners. It first sends a short request, and then makes the call at the first assigner that
-//! answers.
+//! The client for assigners. It first sends a short request, and then makes the call at the first
+//! assigner that answers.
 //!
-//! So it skips hanging assigners. If a change went to such an assigner, its result would be unknown.
+//! So it skips hanging assigners. If a change went to such an assigner, its result would be
+//! unknown.
 
 use std::time::Duration;
 
@@ -114,8 +115,8 @@ impl AssignerClient {
         self.first_answer(request, None, call).await
     }
 
-    /// Sends a change. It tries the next assigner only if the last one certainly did nothing, so a change never happens
-    /// twice. `look` is the command that shows whether the change took effect.
+    /// Sends a change. It tries the next assigner only if the last one certainly did nothing, so a
+    /// change never happens twice. `look` is the command that shows whether the change took effect.
     pub async fn change<R: Clone, T>(
         &self,
         request: R,
@@ -178,8 +179,9 @@ impl AssignerClient {
         }))
     }
 
-    /// Finds the first assigner that answers a short request. Removes it from `left`, and also those that failed, and
-    /// adds their errors to `silent`. Each assigner gets a head start before the next one is asked too.
+    /// Finds the first assigner that answers a short request. Removes it from `left`, and also
+    /// those that failed, and adds their errors to `silent`. Each assigner gets a head start before
+    /// the next one is asked too.
     async fn first_to_answer<'a>(
         &self,
         left: &mut Vec<&'a Address>,
@@ -234,19 +236,19 @@ impl AssignerClient {
     }
 }
 
-/// A connection, or the reason why this assigner did not answer. The outer error means that the other assigners would
-/// fail too.
+/// A connection, or the reason why this assigner did not answer. The outer error means that the
+/// other assigners would fail too.
 type ConnectOutcome = Result<Result<Channel, String>, UserError>;
 
 /// The metrics of a thousand jobs take some megabytes.
 const PAGE_MAX_BYTES: usize = 64 << 20;
 
-/// Time for an assigner to answer before the next one is asked too: longer than two round trips within a region. An
-/// assigner in another region still wins if no nearer one answers.
+/// Time for an assigner to answer before the next one is asked too: longer than two round trips
+/// within a region. An assigner in another region still wins if no nearer one answers.
 const HEAD_START: Duration = Duration::from_millis(300);
 
-/// Returns true if a port without gRPC answers HTTP/1.1. A 503 does not count: an assigner with too many connections
-/// also sends it.
+/// Returns true if a port without gRPC answers HTTP/1.1. A 503 does not count: an assigner with too
+/// many connections also sends it.
 async fn speaks_only_http1(address: &Address) -> bool {
     let request = format!("GET /livez HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     let asked = async {
@@ -269,8 +271,8 @@ fn operator() -> String {
     user.map_or_else(|| machine.clone().into_owned(), |user| format!("{user}@{machine}"))
 }
 
-/// Returns true if the call failed before a node answered, so another node can be tried. A status with a source is a
-/// local error.
+/// Returns true if the call failed before a node answered, so another node can be tried. A status
+/// with a source is a local error.
 fn is_unanswered(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded)
@@ -299,8 +301,8 @@ fn wrong_port(address: &Address, why: &str) -> UserError {
         )
 }
 
-/// Returns a status message with its innermost cause. The causes in between only name layers that operators do not
-/// know.
+/// Returns a status message with its innermost cause. The causes in between only name layers that
+/// operators do not know.
 fn status_text(status: &Status) -> String {
     let mut cause = std::error::Error::source(status);
     while let Some(below) = cause.and_then(std::error::Error::source) {

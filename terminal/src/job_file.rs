@@ -1,8 +1,9 @@
-//! The spec of a job as text: reads spec files in YAML or JSON, prints specs in the same form, and gives their JSON
-//! Schema.
+//! The spec of a job as text: reads spec files in YAML or JSON, prints specs in the same form, and
+//! gives their JSON Schema.
 //!
-//! `spec_fields!` lists the fields, once for all three. So each field is written down in three places: in
-//! `core/src/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in this list.
+//! `spec_fields!` lists the fields, once for all three. So each field is written down in three
+//! places: in `core/src/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in this
+//! list.
 //!
 //! Missing fields have the defaults of [`JobSpec::new`], and unknown fields are errors.
 
@@ -23,8 +24,9 @@ use mandoline_input::text::{Text, TextOr};
 use mandoline_input::units::{HumanDuration, Percentage};
 use mandoline_input::yaml_file;
 
-/// Makes the code that goes through all fields, from one list. Each field has its description in the JSON Schema, its
-/// name and its form. If a field of `JobSpec` is missing, the list does not compile.
+/// Makes the code that goes through all fields, from one list. Each field has its description in
+/// the JSON Schema, its name and its form. If a field of `JobSpec` is missing, the list does not
+/// compile.
 macro_rules! spec_fields {
     ($($(#[doc = $description:literal])+ $field:ident: $form:ty,)+) => {
         /// A spec file. Only the name has no default.
@@ -70,8 +72,8 @@ macro_rules! spec_fields {
 }
 
 spec_fields! {
-    /// How far above the capacity-weighted mean a task's load may lie before slices are moved off it: a share is the
-    /// floor of a band that adapts to how well loads can be foreseen.
+    /// How far above the capacity-weighted mean a task's load may lie before slices are moved off
+    /// it: a share is the floor of a band that adapts to how well loads can be foreseen.
     band: TextOr<Percentage, FixedBand>,
     /// How much of the job's load one balancing round may move, emergencies apart.
     churn_budget: Percentage,
@@ -79,10 +81,11 @@ spec_fields! {
     fill_rate: Percentage,
     /// The load that an ordinary task, one of capacity 1, can take, in units a second.
     max_load_hint: f64,
-    /// Load that is reckoned with although nobody measured it: this share of what all tasks can take, evenly over all
-    /// keys. Needs max_load_hint.
+    /// Load that is reckoned with although nobody measured it: this share of what all tasks can
+    /// take, evenly over all keys. Needs max_load_hint.
     reservation: Percentage,
-    /// How many tasks may serve one slice: so many, or as many as the load asks for between two bounds.
+    /// How many tasks may serve one slice: so many, or as many as the load asks for between two
+    /// bounds.
     replicas: TextOr<ReplicaCount, ReplicaRange>,
     /// The label over whose values the replicas of a slice are spread.
     spread: String,
@@ -92,23 +95,26 @@ spec_fields! {
     metrics: BTreeMap<String, MetricBand>,
     /// Lets callers pass over a task that is loaded beyond the cap.
     spill: SpillCap,
-    /// Whether a key may for a moment be served by two tasks, while an assignment spreads, or never. It stays what it
-    /// was when the job was made.
+    /// Whether a key may for a moment be served by two tasks, while an assignment spreads, or
+    /// never. It stays what it was when the job was made.
     consistency: ConsistencyField,
     /// How long an owner may serve after it last asked to, in an exclusive job.
     lease: HumanDuration,
     /// How long a new owner may take to get ready before a move goes on without it.
     prepare_within: HumanDuration,
-    /// How long the slices of a task that stopped without drain wait for it to be back under its name.
+    /// How long the slices of a task that stopped without drain wait for it to be back under its
+    /// name.
     grace: HumanDuration,
-    /// Whether a task that comes back under its name gets its former slices, for data that survives a restart.
+    /// Whether a task that comes back under its name gets its former slices, for data that survives
+    /// a restart.
     return_slices: bool,
-    /// The share of tasks that is lost within one lease, from which on nothing is reassigned for a while; 100% is
-    /// never.
+    /// The share of tasks that is lost within one lease, from which on nothing is reassigned for a
+    /// while; 100% is never.
     brake: Percentage,
     /// How many tasks may be away or leaving at once when another asks whether it may restart.
     max_unavailable: Text<TasksOrShare>,
-    /// After so many crashes of tasks that served the same keys, these keys are confined; 0 is never.
+    /// After so many crashes of tasks that served the same keys, these keys are confined; 0 is
+    /// never.
     confine_after: u32,
     /// How often a task says that it lives.
     heartbeat: HumanDuration,

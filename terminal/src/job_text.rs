@@ -11,8 +11,8 @@ use crate::job_file;
 /// The fields that most specs lack, the longest last. YAML ends with them.
 const LAST_FIELDS: [&str; 5] = ["max_load_hint", "spread", "spill", "metrics", "homes"];
 
-/// Returns the spec as JSON. If this version does not understand the spec of a newer assigner, the result has only the
-/// name.
+/// Returns the spec as JSON. If this version does not understand the spec of a newer assigner, the
+/// result has only the name.
 pub fn json(spec: Option<&pb::JobSpec>) -> Value {
     read(spec).into_iter().map(|(field, value)| (field.to_owned(), value)).collect()
 }
@@ -68,7 +68,8 @@ fn flow(value: &Value) -> String {
     }
 }
 
-/// Returns true if YAML reads the text as a string without quotes, because it begins unlike a number or ends in a unit.
+/// Returns true if YAML reads the text as a string without quotes, because it begins unlike a
+/// number or ends in a unit.
 fn is_plain(text: &str) -> bool {
     let usual = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '%');
     let begins = |c: char| c.is_ascii_alphabetic();

@@ -1,5 +1,5 @@
-//! Code that the commands of `mandoline` share: common options, job files, tables, ports, and the client for the admin API
-//! of assigners.
+//! Code that the commands of `mandoline` share: common options, job files, tables, ports, and the
+//! client for the admin API of assigners.
 
 pub mod text_table;
 pub mod progress;

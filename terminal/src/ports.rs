@@ -1,13 +1,15 @@
 //! Binds ports. If a port is taken, the error names its process.
 //!
-//! The name comes from `/proc`. So it works only on Linux, and this user must be allowed to inspect the process.
+//! The name comes from `/proc`. So it works only on Linux, and this user must be allowed to inspect
+//! the process.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 
 use mandoline_core::user_error::UserError;
 
-/// Listens on `address`. `option` is the flag that sets the address. If the port is taken, the error names its process.
+/// Listens on `address`. `option` is the flag that sets the address. If the port is taken, the
+/// error names its process.
 pub fn bind(address: SocketAddr, what: &str, option: &str) -> Result<TcpListener, UserError> {
     let listener =
         TcpListener::bind(address).map_err(|error| explain_taken(address, what, option, &error))?;
@@ -18,7 +20,8 @@ pub fn bind(address: SocketAddr, what: &str, option: &str) -> Result<TcpListener
     Ok(listener)
 }
 
-/// Returns the error for an address that cannot be used. `option` is the flag that sets another one.
+/// Returns the error for an address that cannot be used. `option` is the flag that sets another
+/// one.
 pub fn explain_taken(
     address: SocketAddr,
     what: &str,
@@ -66,10 +69,12 @@ fn holder(port: u16) -> Option<(u32, String)> {
     Some((pid, command.join(" ").trim().to_owned()))
 }
 
-/// Returns the sockets that listen on `port`, from the kernel's table. Their names are those in `/proc/PID/fd`.
+/// Returns the sockets that listen on `port`, from the kernel's table. Their names are those in
+/// `/proc/PID/fd`.
 fn listening(table: &str, port: u16) -> Vec<String> {
     let socket = |line: &str| -> Option<String> {
-        // Columns: slot, local address, remote address, state (0A: listening), five more, then the inode.
+        // Columns: slot, local address, remote address, state (0A: listening), five more, then the
+        // inode.
         let mut columns = line.split_whitespace();
         let (_, local) = columns.nth(1)?.rsplit_once(':')?;
         let listens = columns.nth(1)? == "0A";

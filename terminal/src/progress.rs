@@ -1,5 +1,5 @@
-//! Shows the progress of a long computation on one line of a terminal, and removes the line at the end. Without a
-//! terminal it prints nothing, since logs are read later.
+//! Shows the progress of a long computation on one line of a terminal, and removes the line at the
+//! end. Without a terminal it prints nothing, since logs are read later.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::sync::Mutex;

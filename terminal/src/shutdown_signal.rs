@@ -1,4 +1,5 @@
-//! Shutdown: the first Ctrl-C or SIGTERM starts an orderly shutdown, the second ends the process immediately.
+//! Shutdown: the first Ctrl-C or SIGTERM starts an orderly shutdown, the second ends the process
+//! immediately.
 
 use mandoline_core::user_error::UserError;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,7 +1,7 @@
 //! The status of a cluster, as tables for people and as JSON for programs.
 //!
-//! In JSON, slice keys are 16 hex digits, generations "incarnation.number", durations "5s", shares "10%", and loads are
-//! units per second. Commands and files accept the same forms.
+//! In JSON, slice keys are 16 hex digits, generations "incarnation.number", durations "5s", shares
+//! "10%", and loads are units per second. Commands and files accept the same forms.
 
 use clap::{Args, ValueEnum};
 use mandoline_core::closest::{closest, suggestion};
@@ -15,7 +15,8 @@ use crate::job_text;
 use crate::text_table::TextTable;
 use mandoline_input::text::{printable, printable_json};
 
-/// The output format of a command: `--json`, or the option `-o` that it had before. The last one wins.
+/// The output format of a command: `--json`, or the option `-o` that it had before. The last one
+/// wins.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct OutputArgs {
     /// Print JSON instead of tables and text
@@ -190,8 +191,8 @@ fn seconds(millis: u64) -> String {
     format!("{:.1}s", millis as f64 / 1e3)
 }
 
-/// Returns the problems for an operator to solve: engaged brakes, quarantines, and exclusive tasks whose state a drain
-/// would lose. Empty if there are none.
+/// Returns the problems for an operator to solve: engaged brakes, quarantines, and exclusive tasks
+/// whose state a drain would lose. Empty if there are none.
 pub fn alarms(jobs: &[pb::JobStatus]) -> String {
     let mut text = String::new();
     for job in jobs {
@@ -441,18 +442,21 @@ pub fn job_page(job: &pb::JobStatus) -> String {
     format!("{}\n{}", job_text::yaml(job.spec.as_ref()), status.collect::<String>())
 }
 
-/// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while there is no load.
+/// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while
+/// there is no load.
 pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
     loads_of_mean(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
 }
 
-/// Returns the serving task with the lowest load, and that load divided by the mean. `None` while there is no load.
+/// Returns the serving task with the lowest load, and that load divided by the mean. `None` while
+/// there is no load.
 fn idlest(job: &pb::JobStatus) -> Option<(&pb::TaskStatus, f64)> {
     let serving = loads_of_mean(job).filter(|(task, _)| parts(task).2 == "serving");
     serving.min_by(|(_, one), (_, other)| one.total_cmp(other))
 }
 
-/// Returns each task with its load divided by the mean, both relative to capacity. Empty while there is no load.
+/// Returns each task with its load divided by the mean, both relative to capacity. Empty while
+/// there is no load.
 fn loads_of_mean(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
     let weight = |task: &pb::TaskStatus| {
         let (_, info, _) = parts(task);

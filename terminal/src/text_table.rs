@@ -18,7 +18,8 @@ impl TextTable {
         Self { heading: heading.to_vec(), rows: vec![] }
     }
 
-    /// Creates a table of a JSON array. Each column has a heading and the place of its values, such as `/from/task`.
+    /// Creates a table of a JSON array. Each column has a heading and the place of its values, such
+    /// as `/from/task`.
     pub fn of(rows: &Value, columns: &[(&'static str, &str)]) -> Self {
         let heading = columns.iter().map(|(heading, _)| *heading).collect();
         let mut table = Self { heading, rows: vec![] };
@@ -30,8 +31,8 @@ impl TextTable {
         table
     }
 
-    /// Adds a row. An empty cell becomes a dash, so each row has the same number of words. Line feeds in cells are
-    /// escaped.
+    /// Adds a row. An empty cell becomes a dash, so each row has the same number of words. Line
+    /// feeds in cells are escaped.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         let shown = |cell: String| match cell.is_empty() {
             true => "-".to_owned(),

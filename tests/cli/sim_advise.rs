@@ -1,4 +1,5 @@
-//! `mandoline sim advise` and `mandoline sim sensitivity`: their output, and their errors for invalid input.
+//! `mandoline sim advise` and `mandoline sim sensitivity`: their output, and their errors for
+//! invalid input.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -1,4 +1,5 @@
-//! `mandoline sim cluster`: the output of a sweep, invalid options, and that a seed always gives the same bytes.
+//! `mandoline sim cluster`: the output of a sweep, invalid options, and that a seed always gives
+//! the same bytes.
 
 use crate::harness::{json, run, text};
 

@@ -1,4 +1,5 @@
-//! `mandoline sim llm`: the three formats, the comparison of the policies, and the errors for invalid input.
+//! `mandoline sim llm`: the three formats, the comparison of the policies, and the errors for
+//! invalid input.
 
 use std::fs;
 use std::process::Output;

@@ -1,4 +1,5 @@
-//! Errors for wrong usage. They name the mistake, its place and the next step, on stderr with exit code 2.
+//! Errors for wrong usage. They name the mistake, its place and the next step, on stderr with exit
+//! code 2.
 
 use std::net::TcpListener;
 

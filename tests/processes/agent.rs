@@ -1,4 +1,5 @@
-//! An agent registers ordinary servers as tasks. Requests reach them through a proxy while they are healthy.
+//! An agent registers ordinary servers as tasks. Requests reach them through a proxy while they are
+//! healthy.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,8 +23,8 @@ use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv, program}
 use crate::harness::{Process, free_ports, local, run, text, until};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess};
 
-/// An ordinary HTTP server that does not know about keys. It answers any request with its name, and reports its health
-/// at /livez.
+/// An ordinary HTTP server that does not know about keys. It answers any request with its name, and
+/// reports its health at /livez.
 pub(crate) struct Plain {
     name: &'static str,
     address: SocketAddr,
@@ -210,15 +211,16 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
-    // The server reports that it is unhealthy. No request fails, because it serves until other servers have its keys.
+    // The server reports that it is unhealthy. No request fails, because it serves until other
+    // servers have its keys.
     let callers = Callers::start(proxy.address, 60);
     a.well.store(false, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["b"]).await;
     agent.event("Task is drained", &[("task", "a")]);
     let outcomes = callers.stop().await;
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
-    // The last server stays even if it reports a problem. A wrong health check is likelier than a failure of all
-    // servers.
+    // The last server stays even if it reports a problem. A wrong health check is likelier than a
+    // failure of all servers.
     b.well.store(false, Ordering::Relaxed);
     agent.event("Task stays registered", &[("task", "b")]);
     a.well.store(true, Ordering::Relaxed);
@@ -282,8 +284,8 @@ async fn a_file_of_tasks_is_followed() {
     assert!(text(&bad.stderr).contains("tasks.txt:3: \"d 10.0.0.1:9\" is no task"));
 }
 
-/// Returns a shell command that starts a server and writes its process id to a file. The server does not know the job:
-/// any binary with HTTP works.
+/// Returns a shell command that starts a server and writes its process id to a file. The server
+/// does not know the job: any binary with HTTP works.
 fn command(pid: &Path, port: u16) -> [String; 3] {
     let serve = env!("CARGO_BIN_EXE_mandoline");
     let serve = format!(
@@ -339,7 +341,8 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
     let child = until("the child's process id", || {
         std::fs::read_to_string(&pid).ok()?.strip_suffix('\n')?.parse().ok()
     });
-    // An agent that has not heard of its slices has nothing to drain. It follows the job longer than a new proxy does.
+    // An agent that has not heard of its slices has nothing to drain. It follows the job longer
+    // than a new proxy does.
     agent.event("Task is registered", &[("task", "a")]);
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a"]).await;

@@ -1,5 +1,5 @@
-//! Each alarm is provoked, and seen in the metrics, in `mandoline check` and in the data of the web page. Some are provoked where the tests already
-//! have the condition: they call [`raised`].
+//! Each alarm is provoked, and seen in the metrics, in `mandoline check` and in the data of the web
+//! page. Some are provoked where the tests already have the condition: they call [`raised`].
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -120,7 +120,8 @@ async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     let alarm = raised(&assigner, "slices_unserved");
     assert_eq!((&alarm["job"], &alarm["advice"]), (&"kv".into(), &"start tasks of the job".into()));
 
-    // An address that others can reach needs TLS and a token, so this task has no port for its state.
+    // An address that others can reach needs TLS and a token, so this task has no port for its
+    // state.
     let locks = "name: locks\nconsistency: exclusive\n";
     let applied = crate::harness::run_with(&["job", "apply", "-", "--assigners", &assigner], locks);
     assert!(applied.status.success(), "{}", text(&applied.stderr));

@@ -1,4 +1,5 @@
-//! Callers of the sample service. Each requests one key after another on its own connection, and records the answers.
+//! Callers of the sample service. Each requests one key after another on its own connection, and
+//! records the answers.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -95,7 +96,8 @@ impl Callers {
         outcomes.iter().filter(|outcome| outcome.began >= when).cloned().collect()
     }
 
-    /// Returns true if each of these keys got a good answer to a request that began after this time.
+    /// Returns true if each of these keys got a good answer to a request that began after this
+    /// time.
     pub(crate) fn answered(&self, keys: &[usize], when: Instant) -> bool {
         let good: Vec<usize> =
             self.since(when).iter().filter(|o| o.is_good()).map(|o| o.key).collect();
@@ -165,7 +167,8 @@ pub(crate) fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_mandoline"))
 }
 
-/// Returns the spec of the sample job, with a heartbeat of one second. Balancing is rare, so no key moves by itself.
+/// Returns the spec of the sample job, with a heartbeat of one second. Balancing is rare, so no key
+/// moves by itself.
 pub(crate) fn kv() -> pb::JobSpec {
     let spec = JobSpec {
         balance_every: Duration::from_secs(3_600),
@@ -174,8 +177,8 @@ pub(crate) fn kv() -> pb::JobSpec {
     pb::JobSpec::from(&spec)
 }
 
-/// Waits until every task has keys and no hand-off is running, and returns the generation. With the spec of [`kv`],
-/// nothing changes afterwards.
+/// Waits until every task has keys and no hand-off is running, and returns the generation. With the
+/// spec of [`kv`], nothing changes afterwards.
 pub(crate) async fn at_rest(clerk: &Clerk, tasks: usize) -> Generation {
     let rests = |known: &Option<Arc<Assignment>>| {
         let Some(known) = known else { return false };
@@ -198,9 +201,10 @@ pub(crate) fn number(variable: &str, usual: u64) -> u64 {
 
 /// Callers at the same time: enough for answers while one of them waits.
 const CALLERS: usize = 6;
-/// Pause between a caller's requests. All callers send 300 requests/s, which leaves a debug build on two cores idle
-/// most of the time.
+/// Pause between a caller's requests. All callers send 300 requests/s, which leaves a debug build
+/// on two cores idle most of the time.
 const CALL_EVERY: Duration = Duration::from_millis(20);
-/// Timeout of a request. A crashed task holds a request for some seconds, and three times as long on a slow machine. A
-/// proxy gives up only after 30 s, so a request that it holds in vain still counts as failed.
+/// Timeout of a request. A crashed task holds a request for some seconds, and three times as long
+/// on a slow machine. A proxy gives up only after 30 s, so a request that it holds in vain still
+/// counts as failed.
 const HANGS_AFTER: Duration = Duration::from_secs(20);

@@ -1,4 +1,5 @@
-//! All assigners are gone. Running callers continue, and new ones get the assignment from a peer or from their disk.
+//! All assigners are gone. Running callers continue, and new ones get the assignment from a peer or
+//! from their disk.
 //!
 //! `MANDOLINE_AWAY_SECONDS` sets the time without assigners; the default is 10.
 

@@ -1,4 +1,5 @@
-//! A cluster of processes, as on many machines: three assigners, two tasks, a proxy, and an operator's commands.
+//! A cluster of processes, as on many machines: three assigners, two tasks, a proxy, and an
+//! operator's commands.
 
 use std::process::Output;
 

@@ -1,5 +1,5 @@
-//! The port for commands to a cluster: the calls that it accepts, and how it stays reachable despite many silent
-//! clients.
+//! The port for commands to a cluster: the calls that it accepts, and how it stays reachable
+//! despite many silent clients.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,5 @@
-//! Dashboards and alerts: Prometheus reads them, finds data for each panel, and each alert has its paragraph.
+//! Dashboards and alerts: Prometheus reads them, finds data for each panel, and each alert has its
+//! paragraph.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
-//! The leader's disk is full. The node says so and stops, the others continue, and no acknowledged change is lost. The
-//! node comes back once there is room.
+//! The leader's disk is full. The node says so and stops, the others continue, and no acknowledged
+//! change is lost. The node comes back once there is room.
 //!
-//! The disk is a small tmpfs. Where tests may not mount one, the kernel limits the size of the node's file instead
-//! (`ulimit -f`). That is another errno on the same path.
+//! The disk is a small tmpfs. Where tests may not mount one, the kernel limits the size of the
+//! node's file instead (`ulimit -f`). That is another errno on the same path.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -113,12 +113,14 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
     }
     assert_named(&mut gone, &data[leader.index]);
     drop(gone);
-    // The leader may have ended after its last answer. Another change reaches the other nodes in any case.
+    // The leader may have ended after its last answer. Another change reaches the other nodes in
+    // any case.
     cluster.apply(&job(jobs), PATIENCE).await.unwrap();
     jobs += 1;
     check(&cluster, jobs).await;
 
-    // Without room, the node does not come back. It either reports that again, or waits until it has to write.
+    // Without room, the node does not come back. It either reports that again, or waits until it
+    // has to write.
     disks[leader.index].make_room();
     cluster.start_node(leader.index).unwrap();
     cluster.settled(PATIENCE).await.unwrap();
@@ -144,7 +146,8 @@ async fn file_may_not_grow() {
         .max()
         .unwrap();
     cluster.kill_node(0);
-    // The limit is in blocks of 512 bytes. The shell's process becomes the node, and ignored signals stay ignored.
+    // The limit is in blocks of 512 bytes. The shell's process becomes the node, and ignored
+    // signals stay ignored.
     let mut limited = Command::new("sh");
     let script = format!("trap '' XFSZ; ulimit -f {}; exec \"$0\" \"$@\"", bytes / 512);
     limited.args(["-c", &script]).arg(program()).args(cluster.node_args(0));

@@ -1,5 +1,5 @@
-//! A distributor alone: callers get from it everything that they would get from an assigner. They continue with it when
-//! all assigners are dead.
+//! A distributor alone: callers get from it everything that they would get from an assigner. They
+//! continue with it when all assigners are dead.
 
 use mandoline::{Clerk, Generation};
 
@@ -103,20 +103,22 @@ fn says_that_there_is_no_job(port: u16) {
 }
 
 fn shows_watchers_and_events(port: u16, generation: Generation) {
-    // The clerk at the first distributor watches the job. The second distributor watches the job, the flags and
-    // the documents.
+    // The clerk at the first distributor watches the job. The second distributor watches the job,
+    // the flags and the documents.
     let metrics = page(port, "/metrics").body;
     assert!(metrics.contains("mandoline_distributor_watchers 4"), "{metrics}");
     let known = format!("mandoline_distributor_job_generation{{job=\"kv\"}} {}", generation.number);
     assert!(metrics.contains(&known), "{metrics}");
-    // A distributor also sends server-sent events. It does not call a job missing if it has not heard of it yet.
+    // A distributor also sends server-sent events. It does not call a job missing if it has not
+    // heard of it yet.
     assert_eq!(first_event(port).name, "full");
     let unheard = page(port, "/api/v1/jobs/nope/watch");
     assert_eq!(unheard.status, 503, "{unheard:?}");
     assert!(unheard.body.contains("nothing was heard of a job nope here"), "{unheard:?}");
 }
 
-/// Waits until the last assignment is on disk. A clerk reads it there, since nobody serves at `port`.
+/// Waits until the last assignment is on disk. A clerk reads it there, since nobody serves at
+/// `port`.
 fn until_cached(cache: &str, generation: Generation, port: u16) {
     let written = format!("{cache}/kv.assignment");
     let copy = format!("{cache}/copy");

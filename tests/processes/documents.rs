@@ -1,5 +1,5 @@
-//! Documents by the command line: they reach all proxies, directly or through a distributor, and stay in force without
-//! assigners.
+//! Documents by the command line: they reach all proxies, directly or through a distributor, and
+//! stay in force without assigners.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,8 @@ impl TestProxy {
         Self { admin, requests, file, process }
     }
 
-    /// Replaces a text in the configuration file, and reloads the file. Returns the status of the reload.
+    /// Replaces a text in the configuration file, and reloads the file. Returns the status of the
+    /// reload.
     fn edit(&self, from: &str, to: &str) -> u16 {
         let text = std::fs::read_to_string(&self.file).unwrap();
         assert!(text.contains(from), "{text}");

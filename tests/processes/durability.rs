@@ -1,7 +1,8 @@
-//! Kills all nodes at random moments while changes are made, many times. After each start, every acknowledged change
-//! must be there, and generations must only grow.
+//! Kills all nodes at random moments while changes are made, many times. After each start, every
+//! acknowledged change must be there, and generations must only grow.
 //!
-//! `MANDOLINE_KILLS` sets the number of kills; the default is 12. `MANDOLINE_SEED` repeats the moments of a run.
+//! `MANDOLINE_KILLS` sets the number of kills; the default is 12. `MANDOLINE_SEED` repeats the
+//! moments of a run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,8 +29,8 @@ use crate::processes::{Cluster, NodeProcess};
 /// Acknowledged changes of all writers.
 #[derive(Debug, Default)]
 struct Acknowledged {
-    /// For each job: the last acknowledged version and spec, and later specs without an answer, which may have been
-    /// applied.
+    /// For each job: the last acknowledged version and spec, and later specs without an answer,
+    /// which may have been applied.
     jobs: BTreeMap<String, (u64, pb::JobSpec, Vec<pb::JobSpec>)>,
     changes: u64,
     /// Sessions of job `tasks`, with the tasks' names.
@@ -164,7 +165,8 @@ async fn watch(
 
 /// Compares a node's state with the acknowledged changes.
 async fn check(cluster: &Cluster, index: usize, notes: &Notes, shown: &Mutex<Shown>) {
-    // Reads the acknowledged changes first, because more may be acknowledged before the node answers.
+    // Reads the acknowledged changes first, because more may be acknowledged before the node
+    // answers.
     let (jobs, sessions, newest) = {
         let notes = notes.lock().unwrap();
         let shown = shown.lock().unwrap();

@@ -1,5 +1,6 @@
-//! An agent registers the pods of a Kubernetes service. The API server is a real one without nodes, so the test writes
-//! the EndpointSlices itself. Nobody contacts the pods: the health check has an address of its own.
+//! An agent registers the pods of a Kubernetes service. The API server is a real one without nodes,
+//! so the test writes the EndpointSlices itself. Nobody contacts the pods: the health check has an
+//! address of its own.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -1,5 +1,5 @@
-//! Owners of an exclusive job as processes. A crashed owner keeps its keys until its lease ends. An owner that was
-//! suspended does not answer for keys that it has lost. Values move with their keys.
+//! Owners of an exclusive job as processes. A crashed owner keeps its keys until its lease ends. An
+//! owner that was suspended does not answer for keys that it has lost. Values move with their keys.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -19,7 +19,8 @@ use crate::processes::{Cluster, ProxyOptions, TaskProcess, page};
 const LEASE: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(500);
 const KEYS: usize = 60;
-/// Without a new generation for this long, a job is even: its rounds follow each other within milliseconds.
+/// Without a new generation for this long, a job is even: its rounds follow each other within
+/// milliseconds.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 fn job(consistency: Consistency) -> pb::JobSpec {
@@ -79,8 +80,9 @@ async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
     owner.process.kill();
     let took = until_served(&other, key, killed).await;
     println!("a crashed owner's key was served elsewhere after {:.2} s", took.as_secs_f64());
-    // The last heartbeat renewed the lease at most one interval before the crash. The lease also has a margin of one
-    // percent. How soon the other task serves the key afterwards depends on the machine.
+    // The last heartbeat renewed the lease at most one interval before the crash. The lease also
+    // has a margin of one percent. How soon the other task serves the key afterwards depends on the
+    // machine.
     assert!(took >= LEASE - HEARTBEAT - LEASE / 50, "{took:?}");
 }
 
@@ -102,8 +104,8 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     assert!(serves(other.address, key).await);
 }
 
-/// Waits until a task has slices and the assignment stays as it is: after a task joins, several rounds even the job out.
-/// Returns the job's status and these slices.
+/// Waits until a task has slices and the assignment stays as it is: after a task joins, several
+/// rounds even the job out. Returns the job's status and these slices.
 async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>) {
     let newest = Cell::new((None, Instant::now()));
     let assigner = cluster.nodes[0].client.to_string();
@@ -225,7 +227,8 @@ async fn owners_keep_what_they_hold_while_no_assigner_answers_for_longer_than_th
         page.contains(&all_features).then_some(())
     };
     cluster.until("the features to be on", PATIENCE, resumes).await.unwrap();
-    // The end of a session during a hand-off gives the slice to the next task, which may not have its values yet.
+    // The end of a session during a hand-off gives the slice to the next task, which may not have
+    // its values yet.
     slices_of(&cluster, &two.name).await;
     for key in 0..KEYS {
         let (status, _) = look_up(&tasks, "PUT", key).await.expect("each key has an owner");

@@ -1,4 +1,5 @@
-//! An operator freezes, pins and inspects slices by the command line, with a real node and real tasks.
+//! An operator freezes, pins and inspects slices by the command line, with a real node and real
+//! tasks.
 
 use serde_json::Value;
 

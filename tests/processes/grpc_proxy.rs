@@ -1,5 +1,5 @@
-//! gRPC through the proxy, with the real clients and servers of the control plane. Covers single calls, long streams,
-//! and errors that consist only of trailers, in plain text and with TLS.
+//! gRPC through the proxy, with the real clients and servers of the control plane. Covers single
+//! calls, long streams, and errors that consist only of trailers, in plain text and with TLS.
 
 use std::net::SocketAddr;
 

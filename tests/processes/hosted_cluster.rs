@@ -1,4 +1,5 @@
-//! Assigner nodes on hosts of their own. The operator and the callers are on host 0, and the nodes on the next ones.
+//! Assigner nodes on hosts of their own. The operator and the callers are on host 0, and the nodes
+//! on the next ones.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;

@@ -1,4 +1,5 @@
-//! Machines on one switch, as network namespaces. Links between them can be cut. This takes `ip`, and the permission.
+//! Machines on one switch, as network namespaces. Links between them can be cut. This takes `ip`,
+//! and the permission.
 
 use std::fs::File;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Commands to assigners that do not answer. A query goes to the next one. A change does so only if it certainly had no
-//! effect.
+//! Commands to assigners that do not answer. A query goes to the next one. A change does so only if
+//! it certainly had no effect.
 
 use std::net::TcpListener;
 

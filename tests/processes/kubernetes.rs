@@ -118,8 +118,8 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
 
 #[test]
 fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
-    // The nodes wait for each other. So they must start at the same time, and names must resolve before any node is
-    // ready.
+    // The nodes wait for each other. So they must start at the same time, and names must resolve
+    // before any node is ready.
     let set = object("StatefulSet", "assigner");
     let service = object("Service", "assigner");
     assert_eq!(set["spec"]["podManagementPolicy"], "Parallel");
@@ -182,8 +182,8 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
     drop(pods);
 }
 
-/// Returns true if a policy lets a pod with this label and namespace reach a port. The policy's own namespace is
-/// `default`.
+/// Returns true if a policy lets a pod with this label and namespace reach a port. The policy's own
+/// namespace is `default`.
 fn admits(policy: &Value, (name, value): (&str, &str), namespace: &str, port: u16) -> bool {
     let peer = |from: &Value| {
         let wanted = &from["namespaceSelector"]["matchLabels"]["kubernetes.io/metadata.name"];
@@ -198,8 +198,8 @@ fn admits(policy: &Value, (name, value): (&str, &str), namespace: &str, port: u1
     })
 }
 
-/// The fields that Kubernetes lets nobody change, and those by which clients find a service. Without them, an
-/// installation of an earlier version cannot be updated, or loses its disks.
+/// The fields that Kubernetes lets nobody change, and those by which clients find a service.
+/// Without them, an installation of an earlier version cannot be updated, or loses its disks.
 const INSTALLED: [(&str, &str, &str, &str); 13] = [
     ("StatefulSet", "assigner", "selector", "{matchLabels: {app: assigner}}"),
     ("StatefulSet", "assigner", "serviceName", "assigner"),

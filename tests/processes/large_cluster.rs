@@ -1,8 +1,9 @@
-//! A cluster with 10,000 tasks and 320,000 slices: its explanations, its web page, and what open pages cost.
+//! A cluster with 10,000 tasks and 320,000 slices: its explanations, its web page, and what open
+//! pages cost.
 //!
-//! The state comes from a snapshot, so no ten thousand processes are needed. `MANDOLINE_BIN` names the program to measure.
-//! Without it, the program of the tests gets a twentieth of the size, because it is not optimized. `--nocapture` shows the
-//! figures.
+//! The state comes from a snapshot, so no ten thousand processes are needed. `MANDOLINE_BIN` names
+//! the program to measure. Without it, the program of the tests gets a twentieth of the size,
+//! because it is not optimized. `--nocapture` shows the figures.
 
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
@@ -94,7 +95,8 @@ fn state(tasks: u64) -> ClusterState {
     state
 }
 
-/// Returns the processor time of a process, in steps of 10 ms. A sum over its threads would be finer, but it falls when a thread ends.
+/// Returns the processor time of a process, in steps of 10 ms. A sum over its threads would be
+/// finer, but it falls when a thread ends.
 pub(crate) fn processor_time(process: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
     // `utime` and `stime` of proc_pid_stat(5). The name before them may have spaces.

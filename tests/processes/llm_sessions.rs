@@ -1,4 +1,5 @@
-//! Proxies in front of model servers: load in tokens, several models, slow health checks, and a router that dies.
+//! Proxies in front of model servers: load in tokens, several models, slow health checks, and a
+//! router that dies.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -40,7 +41,8 @@ fn model_server() -> SocketAddr {
     address
 }
 
-/// Starts a server that answers with its name. With `held`, it announces each POST, and waits for a permit to answer it.
+/// Starts a server that answers with its name. With `held`, it announces each POST, and waits for a
+/// permit to answer it.
 async fn named_server(name: &'static str, held: Option<Held>) -> SocketAddr {
     let answer = move |method: http::Method, _: axum::body::Bytes| async move {
         if let Some((arrived, permits)) = held.filter(|_| method == http::Method::POST) {

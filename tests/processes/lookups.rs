@@ -1,4 +1,5 @@
-//! A database maps each shop to its shard, by `lookups` in a proxy's file. Uses real processes and a real SQLite file.
+//! A database maps each shop to its shard, by `lookups` in a proxy's file. Uses real processes and
+//! a real SQLite file.
 
 use std::process::Command;
 
@@ -9,7 +10,8 @@ use crate::callers::{PATIENCE, at_rest, kv, program};
 use crate::harness::{Answer, Process, ask, free_ports, local, until};
 use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 
-/// The sample task serves `/kv/KEY` only if it owns `KEY`. So a request names the expected shard beside its shop.
+/// The sample task serves `/kv/KEY` only if it owns `KEY`. So a request names the expected shard
+/// beside its shop.
 const FILE: &str = "
 lookups:
   shops:
@@ -123,8 +125,8 @@ impl Shops {
         assert_eq!(self.number("mandoline_proxy_lookup_questions_total"), SHOPS);
     }
 
-    /// The shop moves to a shard of the other task. The proxy gets no notice, and its cached rows would be valid for a
-    /// day.
+    /// The shop moves to a shard of the other task. The proxy gets no notice, and its cached rows
+    /// would be valid for a day.
     fn a_changed_row_moves_requests(&self, shop: &str, to: &ServedShop) {
         let row = (shop, &to.shard);
         self.db.execute("update shops set shard = ?2 where name = ?1", row).unwrap();
@@ -154,7 +156,8 @@ impl Shops {
 /// Number of shops: enough for both tasks to own some of their shards.
 const SHOPS: u64 = 40;
 
-/// Clients see neither the table's location nor the cause. The log has both, but not one line for each request.
+/// Clients see neither the table's location nor the cause. The log has both, but not one line for
+/// each request.
 #[test]
 fn why_a_table_does_not_answer_is_in_the_log_now_and_then() {
     let folder = tempfile::tempdir().unwrap();

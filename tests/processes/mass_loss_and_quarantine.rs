@@ -1,4 +1,5 @@
-//! Many tasks are lost at the same time, and a key crashes every task that serves it. Uses real processes.
+//! Many tasks are lost at the same time, and a key crashes every task that serves it. Uses real
+//! processes.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -80,7 +81,8 @@ fn serving(scene: &Scene, count: usize) {
     });
 }
 
-/// Waits until a round of the balancer, one a second, moves nothing. Tasks that joined late may still get slices.
+/// Waits until a round of the balancer, one a second, moves nothing. Tasks that joined late may
+/// still get slices.
 fn at_rest(scene: &Scene) -> Value {
     until("the balancer to rest", || {
         let before = scene.job();
@@ -214,8 +216,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
             ask(local(*port), "GET", "/kv/poison", "");
         }
     };
-    // On a busy machine, tasks that are late with their heartbeats also count as crashed. So the first quarantine may be
-    // of other keys.
+    // On a busy machine, tasks that are late with their heartbeats also count as crashed. So the
+    // first quarantine may be of other keys.
     let key = SliceKey::of(b"poison").to_string();
     let has_key = |quarantine: &&Value| {
         let (first, last) = quarantine["slice"].as_str().unwrap().split_once("..").unwrap();
@@ -233,8 +235,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     assert_ne!(scene.metric("job_confined"), "0");
     raised(&scene.assigner, "keys_quarantined");
 
-    // From here on, no other task crashes, even with many requests. A task with an old assignment may still crash once
-    // more.
+    // From here on, no other task crashes, even with many requests. A task with an old assignment
+    // may still crash once more.
     let (keepers, others): (Vec<usize>, Vec<usize>) =
         (0..4).partition(|index| keeper == format!("kv-{index}"));
     until("the others to know", || {
@@ -244,7 +246,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
         };
         others.iter().all(knows).then_some(())
     });
-    // Counts processes that ended, not lost sessions: on a busy machine, a task may also be late with its heartbeats.
+    // Counts processes that ended, not lost sessions: on a busy machine, a task may also be late
+    // with its heartbeats.
     let crashes = |tasks: &[usize]| -> Vec<u32> {
         tasks.iter().map(|index| supervisors[*index].crashes()).collect()
     };

@@ -1,4 +1,5 @@
-//! Callers with names: each does what its rights say, on every port, and the record of changes has its proven name.
+//! Callers with names: each does what its rights say, on every port, and the record of changes has
+//! its proven name.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -167,8 +168,8 @@ fn registration(job: &str, address: &str) -> Vec<u8> {
     pb::SessionRequest { request: Some(request) }.encode_to_vec()
 }
 
-/// Returns the message of a call that is about the job `sessions`, its pause, its plan, its document, its host, or the
-/// cluster.
+/// Returns the message of a call that is about the job `sessions`, its pause, its plan, its
+/// document, its host, or the cluster.
 fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
     let job = || "sessions".to_owned();
     let task = || "sess-0".to_owned();
@@ -315,7 +316,8 @@ async fn call(port: &str, path: &str, message: Vec<u8>, token: &str) -> String {
     exchange(port, request.body(Body::new(Full::new(Bytes::from(framed)))).unwrap()).await
 }
 
-/// Sends a request, and returns all that comes back within a moment: the status, headers, data and trailers.
+/// Sends a request, and returns all that comes back within a moment: the status, headers, data and
+/// trailers.
 async fn exchange(port: &str, request: http::Request<Body>) -> String {
     let channel = Endpoint::from_shared(format!("http://{port}")).unwrap().connect().await.unwrap();
     let mut heard = String::new();
@@ -348,7 +350,8 @@ const OTHER_ANSWERS: [(&str, &str); 7] = [
     ("Admin/Status", "0"),
     // A task knows only the callers that may follow its job.
     ("Assignments/Watch", "16"),
-    // No right counts here: the next owner of a slice proves itself by a signature, and this message has none.
+    // No right counts here: the next owner of a slice proves itself by a signature, and this
+    // message has none.
     ("Transfers/Pull", "3"),
 ];
 

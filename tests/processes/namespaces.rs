@@ -39,7 +39,8 @@ fn a_drain_over_a_network_loses_nothing() {
     std::fs::write(&spec, "name: kv\nconsistency: exclusive\nheartbeat: 500ms\n").unwrap();
     let apply = [&["job", "apply", &spec][..], &assigners, &access].concat();
     until("the job to be made", || hosts.within(0, || run(&apply)).status.success().then_some(()));
-    // The tasks listen at addresses that others can reach, and choose their ports for state transfer themselves.
+    // The tasks listen at addresses that others can reach, and choose their ports for state
+    // transfer themselves.
     let task = |number: usize| {
         let name = format!("kv-{number}");
         let side = number % 2;

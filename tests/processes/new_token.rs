@@ -1,4 +1,5 @@
-//! The cluster's token changes while all processes run. A process with another token is refused, and says so.
+//! The cluster's token changes while all processes run. A process with another token is refused,
+//! and says so.
 
 use std::fs;
 
@@ -137,7 +138,8 @@ fn only_nodes_with_the_operators_token_join() {
         let page = ask(ports[0].parse().unwrap(), "GET", "/metrics", "")?.body;
         page.contains(&asks).then_some(())
     });
-    // The only node leads. A caller that claims to forward a call cannot choose the address in the audit.
+    // The only node leads. A caller that claims to forward a call cannot choose the address in the
+    // audit.
     forge_forwarded_change(&ports[0]);
     let changes = ask_as(&token, &["audit"]);
     assert_eq!(changes[0]["by"], "boss from 10.9.9.9 from 127.0.0.1", "{changes}");

@@ -1,4 +1,5 @@
-//! Two of three nodes are down. The last one gives out what it has, and says that it hears no leader.
+//! Two of three nodes are down. The last one gives out what it has, and says that it hears no
+//! leader.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,5 @@
-//! Assigner nodes as processes, with a job `kv` and its tasks, for tests that use only the command line.
+//! Assigner nodes as processes, with a job `kv` and its tasks, for tests that use only the command
+//! line.
 
 use serde_json::Value;
 use tempfile::TempDir;

@@ -22,7 +22,8 @@ fn send(to: SocketAddr, request: &str, headers: &[&str], body: &str) -> String {
     answer
 }
 
-/// Starts a distributor and a proxy, and returns them with the addresses of all that answer the calls.
+/// Starts a distributor and a proxy, and returns them with the addresses of all that answer the
+/// calls.
 fn start_followers(nodes: &Nodes) -> ([Process; 2], Vec<SocketAddr>) {
     let ports = free_ports(4);
     let [listen, watch, front, admin] = [0, 1, 2, 3].map(|nth| local(ports[nth]).to_string());

@@ -1,5 +1,5 @@
-//! Pauses by the command line. They go from the log to all followers of the flags, survive restarts, and work through a
-//! real proxy.
+//! Pauses by the command line. They go from the log to all followers of the flags, survive
+//! restarts, and work through a real proxy.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -273,7 +273,8 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
     let leads = leads.unwrap()["client_address"].as_str().unwrap().to_owned();
     let leader = (0..3).find(|node| client(*node) == leads).unwrap();
     nodes[leader] = None;
-    // The next leader has the pause, measures its time from the start again, and ends it on command.
+    // The next leader has the pause, measures its time from the start again, and ends it on
+    // command.
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let ended = until("another leader", || {
         let first = client(others[0]);

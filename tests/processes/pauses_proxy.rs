@@ -1,5 +1,5 @@
-//! Pauses in front of real tasks, as operators use them: ended by time or by command, with clients that disconnect, and
-//! with a slow release.
+//! Pauses in front of real tasks, as operators use them: ended by time or by command, with clients
+//! that disconnect, and with a slow release.
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ impl Scene {
         Self { task, proxy, cluster }
     }
 
-    /// Starts a pause of some requests, and waits until the proxy applies it. The proxy has one worker.
+    /// Starts a pause of some requests, and waits until the proxy applies it. The proxy has one
+    /// worker.
     async fn pause(&self, scope: PauseScope, lasts: Duration) -> u64 {
         let why = "a test".into();
         let at_end = AtEnd::GoOn;
@@ -152,7 +153,8 @@ async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_or
             answers.iter().map(|(_, _, n)| *n).filter(|n| n % 5 == key).collect();
         assert!(order.is_sorted(), "{order:?}");
     }
-    // The last request is due in the last fiftieth of the time. Any delay beyond that is the machine's.
+    // The last request is due in the last fiftieth of the time. Any delay beyond that is the
+    // machine's.
     assert!(began.elapsed() >= over.mul_f64(0.9), "{:?}", began.elapsed());
     assert_eq!(scene.number("pause_released_total", id).await, Some(50));
     assert!(answer(scene.send("GET", "key-0", b"").await).await.ends_with("\r\n\r\n50"));

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::harness::{Process, ask, free_ports, local, run, text, until};
 use crate::two_tasks::Scene;
 
-/// Sends requests to a proxy until the flag is set. Some keys are hot, and others later, so slices move.
+/// Sends requests to a proxy until the flag is set. Some keys are hot, and others later, so slices
+/// move.
 fn make_load(proxy: u16, done: Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
         let mut prng = SplitMix64::seed_from_u64(3);

@@ -1,5 +1,5 @@
-//! Fixed pools behind a proxy, as operators use them: TLS on both sides, and servers that become unhealthy, recover,
-//! die, or all fail.
+//! Fixed pools behind a proxy, as operators use them: TLS on both sides, and servers that become
+//! unhealthy, recover, die, or all fail.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -259,7 +259,8 @@ pools:
     let names = front.answers(&mut client, 60).await;
     assert!(names.iter().any(|name| name == "a"), "one that has recovered is left out: {names:?}");
 
-    // The server ends before a health check notices. Requests that reach it are sent to another one.
+    // The server ends before a health check notices. Requests that reach it are sent to another
+    // one.
     drop(b);
     let names = front.answers(&mut client, 200).await;
     assert!(!names.iter().any(|name| name == "b"), "{names:?}");

@@ -91,7 +91,8 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
     for (number, node) in [(4, &ports[0]), (5, &ports[2])] {
         let forged = runtime.block_on(forge(node, &parts, number, Some("op-0")));
         assert_eq!(forged.code(), Code::PermissionDenied, "{forged}");
-        // A node takes the header for its own sign that the call has been forwarded, so only the leader carries it out.
+        // A node takes the header for its own sign that the call has been forwarded, so only the
+        // leader carries it out.
         let plain = runtime.block_on(forge(node, &parts, number, None));
         assert!(matches!(plain.code(), Code::Ok | Code::Unavailable), "{plain}");
     }

@@ -1,5 +1,5 @@
-//! One proxy process takes over from another, many times and under load, without failed requests. A process that cannot
-//! serve takes nothing over.
+//! One proxy process takes over from another, many times and under load, without failed requests. A
+//! process that cannot serve takes nothing over.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,7 +27,8 @@ fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) ->
     Process::start(&[&["proxy", "--assigners", assigners], &place[..]].concat())
 }
 
-/// Keeps requesting over a pool of keep-alive connections, as applications do. Ends with the first error.
+/// Keeps requesting over a pool of keep-alive connections, as applications do. Ends with the first
+/// error.
 async fn keep_asking(
     proxy: SocketAddr,
     done: Arc<AtomicBool>,
@@ -118,8 +119,8 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
     last.line("proxy: requests for job kv");
 }
 
-/// Uses sockets as systemd passes them: descriptor 3 is a listening socket, and stays open while proxies start and
-/// stop.
+/// Uses sockets as systemd passes them: descriptor 3 is a listening socket, and stays open while
+/// proxies start and stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     let cluster = Cluster::start(program(), 1).await.unwrap();

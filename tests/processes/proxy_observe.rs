@@ -1,5 +1,5 @@
-//! What operators see of a proxy and its requests: the log, metrics, the page and explanations. All come from one real
-//! process that shards a job.
+//! What operators see of a proxy and its requests: the log, metrics, the page and explanations. All
+//! come from one real process that shards a job.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -143,8 +143,8 @@ impl Scene {
         assert_eq!(carts.unwrap()["answered"], 2, "{state}");
     }
 
-    /// Changes the log's format, sets its sample share to zero, and moves the file away. The old lines stay, and
-    /// failures are still logged.
+    /// Changes the log's format, sets its sample share to zero, and moves the file away. The old
+    /// lines stay, and failures are still logged.
     fn a_changed_log_still_has_failures(self) {
         fs::rename(&self.log, self.log.with_extension("1")).unwrap();
         let log_as = "format: '{status} {path} {reason}', share: 0%";

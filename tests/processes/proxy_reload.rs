@@ -1,5 +1,5 @@
-//! A proxy's file changes while the proxy serves. The proxy reloads it after a save, on SIGHUP, or by the admin
-//! address. No request fails, and an invalid file changes nothing.
+//! A proxy's file changes while the proxy serves. The proxy reloads it after a save, on SIGHUP, or
+//! by the admin address. No request fails, and an invalid file changes nothing.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ const PLAIN: &str = "zone: a\nroutes:\n  - {name: kv, path: /kv/*, job: kv}\n";
 const MORE: &str = "zone: b\nroutes:\n  - {name: kv, path: /kv/*, job: kv}\n  - {name: new, path: /new/*, job: kv}\n";
 const WRONG: &str = "routes:\n  - {name: kv, path: /kv/*, jbo: kv}\n";
 
-/// The file changes between the proxy's first read and its start. Here the proxy waits for pauses from a silent
-/// assigner meanwhile.
+/// The file changes between the proxy's first read and its start. Here the proxy waits for pauses
+/// from a silent assigner meanwhile.
 #[test]
 fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
     let folder = tempfile::tempdir().unwrap();
@@ -121,7 +121,8 @@ fn save(path: &Path, text: &str) {
     std::fs::rename(&beside, path).unwrap();
 }
 
-/// Requests one key after another until told to stop, and counts good answers. Ends with the first bad one.
+/// Requests one key after another until told to stop, and counts good answers. Ends with the first
+/// bad one.
 fn keep_asking(
     proxy: SocketAddr,
     done: Arc<AtomicBool>,
@@ -193,8 +194,8 @@ impl Scene {
         ask(self.proxy.admin, "POST", "/reload", "").unwrap()
     }
 
-    /// Returns true if the route `new` is in force. The sample task does not know its path either, but then the answer
-    /// names the task.
+    /// Returns true if the route `new` is in force. The sample task does not know its path either,
+    /// but then the answer names the task.
     fn has_new_route(&self) -> bool {
         let answer = ask(self.proxy.address, "GET", "/new/key", "").unwrap();
         !answer.head.contains("destination_not_found")
@@ -241,8 +242,8 @@ impl Scene {
         assert_eq!(self.number("mandoline_proxy_reload_last_refused"), 0);
     }
 
-    /// A refused file also leaves the proxy's source of pauses in place. This one has another cache for pauses, and two
-    /// routes for the same request.
+    /// A refused file also leaves the proxy's source of pauses in place. This one has another cache
+    /// for pauses, and two routes for the same request.
     fn still_follows_pauses(&self) {
         let elsewhere = self.cluster.dir().join("elsewhere").display().to_string();
         let two = "routes:\n  - {job: kv}\n  - {job: kv}\n";

@@ -7,7 +7,8 @@ use std::thread;
 use crate::documents::Scene;
 use crate::harness::{Process, ask, free_ports, local, run, text, until};
 
-/// Serves one request on each connection. Its responses are in the group `shop`, and a POST makes the group invalid.
+/// Serves one request on each connection. Its responses are in the group `shop`, and a POST makes
+/// the group invalid.
 fn serve() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

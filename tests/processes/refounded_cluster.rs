@@ -1,4 +1,5 @@
-//! A cluster loses its disks and is founded again. Callers and tasks from before accept the new one.
+//! A cluster loses its disks and is founded again. Callers and tasks from before accept the new
+//! one.
 
 use rustix::process::Signal;
 

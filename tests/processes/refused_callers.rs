@@ -1,4 +1,5 @@
-//! Processes that the access file refuses. They say why, keep trying, and work once the file is corrected.
+//! Processes that the access file refuses. They say why, keep trying, and work once the file is
+//! corrected.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Tasks refuse a key by the newest assignment that the proxy knows. The proxy holds requests until a task takes them, or says why none
-//! does.
+//! Tasks refuse a key by the newest assignment that the proxy knows. The proxy holds requests until
+//! a task takes them, or says why none does.
 
 use std::net::SocketAddr;
 use std::thread;

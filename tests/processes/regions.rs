@@ -1,6 +1,6 @@
-//! Two data centres share one cluster of assigners. Requests for near keys are served near. Requests for far keys go to
-//! the other data centre, and are served there like its own. One test uses proxies, another uses the application
-//! itself.
+//! Two data centres share one cluster of assigners. Requests for near keys are served near.
+//! Requests for far keys go to the other data centre, and are served there like its own. One test
+//! uses proxies, another uses the application itself.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -72,8 +72,8 @@ impl Land {
         page["slices"][0]["replicas"][0]["task"].as_str().map(str::to_owned)
     }
 
-    /// Waits until all these tasks serve, and every key is in its home region. Nothing moves afterwards. Returns the
-    /// generation.
+    /// Waits until all these tasks serve, and every key is in its home region. Nothing moves
+    /// afterwards. Returns the generation.
     fn settles(&self, tasks: &[&str]) -> u64 {
         until("every key to be at home", || {
             let list = json(&["task", "list", "-o", "json", "--assigners", &self.list]);
@@ -262,8 +262,8 @@ impl TwoRegions {
         // 1a: a client asks the nearest data centre for a local shard. 1b: it is served there.
         let eu = only_hop(&served(near, here, "eu-0"));
         let names = far.each_ref().map(|far| only_hop(&served(far, there, "us-0")));
-        // 2a: it asks the same data centre for a remote shard. 2b: the proxy forwards the request to the other one,
-        // which serves it as in 1b.
+        // 2a: it asks the same data centre for a remote shard. 2b: the proxy forwards the request
+        // to the other one, which serves it as in 1b.
         let before = far.each_ref().map(|far| far.count("mandoline_proxy_requests_total"));
         let seen = served(near, there, "us-0");
         let [us, last] = &seen.via()[..] else { panic!("two hops: {seen:?}") };
@@ -374,8 +374,8 @@ impl Link {
     }
 }
 
-/// A task that forwards requests for keys of other tasks. It answers with its name, and with the names of the tasks
-/// that forwarded the request.
+/// A task that forwards requests for keys of other tasks. It answers with its name, and with the
+/// names of the tasks that forwarded the request.
 struct App {
     address: SocketAddr,
 }
@@ -434,8 +434,8 @@ fn by_the_application_a_local_key_is_served_near_and_a_remote_one_where_it_lives
     // 1a: a client asks the nearest data centre for a local shard. 1b: it is served there.
     answers(&eu, &here, "eu-0 by []");
     answers(&us[1], &there, "us-0 by [1.1 us-1]");
-    // 2a: it asks the same data centre for a remote shard. 2b: the task forwards the request to the other one, which
-    // serves it as in 1b.
+    // 2a: it asks the same data centre for a remote shard. 2b: the task forwards the request to the
+    // other one, which serves it as in 1b.
     answers(&eu, &there, "us-0 by [1.1 eu-0, 1.1 us-1]");
     answers(&eu, &at_gateway, "us-1 by [1.1 eu-0]");
     // Without gateways for a region, tasks send requests straight to the owner.

@@ -29,7 +29,8 @@ fn token(name: &str) -> String {
 }
 
 impl Pair {
-    /// `kv` may serve its job at both nodes, `rogue` only in the follower's view, and `reader` nowhere.
+    /// `kv` may serve its job at both nodes, `rogue` only in the follower's view, and `reader`
+    /// nowhere.
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses: Vec<String> =
@@ -196,7 +197,8 @@ async fn a_relay_needs_a_request_and_gives_no_rights() {
     });
 }
 
-/// The end of a certificate takes the same way: the relay's port ends all responses to a caller that it no longer admits.
+/// The end of a certificate takes the same way: the relay's port ends all responses to a caller
+/// that it no longer admits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_ends_the_session_of_a_caller_that_it_no_longer_knows() {
     let pair = Pair::start();

@@ -1,4 +1,5 @@
-//! All tokens, all certificates and their authority are replaced while requests arrive, and none of the requests fails.
+//! All tokens, all certificates and their authority are replaced while requests arrive, and none of
+//! the requests fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 use crate::callers::{Callers, Outcome, assert_none};
 use crate::harness::{Process, free_ports, local, run, run_with, text, until};
 
-/// Returns the parts of a file by `tls/renewal.sh`: a key, its authority, and the certificates for the key.
+/// Returns the parts of a file by `tls/renewal.sh`: a key, its authority, and the certificates for
+/// the key.
 pub(crate) fn pem_parts(name: &str) -> Vec<String> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);
     let text = fs::read_to_string(file).unwrap();
@@ -20,8 +22,8 @@ pub(crate) fn pem_parts(name: &str) -> Vec<String> {
     lines.chunks(2).map(<[&str]>::concat).collect()
 }
 
-/// The files of each process, as on machines of their own. They change in three steps: add what is new, use it, and remove
-/// what is old.
+/// The files of each process, as on machines of their own. They change in three steps: add what is
+/// new, use it, and remove what is old.
 struct Machines {
     dir: tempfile::TempDir,
     old: Vec<String>,

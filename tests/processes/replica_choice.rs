@@ -1,5 +1,5 @@
-//! How callers choose a replica, and how old their assignment may be. Real processes run in two zones, one zone fails,
-//! and the control plane dies.
+//! How callers choose a replica, and how old their assignment may be. Real processes run in two
+//! zones, one zone fails, and the control plane dies.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,7 +69,8 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     near.fails.store(true, Ordering::Relaxed);
     let look = async |_: &Cluster| (!answers().await?.contains(&"near".to_owned())).then_some(());
     cluster.until("the far zone to answer for the one that fails", PATIENCE, look).await.unwrap();
-    // The leader gets reports of the failures, and shows them. The task keeps its slices, because it is alive.
+    // The leader gets reports of the failures, and shows them. The task keeps its slices, because
+    // it is alive.
     let named = async |cluster: &Cluster| {
         let status = job(cluster)?;
         let tasks = status["tasks"].as_array()?;
@@ -89,8 +90,8 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
 
     let outcomes = callers.stop().await;
     let failed = outcomes.iter().filter(|outcome| !outcome.is_good()).count();
-    // Callers leave a task after five failures in a row. This test itself caused some of them. In addition, each of the
-    // six callers may have had one request running.
+    // Callers leave a task after five failures in a row. This test itself caused some of them. In
+    // addition, each of the six callers may have had one request running.
     println!("{failed} of {} requests failed before callers left the task", outcomes.len());
     assert!((1..=5 + 6).contains(&failed), "{failed} of {} requests failed", outcomes.len());
 }

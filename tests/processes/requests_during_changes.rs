@@ -1,4 +1,5 @@
-//! Tasks are added, drained and killed under load, and keys move. Clients behind a proxy, a stub or a layer do not notice.
+//! Tasks are added, drained and killed under load, and keys move. Clients behind a proxy, a stub or
+//! a layer do not notice.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,7 +34,8 @@ use crate::two_tasks::Scene;
 const KEY: &str = "x-shard-key";
 /// Timeout of a call. A crashed task counts as lost only after some seconds.
 const DEADLINE: Duration = PATIENCE;
-/// Pause between two calls of a caller, which leaves a debug build on two cores idle most of the time.
+/// Pause between two calls of a caller, which leaves a debug build on two cores idle most of the
+/// time.
 const CALL_EVERY: Duration = Duration::from_millis(10);
 
 /// The answers that a caller got.
@@ -196,8 +198,8 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
 /// The moves of all keys from one task to the other.
 const MOVES: usize = 12;
 
-/// Writes growing numbers to a key, and reads after each write. Returns the reads of an older number than the last
-/// acknowledged one. A miss is none.
+/// Writes growing numbers to a key, and reads after each write. Returns the reads of an older
+/// number than the last acknowledged one. A miss is none.
 fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<String> {
     let target = format!("/kv/{key}");
     let mut written = 0;

@@ -1,4 +1,5 @@
-//! The control plane is down. Running processes continue, and new ones start with an assignment from a peer or a cache.
+//! The control plane is down. Running processes continue, and new ones start with an assignment
+//! from a peer or a cache.
 
 use rustix::process::Signal;
 
@@ -52,7 +53,8 @@ fn routing_goes_on_without_any_assigner_and_can_even_begin() {
     };
     let serves = |task: &str| slices().iter().any(|slice| slice["replicas"][0]["task"] == task);
     until("both tasks to serve", || (serves("kv-0") && serves("kv-1")).then_some(()));
-    // If the last assigner dies during a move, a proxy may miss the newest assignment. That is not the subject here.
+    // If the last assigner dies during a move, a proxy may miss the newest assignment. That is not
+    // the subject here.
     assert!(run_with(&["assignment", "freeze", "kv", "--assigners", &node], "").status.success());
     until("the moves to end", || {
         slices().iter().all(|slice| slice["transit"].is_null()).then_some(())
@@ -131,8 +133,8 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     until("all keys to be served", || all_are_taken().then_some(()));
     let stands_in = "No assigner answers: serving the slices from before the restart";
     until("the task to say so", || tasks[0].stderr().contains(stands_in).then_some(()));
-    // The new task has nothing to serve, and reports that. By then, the restarted task would have reported a problem,
-    // too.
+    // The new task has nothing to serve, and reports that. By then, the restarted task would have
+    // reported a problem, too.
     let address = at(6);
     let cache = path("new");
     let new = ["demo", "task", "--name", "new", "--listen", &address, "--cache", &cache];

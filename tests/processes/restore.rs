@@ -1,5 +1,5 @@
-//! A cluster that has lost all its disks is restored from a snapshot. Callers go on, and no exclusive key ever has two
-//! owners.
+//! A cluster that has lost all its disks is restored from a snapshot. Callers go on, and no
+//! exclusive key ever has two owners.
 
 use std::path::Path;
 
@@ -108,7 +108,8 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
     let what = audit.as_array().unwrap().last().unwrap()["what"].as_str().unwrap();
     assert_eq!(what, "restore the cluster from a snapshot");
 
-    // Nobody owns a key of the exclusive job until all owners of the lost cluster have certainly stopped.
+    // Nobody owns a key of the exclusive job until all owners of the lost cluster have certainly
+    // stopped.
     let mut gap = false;
     loop {
         let owners = [owners(&lockers, 0).await, owners(&lockers, 1).await];

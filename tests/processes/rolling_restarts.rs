@@ -85,8 +85,8 @@ fn at_the_gate(cluster: &Cluster) {
     assert_eq!(gate(cluster, "k%20v").0, 400);
 }
 
-/// Waits until each task has an eighth of its part. With so few requests the measured load is noisy, and balancing is
-/// slow.
+/// Waits until each task has an eighth of its part. With so few requests the measured load is
+/// noisy, and balancing is slow.
 async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
     let look = async |cluster: &Cluster| {
         let job = cluster.served("kv", TASKS, PATIENCE).await.ok()?;

@@ -1,5 +1,5 @@
-//! Only the process that registered a task speaks for its session. Every caller with the cluster's token reads the
-//! session's numbers in the assignment, and they prove nothing.
+//! Only the process that registered a task speaks for its session. Every caller with the cluster's
+//! token reads the session's numbers in the assignment, and they prove nothing.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ impl Caller {
         self.tasks().await.into_iter().find(is_named).unwrap()
     }
 
-    /// Opens a session with this first message, and says that the task leaves. Returns the first reply.
+    /// Opens a session with this first message, and says that the task leaves. Returns the first
+    /// reply.
     async fn leave(&self, first: Request) -> Reply {
         let channel = self.connector.connect(&self.assigner.parse().unwrap()).await.unwrap();
         let mut client = TasksClient::with_interceptor(channel, self.connector.authorize());
@@ -141,7 +142,8 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
 
     for round in 0..34 {
         if round == 17 {
-            // A new leader knows the task only from the log. The caller may be faster than the task.
+            // A new leader knows the task only from the log. The caller may be faster than the
+            // task.
             drop(node);
             node = start_node(&ports, &data, &token);
             crate::harness::until("the node to lead again", || {

@@ -1,7 +1,8 @@
-//! One job on a virtual clock: the real leader and state, a log of one node, and tasks that count their requests.
+//! One job on a virtual clock: the real leader and state, a log of one node, and tasks that count
+//! their requests.
 //!
-//! All messages are instant and none is lost, so the results show the balancer alone. `sim cluster` has the networks,
-//! disks and failures.
+//! All messages are instant and none is lost, so the results show the balancer alone. `sim cluster`
+//! has the networks, disks and failures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ use crate::recorded_traces::trace;
 
 /// The time between two checks of deadlines and reports.
 const STEP: Duration = Duration::from_millis(50);
-/// The size of a task's sketch: it finds each key with more than one part in this many, as a slicelet's does.
+/// The size of a task's sketch: it finds each key with more than one part in this many, as a
+/// slicelet's does.
 const SKETCH: usize = 512;
 /// A key is reported if its requests are more than chance, which takes this many,
 const SAMPLES_MIN: u64 = 4;
@@ -79,8 +81,8 @@ impl ReportWindow {
         found
     }
 
-    /// Converts the counters to the slices of a new assignment. The load of a split slice goes with its hot keys, the
-    /// rest by width.
+    /// Converts the counters to the slices of a new assignment. The load of a split slice goes with
+    /// its hot keys, the rest by width.
     fn settle(&mut self, now: &Assignment) {
         let hot = self.hottest();
         for (slice, mut carried) in std::mem::take(&mut self.counted) {
@@ -123,8 +125,8 @@ impl SimulatedJob {
         service
     }
 
-    /// Starts a job with its tasks and a given assignment, such as that of a real job when its load began. The session
-    /// ids count from one. Tasks report `lag` after each balancing round.
+    /// Starts a job with its tasks and a given assignment, such as that of a real job when its load
+    /// began. The session ids count from one. Tasks report `lag` after each balancing round.
     pub(crate) fn with_layout(
         spec: JobSpec,
         tasks: usize,
@@ -310,7 +312,8 @@ impl SimulatedJob {
     }
 }
 
-/// Plays a trace in `seconds`. Returns the highest load over the mean for each window of 5 s after the first 20 s.
+/// Plays a trace in `seconds`. Returns the highest load over the mean for each window of 5 s after
+/// the first 20 s.
 fn imbalances(service: &mut SimulatedJob, events: &[TimedRequest], seconds: u32) -> Vec<f64> {
     let span = events.last().unwrap().at;
     let mut before = service.totals();

@@ -1,4 +1,5 @@
-//! Spill with real processes. If the job allows it, other tasks help to serve a key that is too hot for its owner.
+//! Spill with real processes. If the job allows it, other tasks help to serve a key that is too hot
+//! for its owner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The interfaces for clients in other languages: the key vectors, and the watch by server-sent events. The tests use
-//! only their documented form, as such a client would.
+//! The interfaces for clients in other languages: the key vectors, and the watch by server-sent
+//! events. The tests use only their documented form, as such a client would.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -284,8 +284,8 @@ fn a_watch_asks_for_the_cluster_s_token() {
     assert_eq!(Events::open(port, WATCH, shown).next().unwrap().name, "full");
 }
 
-/// Returns the bytes that the reference implementation's tests hash (`xsum_sanity_check.c`), so that results can be
-/// compared.
+/// Returns the bytes that the reference implementation's tests hash (`xsum_sanity_check.c`), so
+/// that results can be compared.
 fn reference_bytes(count: usize) -> Vec<u8> {
     let mut state = 2_654_435_761_u64;
     let step = |_| {

@@ -162,8 +162,8 @@ impl AdmissionRules {
 
     fn check_path(&self, path: &str) -> Result<(), GateError> {
         let plain = plain_path(path);
-        // A server that resolves these would serve another path than the gate has checked. Parsers of
-        // URLs read a host after two slashes, and a slash for a backslash.
+        // A server that resolves these would serve another path than the gate has checked. Parsers
+        // of URLs read a host after two slashes, and a slash for a backslash.
         let has_dots = plain.split(|byte| *byte == b'/').any(|part| part == b"..")
             || path.split('/').any(|part| part == "." || part.eq_ignore_ascii_case("%2e"));
         if has_dots || !path.starts_with('/') || path.starts_with("//") || path.contains('\\') {

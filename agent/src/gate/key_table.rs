@@ -1,7 +1,8 @@
 //! The keys that the server may have in its memory, and what its hook has yet to hear of them.
 //!
 //! A key's first request loads it. Only a successful call of the hook takes it out again, and its
-//! requests wait until then. A key is in one call at a time. This file decides, and `release` makes the calls.
+//! requests wait until then. A key is in one call at a time. This file decides, and `release` makes
+//! the calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

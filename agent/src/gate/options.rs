@@ -37,7 +37,8 @@ pub(crate) struct GateArgs {
         conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
     )]
     pub(crate) gate: Option<SocketAddr>,
-    /// The place of the key in a request, the same as for the callers: path:0, header:x-room, query:room
+    /// The place of the key in a request, the same as for the callers: path:0, header:x-room,
+    /// query:room
     ///
     /// It cannot be in the body, or be the client's address.
     #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
@@ -55,7 +56,8 @@ pub(crate) struct GateArgs {
     /// Tell the hook of keys that had no request or socket for this long
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", default_value = "5m", value_name = "DURATION")]
     pub(crate) idle_after: HumanDuration,
-    /// The most keys that the server has loaded; near this limit, the hook gets the least recently used
+    /// The most keys that the server has loaded; near this limit, the hook gets the least recently
+    /// used
     ///
     /// That begins at nine tenths of the limit. With a hook the gate keeps the text of each loaded
     /// key, so this also limits its memory.

@@ -81,7 +81,8 @@ pub(crate) enum PodPhase {
 }
 
 impl EndpointSlice {
-    /// Returns the pods at the port of this name. Without a name, the slice must have a single port.
+    /// Returns the pods at the port of this name. Without a name, the slice must have a single
+    /// port.
     pub(crate) fn pods(&self, port: Option<&str>) -> Vec<Result<Pod, UnusablePod>> {
         let read = |endpoint: &Endpoint| {
             let name = endpoint.target_ref.as_ref().and_then(|target| target.name.clone());

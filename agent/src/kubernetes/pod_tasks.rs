@@ -1,7 +1,8 @@
 //! Decides which pods of a service are tasks.
 //!
-//! A pod is a task while it is ready. A pod that terminates leaves at once, since it serves only for a moment longer, unless
-//! no other is ready. An endpoint can be missing while it moves between two slices, so a missing pod leaves after a delay.
+//! A pod is a task while it is ready. A pod that terminates leaves at once, since it serves only
+//! for a moment longer, unless no other is ready. An endpoint can be missing while it moves between
+//! two slices, so a missing pod leaves after a delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,8 +31,9 @@ struct KnownPod {
 }
 
 impl PodTasks {
-    /// Returns the tasks, given the endpoints in the slices. A task whose endpoint has become unusable stays as it was. If
-    /// all are unusable and one has no name, it may be any of the tasks, so all stay.
+    /// Returns the tasks, given the endpoints in the slices. A task whose endpoint has become
+    /// unusable stays as it was. If all are unusable and one has no name, it may be any of the
+    /// tasks, so all stay.
     pub(crate) fn update(
         &mut self,
         now: Instant,
@@ -56,7 +58,8 @@ impl PodTasks {
             pod.missing_since.is_none_or(may_return)
         });
         self.choose_address_type();
-        // If all probes fail at once, a fault that the pods share is likely. The tasks go on serving.
+        // If all probes fail at once, a fault that the pods share is likely. The tasks go on
+        // serving.
         let is_ready = |pod: &KnownPod| pod.phase == PodPhase::Ready && pod.missing_since.is_none();
         let is_any_ready = self.known.values().any(is_ready);
         for pod in self.known.values_mut() {
@@ -72,8 +75,8 @@ impl PodTasks {
         tasks.map(|(_, pod)| pod.entry.clone()).collect()
     }
 
-    /// Keeps the type of the addresses while the service has any, because each change moves all tasks. Otherwise takes
-    /// IPv4 before IPv6, as other agents do.
+    /// Keeps the type of the addresses while the service has any, because each change moves all
+    /// tasks. Otherwise takes IPv4 before IPv6, as other agents do.
     fn choose_address_type(&mut self) {
         if !self.known.keys().any(|(kind, _)| *kind == self.address_type) {
             self.address_type =
@@ -88,7 +91,8 @@ impl PodTasks {
     }
 }
 
-/// The time until a missing pod leaves. A service that is deleted and created again has its slices back within seconds.
+/// The time until a missing pod leaves. A service that is deleted and created again has its slices
+/// back within seconds.
 pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -101,7 +105,8 @@ mod tests {
         Pod { entry: entry.parse().unwrap(), address_type: address_type.to_owned(), phase }
     }
 
-    /// The seconds that pass, then the pods in the slices, and the tasks after that. The pod "?a" cannot be read.
+    /// The seconds that pass, then the pods in the slices, and the tasks after that. The pod "?a"
+    /// cannot be read.
     type Step<'a> = (u64, &'a [(&'a str, PodPhase)], &'a [&'a str]);
 
     fn check(steps: &[Step<'_>]) {

@@ -1,7 +1,7 @@
 //! Lists the EndpointSlices of a service, and watches for their changes.
 //!
-//! A watch that ends begins again with a new list, whatever ended it. So no change is missed, and the server does not
-//! have to remember old ones.
+//! A watch that ends begins again with a new list, whatever ended it. So no change is missed, and
+//! the server does not have to remember old ones.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -180,7 +180,8 @@ fn broken(error: &dyn std::error::Error) -> UserError {
 /// The rule that the agent's service account needs.
 const RULE: &str =
     "{apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}";
-/// The time for a list and the beginning of a watch. A list of thousands of endpoints takes less than a second.
+/// The time for a list and the beginning of a watch. A list of thousands of endpoints takes less
+/// than a second.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 /// The most bytes of an answer. 100,000 endpoints have about 50 MB.
 const ANSWER_MAX: usize = 64 << 20;

@@ -30,7 +30,8 @@ fn tls(file: &str) -> Vec<u8> {
     std::fs::read(folder.join(file)).unwrap()
 }
 
-/// Starts a server that gives these answers, one to each request. An agent asks for a list and a watch in turn.
+/// Starts a server that gives these answers, one to each request. An agent asks for a list and a
+/// watch in turn.
 async fn follow(answers: impl IntoIterator<Item = Answer>) -> (ServicePods, TempDir) {
     let answers = Arc::new(Mutex::new(VecDeque::from_iter(answers)));
     let answer = move |request: Request| {

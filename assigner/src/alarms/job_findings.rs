@@ -109,7 +109,8 @@ pub(super) fn job_findings(
     findings
 }
 
-/// Returns a finding for each region that is the home of keys and has no task, while other regions have some.
+/// Returns a finding for each region that is the home of keys and has no task, while other regions
+/// have some.
 fn homes_without_task(job: &Job) -> Vec<Finding> {
     let regions = job.assignment.serving_tasks().map(|task| task.info.labels.get(REGION));
     let regions: BTreeSet<Option<&String>> = regions.collect();

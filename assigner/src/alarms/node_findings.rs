@@ -11,15 +11,18 @@ use crate::raft::{MemberStatus, RaftRole, RaftStatus};
 
 /// Certificates are usually renewed a month before they expire.
 const CERTIFICATE_DAYS: i64 = 14;
-/// The log and the snapshots of a node need some hundred megabytes. A larger rest is enough, however large the disk is.
+/// The log and the snapshots of a node need some hundred megabytes. A larger rest is enough,
+/// however large the disk is.
 const DISK_FREE_BYTES: u64 = 1 << 30;
-/// Leases need clocks of the same speed, not of the same time. But logs and moves of nodes are compared by time.
+/// Leases need clocks of the same speed, not of the same time. But logs and moves of nodes are
+/// compared by time.
 const CLOCK_DIFFERENCE_MS: u64 = 1_000;
 /// A node without a leader asks for votes every few seconds.
 const FOREIGN_CALL_COUNTS_FOR: Duration = Duration::from_secs(30);
 
-/// An exclusive job needs a lease of this many writes to disk. While a node writes, it answers after up to two writes.
-/// The leader has to ask a majority before it grants a lease, and a task asks three times during a lease.
+/// An exclusive job needs a lease of this many writes to disk. While a node writes, it answers
+/// after up to two writes. The leader has to ask a majority before it grants a lease, and a task
+/// asks three times during a lease.
 const WRITES_PER_LEASE: u32 = 6;
 
 /// What a node knows about itself.
@@ -148,8 +151,8 @@ fn foreign_cluster(me: NodeId, status: &RaftStatus) -> Option<Finding> {
     })
 }
 
-/// Returns a finding for each clock that differs from most others. If there is no such majority, the leader's counts as
-/// right.
+/// Returns a finding for each clock that differs from most others. If there is no such majority,
+/// the leader's counts as right.
 fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> {
     let others = members.iter().filter(|member| member.node != leader);
     let others = others.filter_map(|member| Some((member.node, member.report.as_ref()?)));
@@ -174,7 +177,8 @@ fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> 
     clocks.iter().filter(|(_, time)| differs(*time, right)).map(finding).collect()
 }
 
-/// Returns the finding about a member that lacks entries. It is an alarm only if the member receives none for a while.
+/// Returns the finding about a member that lacks entries. It is an alarm only if the member
+/// receives none for a while.
 fn member_behind(member: &MemberStatus, status: &RaftStatus) -> Option<Finding> {
     let has = member.matched.unwrap_or(0);
     let newest = status.last_log?;

@@ -1,11 +1,13 @@
 //! The service for operators: `mandoline.v1.Admin`, on any node.
 //!
-//! A node forwards the calls that need the leader, by one hop. A forwarded call is marked, and no node forwards it
-//! again. So two nodes that each take the other for the leader cannot pass it back and forth. A node without a known
-//! leader waits for one, because an election is short. A call is retried only if it certainly had no effect.
+//! A node forwards the calls that need the leader, by one hop. A forwarded call is marked, and no
+//! node forwards it again. So two nodes that each take the other for the leader cannot pass it back
+//! and forth. A node without a known leader waits for one, because an election is short. A call is
+//! retried only if it certainly had no effect.
 //!
-//! Each node answers reads from the log entries that it has applied. Only the leader knows the latest loads and the
-//! connected tasks, so `Status` asks it for them, and does without if the leader cannot be reached.
+//! Each node answers reads from the log entries that it has applied. Only the leader knows the
+//! latest loads and the connected tasks, so `Status` asks it for them, and does without if the
+//! leader cannot be reached.
 
 mod statuses;
 mod rights;
@@ -92,8 +94,8 @@ impl AdminService {
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    /// Refuses a call if its caller lacks a right, or if this node has no cluster. A cluster may be in its first second, so
-    /// a change waits as long as it would for a leader.
+    /// Refuses a call if its caller lacks a right, or if this node has no cluster. A cluster may be
+    /// in its first second, so a change waits as long as it would for a leader.
     async fn admit<T: Protected>(&self, call: &str, request: &Request<T>) -> Result<(), Status> {
         request.get_ref().check(&Caller::of(request.extensions()))?;
         let within = if FREE.contains(&call) { CATCH_UP_TIMEOUT } else { LEADER_SEARCH_TIMEOUT };
@@ -118,7 +120,8 @@ fn parts<T: Send + 'static>(parts: impl Iterator<Item = T> + Send + 'static) -> 
     Box::pin(stream::iter(parts.map(Ok)))
 }
 
-/// Implements the service: each call has a function that answers it. The calls that are `free` need no operators' token.
+/// Implements the service: each call has a function that answers it. The calls that are `free` need
+/// no operators' token.
 macro_rules! admin_calls {
     (
         free { $($free:ident: $free_call:ident($free_request:ident) -> $free_reply:ident = $free_answer:path,)* }

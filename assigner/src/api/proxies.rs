@@ -1,7 +1,7 @@
 //! Reports of proxies about pauses: the service `mandoline.v1.Proxies`, served by the leader.
 //!
-//! A proxy makes one short call now and then, without a stream. If it finds another leader, its next report starts
-//! anew. The leader forgets a proxy that is silent for a while.
+//! A proxy makes one short call now and then, without a stream. If it finds another leader, its
+//! next report starts anew. The leader forgets a proxy that is silent for a while.
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;

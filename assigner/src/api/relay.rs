@@ -1,7 +1,8 @@
 //! Relays the calls of tasks and callers that cannot reach the leader.
 //!
-//! The relay passes messages on in order. It never answers, repeats or merges one, so for a lease it is only a part of the
-//! network (`docs/internals/protocol.md`). It names the caller that it has verified, and the leader checks the rights.
+//! The relay passes messages on in order. It never answers, repeats or merges one, so for a lease
+//! it is only a part of the network (`docs/internals/protocol.md`). It names the caller that it has
+//! verified, and the leader checks the rights.
 
 use std::future::pending;
 use std::time::Duration;
@@ -24,7 +25,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::raft::{Consensus, LeaderLine, RaftRole};
 
-/// The queue of a task's messages for the leader. When it is full, the relay stops reading from the task.
+/// The queue of a task's messages for the leader. When it is full, the relay stops reading from the
+/// task.
 const REQUESTS_IN_FLIGHT_MAX: usize = 2;
 
 type ReplySender = mpsc::Sender<Result<pb::SessionReply, Status>>;
@@ -75,8 +77,8 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Makes a call at the leader. Returns `None` if the leader was not reached, or is too old to take relayed calls. The
-    /// caller then gets a redirect.
+    /// Makes a call at the leader. Returns `None` if the leader was not reached, or is too old to
+    /// take relayed calls. The caller then gets a redirect.
     pub(crate) async fn call<Q, A, F>(
         &self,
         message: Q,
@@ -136,7 +138,8 @@ pub(crate) struct RelayedSession {
 }
 
 impl RelayedSession {
-    /// Passes messages both ways until the leader ends the stream. A task has `read_timeout` for each reply.
+    /// Passes messages both ways until the leader ends the stream. A task has `read_timeout` for
+    /// each reply.
     pub(crate) async fn run(
         self,
         from_task: Streaming<pb::SessionRequest>,
@@ -158,7 +161,8 @@ impl RelayedSession {
     }
 }
 
-/// Passes the task's messages on, and then the end of its connection. Never returns: the leader ends the stream.
+/// Passes the task's messages on, and then the end of its connection. Never returns: the leader
+/// ends the stream.
 async fn pass_requests<T>(
     mut from_task: Streaming<pb::SessionRequest>,
     to_leader: &mpsc::Sender<pb::SessionRequest>,

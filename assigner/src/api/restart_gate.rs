@@ -1,8 +1,9 @@
-//! The restart gate over plain HTTP, because a Kubernetes preStop hook has curl at best. Any node answers; the leader
-//! decides.
+//! The restart gate over plain HTTP, because a Kubernetes preStop hook has curl at best. Any node
+//! answers; the leader decides.
 //!
-//! A granted restart counts the task as leaving, so the request is a `POST`. Deployed hooks ask with `GET`, so `GET`
-//! works too, but not for browsers: any web page can make a browser send a `GET` without naming its origin.
+//! A granted restart counts the task as leaving, so the request is a `POST`. Deployed hooks ask
+//! with `GET`, so `GET` works too, but not for browsers: any web page can make a browser send a
+//! `GET` without naming its origin.
 
 use axum::Router;
 use axum::extract::{Path, State};

@@ -1,12 +1,13 @@
 //! The service for tasks: `mandoline.v1.Tasks`, served by the leader.
 //!
-//! The first message of a stream identifies the task (`Register` or `Attach`). The task then sends heartbeats and
-//! reports, and receives grants and assignments. The stream ends when the task leaves or does not read, when another
-//! connection takes its session, when the session has ended, or when this node stops leading. A node that does not lead
-//! names the leader and ends the stream, or relays it if the task cannot reach the leader.
+//! The first message of a stream identifies the task (`Register` or `Attach`). The task then sends
+//! heartbeats and reports, and receives grants and assignments. The stream ends when the task
+//! leaves or does not read, when another connection takes its session, when the session has ended,
+//! or when this node stops leading. A node that does not lead names the leader and ends the stream,
+//! or relays it if the task cannot reach the leader.
 //!
-//! Messages of a task are parsed here, once. An error in the first message ends the stream with `INVALID_ARGUMENT`. An
-//! error in a later message leads to a warning, and the session goes on.
+//! Messages of a task are parsed here, once. An error in the first message ends the stream with
+//! `INVALID_ARGUMENT`. An error in a later message leads to a warning, and the session goes on.
 
 mod replies;
 mod reply_body;
@@ -57,10 +58,11 @@ use crate::sessions::Sessions;
 
 /// The timeout for the first message of a stream.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for a task to read a waiting reply. Its heartbeats still arrive meanwhile, but a task that does not
-/// learn its slices must not stay.
+/// The timeout for a task to read a waiting reply. Its heartbeats still arrive meanwhile, but a
+/// task that does not learn its slices must not stay.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most replies on their way to the connection. Parts of a full assignment have at most 64 KiB each.
+/// The most replies on their way to the connection. Parts of a full assignment have at most 64 KiB
+/// each.
 const REPLIES_IN_FLIGHT_MAX: usize = 2;
 
 /// Serves the sessions of tasks while this node leads. Otherwise names the leader.
@@ -72,8 +74,8 @@ pub struct TaskService {
 }
 
 impl TaskService {
-    /// Creates the service. It runs until `stop`, with its streams in `streams` so that a shutdown can wait for them. Tasks
-    /// learn the callers of `guard`.
+    /// Creates the service. It runs until `stop`, with its streams in `streams` so that a shutdown
+    /// can wait for them. Tasks learn the callers of `guard`.
     pub fn new(
         consensus: Consensus,
         hub: Hub,
@@ -147,8 +149,8 @@ impl TaskService {
         match leader.submit_caller_report(job, report).await {
             Some(Ok(())) => Ok(CallerReportReply::Taken(pb::Taken { report_every_ms })),
             Some(Err(error)) => Err(Status::resource_exhausted(error.to_string())),
-            // This node has lost its leadership or does not lead yet, or the job is very new. The next report will
-            // arrive.
+            // This node has lost its leadership or does not lead yet, or the job is very new. The
+            // next report will arrive.
             None => Ok(CallerReportReply::Redirect(pb::Redirect::default())),
         }
     }

@@ -1,7 +1,8 @@
 //! The web page at `/ui/`: its files, and the stream of its data.
 //!
-//! The files need no token. A header with them names the addresses of the nodes, so that the page can find another one
-//! when this one is gone. The data needs a token if the cluster has one. The page changes nothing.
+//! The files need no token. A header with them names the addresses of the nodes, so that the page
+//! can find another one when this one is gone. The data needs a token if the cluster has one. The
+//! page changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -199,7 +200,8 @@ async fn events(
 }
 
 impl NewsStream {
-    /// Returns the next event. If nothing has changed, it is a comment, so the page knows that the node is there.
+    /// Returns the next event. If nothing has changed, it is a comment, so the page knows that the
+    /// node is there.
     async fn next(&mut self) -> Result<Bytes, Status> {
         self.tick.tick().await;
         let request = pb::PageDataRequest { job: self.job.clone(), heat_after: self.heat_after };

@@ -9,8 +9,9 @@ use tokio::sync::Notify;
 
 use crate::raft::state_machine::{ApplyEvent, ApplyListener};
 
-/// The changes that the loop has not handled yet: jobs, and whether the flags changed. Raft's callback notes them and
-/// never waits. The loop handles a job once, however often it was noted. Clones share their state.
+/// The changes that the loop has not handled yet: jobs, and whether the flags changed. Raft's
+/// callback notes them and never waits. The loop handles a job once, however often it was noted.
+/// Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct UnseenChanges(Arc<UnseenChangesInner>);
 
@@ -58,8 +59,8 @@ impl UnseenChanges {
     }
 }
 
-/// Returns the callback for each command that Raft applies. It informs watchers through the hub, and the loop through
-/// `changes`.
+/// Returns the callback for each command that Raft applies. It informs watchers through the hub,
+/// and the loop through `changes`.
 pub fn apply_listener(hub: Hub, changes: UnseenChanges) -> ApplyListener {
     Box::new(move |event| match event {
         ApplyEvent::JobChanged { delta, assignment, .. } => {

@@ -28,8 +28,8 @@ use crate::leader_loop::job_stats::{ActiveBrake, JobStats, RoundStats};
 use crate::raft::Consensus;
 use crate::sessions::Sessions;
 
-/// The most requests in the queue of the loop. When the queue is full, sessions wait, and their tasks with them. The
-/// heartbeats of ten thousand tasks are a tenth of a second's work.
+/// The most requests in the queue of the loop. When the queue is full, sessions wait, and their
+/// tasks with them. The heartbeats of ten thousand tasks are a tenth of a second's work.
 const REQUESTS_MAX: usize = 1_024;
 
 /// A request to the loop.
@@ -41,11 +41,12 @@ pub(super) enum LeaderRequest {
     CallerReport(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
 }
 
-/// The leader's answer to a task that wants to restart. `None`: this node is not the leader. An error: there is no such
-/// task.
+/// The leader's answer to a task that wants to restart. `None`: this node is not the leader. An
+/// error: there is no such task.
 pub type RestartResult = Option<Result<Result<(), RestartDenied>, CommandError>>;
 
-/// The result of a caller's load report. `None`: this node is not the leader, or there is no such job.
+/// The result of a caller's load report. `None`: this node is not the leader, or there is no such
+/// job.
 pub type CallerReportResult = Option<Result<(), CallerLimitError>>;
 
 /// The result of a proxy's pause report. `None`: this node is not the leader.
@@ -63,7 +64,8 @@ pub struct TaskMeasurement {
     pub connected: bool,
     /// Whether the task reports far more load than its callers sent it.
     pub suspect: bool,
-    /// The number of callers that avoid the task: their requests to it fail, though it sends heartbeats.
+    /// The number of callers that avoid the task: their requests to it fail, though it sends
+    /// heartbeats.
     pub avoided_by: usize,
     /// Whether its load rests on too few requests to tell it from chance.
     pub too_few_requests: bool,
@@ -163,8 +165,8 @@ impl LeaderHandle {
         .await
     }
 
-    /// Asks the leader for the session that a registration replaces. `stopped` is the task's own answer, and holds if
-    /// there is no leader.
+    /// Asks the leader for the session that a registration replaces. `stopped` is the task's own
+    /// answer, and holds if there is no leader.
     pub async fn replaced_session(
         &self,
         job: JobName,
@@ -190,14 +192,15 @@ impl LeaderHandle {
         self.ask_leader(move |leader, now, _| leader.pauses.receive(now, proxy, report)).await
     }
 
-    /// Asks the leader for the hottest ranges of a job and for the job's total load. Returns `None` if this node is not
-    /// the leader.
+    /// Asks the leader for the hottest ranges of a job and for the job's total load. Returns `None`
+    /// if this node is not the leader.
     pub async fn hottest(&self, job: JobName, most: usize) -> Option<(Vec<HotRange>, Load)> {
         self.ask_leader(move |leader, _, consensus| leader.hottest(&consensus.state(), &job, most))
             .await
     }
 
-    /// Asks the leader for the next balancing round of a job. Returns `None` if this node is not the leader.
+    /// Asks the leader for the next balancing round of a job. Returns `None` if this node is not
+    /// the leader.
     pub async fn next_round(&self, job: JobName) -> Option<Box<NextRound>> {
         self.ask_leader(move |leader, now, consensus| {
             leader.next_round(now, &consensus.state(), &job).map(Box::new)
@@ -205,13 +208,14 @@ impl LeaderHandle {
         .await?
     }
 
-    /// Returns a copy of the leader's data about a job, with the time by its clock. Returns `None` if this node is not
-    /// the leader.
+    /// Returns a copy of the leader's data about a job, with the time by its clock. Returns `None`
+    /// if this node is not the leader.
     pub async fn copy_for(&self, job: JobName) -> Option<Box<(Time, Leader)>> {
         self.ask_leader(move |leader, now, _| Some(Box::new((now, leader.copy_for(&job)?)))).await?
     }
 
-    /// Asks the leader for the progress of pauses. Returns an empty map if this node is not the leader.
+    /// Asks the leader for the progress of pauses. Returns an empty map if this node is not the
+    /// leader.
     pub async fn progress(&self, pauses: Vec<PauseId>) -> BTreeMap<PauseId, PauseProgress> {
         let known = self.ask_leader(|leader, now, _| {
             let one = |id| Some((id, leader.pauses.progress(now, id)?));
@@ -220,10 +224,11 @@ impl LeaderHandle {
         known.await.unwrap_or_default()
     }
 
-    /// Asks the leader for its data about the tasks of all jobs. Returns an empty map if this node is not the leader.
+    /// Asks the leader for its data about the tasks of all jobs. Returns an empty map if this node
+    /// is not the leader.
     ///
-    /// After each request, the loop looks at all jobs for its next deadline. So one request for all jobs is far cheaper
-    /// than one for each.
+    /// After each request, the loop looks at all jobs for its next deadline. So one request for all
+    /// jobs is far cheaper than one for each.
     pub async fn all_measurements(&self) -> BTreeMap<JobName, TaskMeasurements> {
         let measured = self.ask(|it| {
             let state = it.consensus.state();
@@ -232,12 +237,14 @@ impl LeaderHandle {
         measured.await.unwrap_or_default()
     }
 
-    /// Asks the leader for its data about a job's tasks. Returns an empty map if this node is not the leader.
+    /// Asks the leader for its data about a job's tasks. Returns an empty map if this node is not
+    /// the leader.
     pub async fn measurements(&self, job: JobName) -> TaskMeasurements {
         self.ask(move |it| it.measurements(&job)).await.unwrap_or_default()
     }
 
-    /// Asks the leader for the hints of each job that has any. Returns an empty map if this node is not the leader.
+    /// Asks the leader for the hints of each job that has any. Returns an empty map if this node is
+    /// not the leader.
     pub async fn hints(&self) -> BTreeMap<JobName, Vec<Hint>> {
         let hints = self.ask(|it| {
             let hints = it.leading.iter().flat_map(|term| term.leader.hints());
@@ -246,8 +253,8 @@ impl LeaderHandle {
         hints.await.unwrap_or_default()
     }
 
-    /// Returns the total load that callers sent to each job, as of its last round. Empty if this node is not the
-    /// leader.
+    /// Returns the total load that callers sent to each job, as of its last round. Empty if this
+    /// node is not the leader.
     pub fn caller_totals(&self) -> BTreeMap<JobName, CallerTotals> {
         self.stats.caller_totals()
     }

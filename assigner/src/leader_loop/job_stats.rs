@@ -67,7 +67,8 @@ impl JobStats {
         self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the size of a task's load report. Reports before the first round of a job do not count.
+    /// Notes the size of a task's load report. Reports before the first round of a job do not
+    /// count.
     pub(super) fn note_report(&self, job: &JobName, slices: usize) {
         if let Some(round) = self.rounds().get_mut(job) {
             round.next_largest_report_slices = round.next_largest_report_slices.max(slices);

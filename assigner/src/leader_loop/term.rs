@@ -1,4 +1,5 @@
-//! The state of one leadership, with the proposals, plans and confirmations that run beside the loop.
+//! The state of one leadership, with the proposals, plans and confirmations that run beside the
+//! loop.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,7 +21,8 @@ use crate::raft::Consensus;
 
 /// The most proposals in flight. More would only wait in the log.
 const PROPOSALS_MAX: usize = 64;
-/// The most proposals in the queue. Beyond it, proposals fail at once, and the leader decides again.
+/// The most proposals in the queue. Beyond it, proposals fail at once, and the leader decides
+/// again.
 const PROPOSAL_QUEUE_MAX: usize = 20_000;
 /// The timeout for one proposal. After it, the leader decides again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +51,8 @@ impl LeadershipTerm {
         Self { term, leader, actions, deadline: None, queue, proposals, plans, confirmations }
     }
 
-    /// Returns when to call `tick` next. The leader looks at every session for that, so the answer is kept.
+    /// Returns when to call `tick` next. The leader looks at every session for that, so the answer
+    /// is kept.
     pub(super) fn deadline(&mut self) -> Option<Time> {
         self.deadline = self.deadline.or_else(|| self.leader.deadline());
         self.deadline
@@ -81,8 +84,8 @@ impl LeadershipTerm {
         }
     }
 
-    /// Asks a quorum whether this node still leads. Owners wait for the answer while their leases run out, so this runs
-    /// beside all else.
+    /// Asks a quorum whether this node still leads. Owners wait for the answer while their leases
+    /// run out, so this runs beside all else.
     pub(super) fn confirm(&mut self, consensus: &Consensus) {
         let consensus = consensus.clone();
         self.confirmations.spawn(async move { consensus.confirm_leadership().await.is_ok() });
@@ -100,7 +103,8 @@ impl LeadershipTerm {
         });
     }
 
-    /// Waits for the end of a proposal, plan or confirmation. Without any, waits forever. Safe to cancel.
+    /// Waits for the end of a proposal, plan or confirmation. Without any, waits forever. Safe to
+    /// cancel.
     pub(super) async fn next_completion(leading: &mut Option<Self>) -> Option<LeaderEvent> {
         let Some(leading) = leading else { return std::future::pending().await };
         let settled = tokio::select! {
@@ -136,7 +140,8 @@ async fn propose(consensus: Consensus, term: u64, command: Command) -> Option<Co
 fn plan(round: &Round) -> LeaderEvent {
     let job = round.assignment.job.clone();
     let base = round.assignment.generation;
-    // A bug in the planner must not stop the job for good. No slices move this time, and the next round tries again.
+    // A bug in the planner must not stop the job for good. No slices move this time, and the next
+    // round tries again.
     let plan = catch_unwind(AssertUnwindSafe(|| balance::plan(round))).unwrap_or_else(|_| {
         tracing::error!(%job, generation = %base, "The planner panicked; no slices move this round");
         let none = Ratio::from_millionths(0);

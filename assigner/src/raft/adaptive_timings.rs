@@ -1,8 +1,10 @@
-//! The timeouts of a node: the configured ones, or longer ones if its peers are far away or disks are slow.
+//! The timeouts of a node: the configured ones, or longer ones if its peers are far away or disks
+//! are slow.
 //!
-//! openraft abandons a heartbeat after one heartbeat interval, and a vote after the shortest election timeout. Both
-//! must be longer than a round trip. Otherwise nodes that are far apart never elect a leader. A node answers only once
-//! its earlier entries are on disk, so a slow disk delays answers as a long way does.
+//! openraft abandons a heartbeat after one heartbeat interval, and a vote after the shortest
+//! election timeout. Both must be longer than a round trip. Otherwise nodes that are far apart
+//! never elect a leader. A node answers only once its earlier entries are on disk, so a slow disk
+//! delays answers as a long way does.
 //!
 //! | round trip | heartbeat every | a follower misses the leader after | a new leader, at the latest, after |
 //! |--:|--:|--:|--:|
@@ -51,8 +53,8 @@ impl AdaptiveTimings {
         self.configured.for_round_trip(self.round_trip)
     }
 
-    /// Returns timings for peers at this distance, or `None` if the current ones are good enough. A change costs an
-    /// election, so there is tolerance in both directions.
+    /// Returns timings for peers at this distance, or `None` if the current ones are good enough. A
+    /// change costs an election, so there is tolerance in both directions.
     pub(crate) fn adapted_to(self, round_trip: Duration) -> Option<Self> {
         let near = self.configured.heartbeat * 3 / 5;
         let next = if round_trip <= near { Duration::ZERO } else { round_trip * 6 / 5 };
@@ -61,9 +63,10 @@ impl AdaptiveTimings {
         (too_fast || too_slow).then_some(Self { round_trip: next, ..self })
     }
 
-    /// Returns true if a leader needs other timings at this distance. They need a restart, which costs its lead, and an
-    /// election takes long on slow disks or a busy machine. So a leader keeps its timings as long as peers answer before
-    /// the next heartbeat, or before slow disks have written, and until shorter ones would do on all disks.
+    /// Returns true if a leader needs other timings at this distance. They need a restart, which
+    /// costs its lead, and an election takes long on slow disks or a busy machine. So a leader
+    /// keeps its timings as long as peers answer before the next heartbeat, or before slow disks
+    /// have written, and until shorter ones would do on all disks.
     pub(crate) fn hinder_leader(self, round_trip: Duration, slow_write: Duration) -> bool {
         let heartbeat = self.timings().heartbeat;
         let next = self.adapted_to(round_trip).filter(|_| slow_write.is_zero());
@@ -90,7 +93,8 @@ impl RoundTrips {
         self.peers().retain(|address, _| addresses.contains(&address.as_str()));
     }
 
-    /// Returns the round trip to the farthest peer. A peer's round trip is the shortest of its latest answers.
+    /// Returns the round trip to the farthest peer. A peer's round trip is the shortest of its
+    /// latest answers.
     pub(crate) fn farthest(&self) -> Duration {
         self.peers().values().filter_map(RecentTimes::shortest).max().unwrap_or_default()
     }

@@ -1,8 +1,9 @@
 //! The address of each peer, from the log or from the node's own list of peers.
 //!
-//! The address in the log comes first, because it is the newest that the cluster agreed on. But all nodes may have
-//! moved while they were down. Then no node could reach a quorum to put the new addresses into the log, and the list
-//! from the start options helps. A wrong address does no harm: each call names the node that it is for.
+//! The address in the log comes first, because it is the newest that the cluster agreed on. But all
+//! nodes may have moved while they were down. Then no node could reach a quorum to put the new
+//! addresses into the log, and the list from the start options helps. A wrong address does no harm:
+//! each call names the node that it is for.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,8 +23,8 @@ struct PeerAddresses {
 }
 
 impl AddressBook {
-    /// Starts with the node's own list of peers, if there is one. A node's id is its position in the list, counted from
-    /// one.
+    /// Starts with the node's own list of peers, if there is one. A node's id is its position in
+    /// the list, counted from one.
     pub(crate) fn new(first: &Bootstrap) -> Self {
         let Bootstrap::Together(list) = first else {
             return Self::default();

@@ -1,8 +1,8 @@
 //! Backups: the whole state of a cluster in one file. Another cluster can be founded from it.
 //!
-//! The file is a line of text, and then a record as on the disk of a node, with its format and its checksum. To restore
-//! it, the file is placed in the empty data directory of a node. When that node founds its cluster, the cluster begins
-//! with the state from the file.
+//! The file is a line of text, and then a record as on the disk of a node, with its format and its
+//! checksum. To restore it, the file is placed in the empty data directory of a node. When that
+//! node founds its cluster, the cluster begins with the state from the file.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -134,7 +134,8 @@ pub fn write(file: &Path, content: &[u8]) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Places a backup in an empty data directory. The node that begins there founds its cluster from it.
+/// Places a backup in an empty data directory. The node that begins there founds its cluster from
+/// it.
 pub fn place(dir: &Path, content: &[u8]) -> Result<(), BackupError> {
     if has_node(dir) {
         return Err(BackupError::InUse(dir.to_owned()));

@@ -1,15 +1,17 @@
-//! A node's way into a cluster: it founds one, alone or with others, or it joins one. A node with a lost disk is
-//! detected here, too.
+//! A node's way into a cluster: it founds one, alone or with others, or it joins one. A node with a
+//! lost disk is detected here, too.
 //!
-//! **Together.** The first node in the list of peers asks all others for their identity. If none has a log, the node
-//! draws the cluster's id and stores its own identity. It then has each of the others do the same and sync it
-//! (`Pledge`). Only then does the log begin. So every founder has its identity on disk from the first log entry on. If
-//! a founder has an empty disk but its peers have a log, the founder is not late: its disk is lost. It must not return
-//! under its old id, because it may have forgotten votes and acknowledgements. A founder that dies half-way continues
+//! **Together.** The first node in the list of peers asks all others for their identity. If none
+//! has a log, the node draws the cluster's id and stores its own identity. It then has each of the
+//! others do the same and sync it (`Pledge`). Only then does the log begin. So every founder has
+//! its identity on disk from the first log entry on. If a founder has an empty disk but its peers
+//! have a log, the founder is not late: its disk is lost. It must not return under its old id,
+//! because it may have forgotten votes and acknowledgements. A founder that dies half-way continues
 //! from there, because it stored its own identity first.
 //!
-//! **Join.** A new node asks for an id and stores it. `ClusterState::apply` never assigns an id twice. The node then
-//! asks for its admission: the leader replicates the log to it as a learner, and gives it a vote once it has caught up.
+//! **Join.** A new node asks for an id and stores it. `ClusterState::apply` never assigns an id
+//! twice. The node then asks for its admission: the leader replicates the log to it as a learner,
+//! and gives it a vote once it has caught up.
 
 pub(crate) mod restoring;
 pub(crate) mod founding;
@@ -63,8 +65,8 @@ pub enum RaftStartError {
         /// The list from the options.
         list: String,
     },
-    /// The node has nothing on disk, but its cluster knows it. It cannot keep its id, because it may have forgotten
-    /// votes and acknowledgements.
+    /// The node has nothing on disk, but its cluster knows it. It cannot keep its id, because it
+    /// may have forgotten votes and acknowledgements.
     #[error(
         "the data directory of {node} of cluster {cluster} is empty: its disk is lost, or the directory is wrong. If \
          the disk is lost, start a new node with `mandoline assigner --join {peer}`. At the same address it replaces \
@@ -156,7 +158,8 @@ impl From<IdentityError> for RaftStartError {
     }
 }
 
-/// Checks the list of peers. Returns the node's position in it, for a node that founds a cluster with others.
+/// Checks the list of peers. Returns the node's position in it, for a node that founds a cluster
+/// with others.
 pub(crate) fn founder_index(
     first: &Bootstrap,
     member: &ClusterMember,
@@ -179,7 +182,8 @@ pub(crate) fn founder_index(
     Ok(Some(place))
 }
 
-/// Makes the node a member, however long that takes. Returns once the node is a member or cannot become one.
+/// Makes the node a member, however long that takes. Returns once the node is a member or cannot
+/// become one.
 pub(crate) async fn run(node: Arc<RaftNode>) -> Result<(), RaftStartError> {
     match node.identity.get() {
         None => first_start(&node).await,

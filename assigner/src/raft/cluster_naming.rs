@@ -1,4 +1,5 @@
-//! The first entries of a cluster: its features, and then its identity. All other proposals wait for these.
+//! The first entries of a cluster: its features, and then its identity. All other proposals wait
+//! for these.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::raft::node::{LEADER_RETRY_EVERY, RaftNode};
 use crate::raft::role::RaftRole;
 use crate::wall_clock::wall_time;
 
-/// Stores the cluster's id in the state, if this node leads and the state has none. The founders agreed on the id.
+/// Stores the cluster's id in the state, if this node leads and the state has none. The founders
+/// agreed on the id.
 pub(crate) async fn name_cluster(node: Arc<RaftNode>, mut role: watch::Receiver<RaftRole>) {
     loop {
         if role.wait_for(|role| matches!(role, RaftRole::Leader { .. })).await.is_err() {
@@ -30,7 +32,8 @@ pub(crate) async fn name_cluster(node: Arc<RaftNode>, mut role: watch::Receiver<
             .map(|(id, _)| *id)
             .max()
             .unwrap_or(0);
-        // Greater than the incarnation of any earlier cluster here: callers outlive a cluster whose disks were wiped.
+        // Greater than the incarnation of any earlier cluster here: callers outlive a cluster whose
+        // disks were wiped.
         let incarnation = wall_time().as_millis().max(1);
         enable_at_founding(&node, &raft).await;
         let id = identity.cluster;

@@ -37,8 +37,8 @@ pub struct RaftConfig {
 pub enum Bootstrap {
     /// Founds a cluster of one: `--init`.
     Alone,
-    /// Founds a cluster with these nodes, itself among them: `--peers`. Each node needs the same list in the same
-    /// order. All must be up once; the first in the list coordinates.
+    /// Founds a cluster with these nodes, itself among them: `--peers`. Each node needs the same
+    /// list in the same order. All must be up once; the first in the list coordinates.
     Together(Vec<ClusterMember>),
     /// Asks one of these peer addresses for a new id, and joins: `--join`.
     Join(Vec<String>),
@@ -53,7 +53,8 @@ pub struct Timings {
     pub heartbeat: Duration,
     /// The shortest wait of a follower before it stands for election.
     pub election_min: Duration,
-    /// The longest such wait. A leader without answers from a quorum steps down after the same time.
+    /// The longest such wait. A leader without answers from a quorum steps down after the same
+    /// time.
     pub election_max: Duration,
     /// The timeout for a proposal. After it, the result is unknown.
     pub proposal_timeout: Duration,
@@ -64,7 +65,8 @@ impl Default for Timings {
         Self {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(300),
-            // Replacing a dead leader takes up to twice this time. The goal for the next change is 1.2 s.
+            // Replacing a dead leader takes up to twice this time. The goal for the next change is
+            // 1.2 s.
             election_max: Duration::from_millis(550),
             proposal_timeout: Duration::from_secs(5),
         }
@@ -76,11 +78,12 @@ impl Default for Timings {
 pub struct SnapshotSchedule {
     /// Entries between two snapshots: few enough to apply them again in a second or two.
     pub every: u64,
-    /// Entries that stay in the log although a snapshot has them. A node that was away for a moment catches up with
-    /// them, which is cheaper than a snapshot.
+    /// Entries that stay in the log although a snapshot has them. A node that was away for a moment
+    /// catches up with them, which is cheaper than a snapshot.
     pub keep: u64,
-    /// The most bytes on disk between two snapshots, however few entries they are. The loads of a million slices weigh megabytes,
-    /// and come once a minute. The part of the log in such a snapshot is removed at once.
+    /// The most bytes on disk between two snapshots, however few entries they are. The loads of a
+    /// million slices weigh megabytes, and come once a minute. The part of the log in such a
+    /// snapshot is removed at once.
     pub bytes: u64,
 }
 
@@ -96,7 +99,8 @@ type Sign = dyn Fn(&mut MetadataMap) + Send + Sync;
 /// The connection of a node to its peers.
 #[derive(Clone)]
 pub struct PeerTransport {
-    /// Makes the endpoint for a peer's `host:port`, with its scheme and TLS. The dialer adds timeouts and keep-alive.
+    /// Makes the endpoint for a peer's `host:port`, with its scheme and TLS. The dialer adds
+    /// timeouts and keep-alive.
     pub endpoint: Arc<MakeEndpoint>,
     /// Adds credentials to each call, such as a join token.
     pub sign: Arc<Sign>,

@@ -16,8 +16,8 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
     changed.iter().try_for_each(|dir| sync(dir))
 }
 
-/// Returns the directories that get a new entry when `dir` is created, the outermost first. An entry is on disk only
-/// once its own directory is synced.
+/// Returns the directories that get a new entry when `dir` is created, the outermost first. An
+/// entry is on disk only once its own directory is synced.
 fn holders(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut holders = Vec::new();
     let mut missing = std::path::absolute(dir)?;

@@ -1,10 +1,11 @@
 //! The one file of a node: identity, vote, log and snapshot in one redb database.
 //!
-//! With one file, data that is written together is on disk together. Each commit has two phases, so redb knows for
-//! certain which of its two roots is whole. A damaged file is therefore an error, and never a silent step back to the
-//! previous commit. The price is a second fsync, a tenth of a millisecond. On opening, redb checks every page. Then
-//! each record is read, its checksum is compared, and the log is checked for holes. Any problem is a [`DiskError`] with
-//! the file and the place. No repair ever leaves data out.
+//! With one file, data that is written together is on disk together. Each commit has two phases, so
+//! redb knows for certain which of its two roots is whole. A damaged file is therefore an error,
+//! and never a silent step back to the previous commit. The price is a second fsync, a tenth of a
+//! millisecond. On opening, redb checks every page. Then each record is read, its checksum is
+//! compared, and the log is checked for holes. Any problem is a [`DiskError`] with the file and the
+//! place. No repair ever leaves data out.
 
 use std::io;
 use std::ops::Range;
@@ -28,12 +29,14 @@ pub(crate) const FILE: &str = "raft.redb";
 const UNFINISHED: &str = "raft.redb.new";
 /// The layout of the tables. Records have a format of their own.
 const LAYOUT: u64 = 1;
-/// The newest format of a snapshot: `mandoline.v1.State` with features. A state without features is written in format
-/// 1, which every version reads.
+/// The newest format of a snapshot: `mandoline.v1.State` with features. A state without features is
+/// written in format 1, which every version reads.
 pub(crate) const SNAPSHOT_FORMAT: u32 = 2;
-/// The size of a snapshot's parts, on disk and between nodes. It bounds the size of messages and of page runs.
+/// The size of a snapshot's parts, on disk and between nodes. It bounds the size of messages and of
+/// page runs.
 pub(crate) const PART_BYTES: usize = 1 << 20;
-/// The cache of redb. It is small because the log's tail is in memory anyway, and older entries are rarely read.
+/// The cache of redb. It is small because the log's tail is in memory anyway, and older entries are
+/// rarely read.
 const CACHE_BYTES: usize = 16 << 20;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -51,7 +54,8 @@ const SNAPSHOT_KEY: &str = "snapshot";
 pub enum Storage {
     /// In a directory. It is created if it is missing.
     Dir(PathBuf),
-    /// In a database that the caller opens, such as one on a disk of tests that loses power. The name is for messages.
+    /// In a database that the caller opens, such as one on a disk of tests that loses power. The
+    /// name is for messages.
     Backend(String, OpenDatabase),
 }
 
@@ -105,7 +109,8 @@ pub enum DiskError {
         /// The damage.
         problem: String,
     },
-    /// Reading or writing failed. The node stops, because the content of the disk is uncertain after a failed sync.
+    /// Reading or writing failed. The node stops, because the content of the disk is uncertain
+    /// after a failed sync.
     #[error("{file}: {source}: free some space or replace the disk, then restart the node")]
     Io {
         /// The file.
@@ -375,8 +380,8 @@ impl RaftDisk {
     }
 }
 
-/// Estimates the bytes that a record of the log takes in the file. redb gives a large record a page of its own, and the
-/// size of each page is a power of two.
+/// Estimates the bytes that a record of the log takes in the file. redb gives a large record a page
+/// of its own, and the size of each page is a power of two.
 pub(crate) fn space_for(record: &[u8]) -> u64 {
     /// The key, and the head of a page.
     const OVERHEAD_BYTES: u64 = 16;
@@ -417,8 +422,9 @@ fn open_in(dir: &Path) -> Result<(String, Database), DiskError> {
         let db = builder().open(&path).map_err(|error| trouble(error.into()))?;
         return Ok((file, db));
     }
-    // The file has another name until it is complete. So an unfinished file is not mistaken for a damaged one. If two
-    // nodes start in one new directory, one of them gets an error, because redb locks the file.
+    // The file has another name until it is complete. So an unfinished file is not mistaken for a
+    // damaged one. If two nodes start in one new directory, one of them gets an error, because redb
+    // locks the file.
     let unfinished = dir.join(UNFINISHED);
     let made = match builder().create(&unfinished).map_err(DiskProblem::from) {
         Err(DiskProblem::Damaged(..)) => {

@@ -1,10 +1,10 @@
-//! The one thread that writes. It takes all waiting requests, writes them in one transaction, and answers them in
-//! order.
+//! The one thread that writes. It takes all waiting requests, writes them in one transaction, and
+//! answers them in order.
 //!
-//! While one sync runs, new requests wait for the next sync and share it. So the number of syncs depends on the disk
-//! and not on the load. All durable data of a node takes this way, so the order of Raft's requests is the order on
-//! disk. After the first failure the thread writes nothing more. A failed sync may have lost any earlier write, and a
-//! retry would only hide that.
+//! While one sync runs, new requests wait for the next sync and share it. So the number of syncs
+//! depends on the disk and not on the load. All durable data of a node takes this way, so the order
+//! of Raft's requests is the order on disk. After the first failure the thread writes nothing more.
+//! A failed sync may have lost any earlier write, and a retry would only hide that.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
@@ -19,15 +19,16 @@ use tokio::time::Instant;
 use crate::raft::disk::{DiskError, DiskWrite, RaftDisk};
 use crate::raft::recent_times::RecentTimes;
 
-/// The most requests in the queue. When the queue is full, callers wait for the disk. That slows down clients and
-/// nothing else, because the writer itself never waits for them.
+/// The most requests in the queue. When the queue is full, callers wait for the disk. That slows
+/// down clients and nothing else, because the writer itself never waits for them.
 const QUEUE_MAX: usize = 1_024;
-/// From here on a disk is slow. With the default timeouts, a leader gets its answers in time up to here.
+/// From here on a disk is slow. With the default timeouts, a leader gets its answers in time up to
+/// here.
 pub(crate) const SLOW_DISK: Duration = Duration::from_millis(130);
 /// From here on a single write counts, before it ends. A busy disk may stall for a second or two.
 const HUNG_WRITE: Duration = Duration::from_secs(3);
-/// The delay of the committed mark, which does not deserve a sync of its own. If the mark is lost, the node only has to
-/// learn it again from the leader.
+/// The delay of the committed mark, which does not deserve a sync of its own. If the mark is lost,
+/// the node only has to learn it again from the leader.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
 /// A slow disk has the mark after this many times its last write. So marks take little of its time.
 const COMMITTED_DELAY_WRITES: u32 = 10;
@@ -93,7 +94,8 @@ impl DiskWriter {
         self.send(WriterRequest::Close);
     }
 
-    /// Returns how long the disk takes for a write with its syncs, by the shortest of the latest ones.
+    /// Returns how long the disk takes for a write with its syncs, by the shortest of the latest
+    /// ones.
     pub(crate) fn write_time(&self) -> Duration {
         let times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
         times.ended.shortest().unwrap_or_default()

@@ -13,7 +13,8 @@ pub enum NodeFailure {
     /// The node could not become a member.
     #[error(transparent)]
     Start(Arc<RaftStartError>),
-    /// The storage failed. No acknowledged data is lost. The node can start again once the disk works.
+    /// The storage failed. No acknowledged data is lost. The node can start again once the disk
+    /// works.
     #[error(transparent)]
     Disk(Arc<DiskError>),
     /// Raft has stopped.

@@ -1,8 +1,8 @@
 //! Calls from the nodes of another cluster. They are refused, and operators get an alarm.
 //!
-//! One case is worse. A node that has lost its disk starts with `--init` again, and founds a second cluster at a member's
-//! address. Tasks of both clusters would own the same keys. So such a node stops as soon as its old leader calls, and marks
-//! its data directory.
+//! One case is worse. A node that has lost its disk starts with `--init` again, and founds a second
+//! cluster at a member's address. Tasks of both clusters would own the same keys. So such a node
+//! stops as soon as its old leader calls, and marks its data directory.
 
 use std::fs::File;
 use std::io;
@@ -15,8 +15,9 @@ use tokio::time::Instant;
 
 use crate::raft::data_dir;
 
-/// How long after the founding a call shows that it was a mistake. A leader calls its members many times a second. An older
-/// cluster may have data of its own, and the caller may be the one that is wrong.
+/// How long after the founding a call shows that it was a mistake. A leader calls its members many
+/// times a second. An older cluster may have data of its own, and the caller may be the one that is
+/// wrong.
 const MISTAKE_WITHIN: Duration = Duration::from_secs(60);
 /// The file that marks a data directory. It has the id of the other cluster, only for the error.
 const MARK: &str = "second-cluster";
@@ -100,7 +101,8 @@ impl ForeignCalls {
         self.latest.borrow().clone()
     }
 
-    /// Waits for a call that shows this cluster to be a second one, and marks the data directory. Usually waits forever.
+    /// Waits for a call that shows this cluster to be a second one, and marks the data directory.
+    /// Usually waits forever.
     pub(crate) async fn until_second_cluster(&self, is_alone: impl Fn() -> bool) -> SecondCluster {
         let is_fatal = |call: &ForeignCall| {
             call.claims_member && self.doubted_until.is_some_and(|end| call.at < end) && is_alone()

@@ -41,7 +41,8 @@ impl Consensus {
         Ok(relay.ok_or(PeerRejection::NoCluster)?)
     }
 
-    /// Returns true if this node follows a leader, and has heard it within this many timeouts of a quorum.
+    /// Returns true if this node follows a leader, and has heard it within this many timeouts of a
+    /// quorum.
     fn follows(&self, leader: NodeId, timeouts: u32) -> bool {
         let within = timeouts * self.node.raft.quorum_timeout();
         matches!(&*self.role.borrow(), RaftRole::Follower { leader: Some(it) } if it.node == leader)
@@ -60,8 +61,8 @@ impl LeaderLine {
         self.consensus.node.relay_dialer.renew_after(&self.address, status);
     }
 
-    /// Waits until another node leads, or the leader has been silent for a while. A task waits for a second or two before
-    /// it looks for another way itself.
+    /// Waits until another node leads, or the leader has been silent for a while. A task waits for
+    /// a second or two before it looks for another way itself.
     pub async fn until_lost(&self) {
         while self.consensus.follows(self.leader, 2) {
             sleep(self.consensus.node.raft.timings().heartbeat).await;

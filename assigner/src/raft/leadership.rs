@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use crate::raft::runner::Raft;
 use crate::raft::types::LogId;
 
-/// The timeout for another node to take over from a stopping leader. A transfer takes milliseconds, and without one an
-/// election follows anyway.
+/// The timeout for another node to take over from a stopping leader. A transfer takes milliseconds,
+/// and without one an election follows anyway.
 pub(crate) const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Transfers the leadership to the voter with the most log entries, if this node leads.

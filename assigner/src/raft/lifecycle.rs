@@ -32,12 +32,12 @@ use crate::raft::{Consensus, backup, member_poll};
 impl Consensus {
     /// Opens a node's file and starts the node.
     ///
-    /// Returns once the file is read and valid. A new node becomes a member after that. So serve [`Consensus::service`]
-    /// on the peer port, because the other nodes must be able to ask for this node's identity. Watch
-    /// [`Consensus::failed`] for a failure.
+    /// Returns once the file is read and valid. A new node becomes a member after that. So serve
+    /// [`Consensus::service`] on the peer port, because the other nodes must be able to ask for
+    /// this node's identity. Watch [`Consensus::failed`] for a failure.
     ///
-    /// `listener` receives every change, in order, beginning with the content of the disk. When `stop` is cancelled,
-    /// the node transfers its leadership and stops, like [`Consensus::stop`].
+    /// `listener` receives every change, in order, beginning with the content of the disk. When
+    /// `stop` is cancelled, the node transfers its leadership and stops, like [`Consensus::stop`].
     pub async fn start(
         config: RaftConfig,
         listener: ApplyListener,
@@ -57,7 +57,8 @@ impl Consensus {
         };
         consensus.spawn_tasks(publisher, reporter);
         let stopping = consensus.clone();
-        // This task ends by itself after `stop`, and has no holder, because it stops all other tasks.
+        // This task ends by itself after `stop`, and has no holder, because it stops all other
+        // tasks.
         drop(tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => stopping.stop().await,
@@ -85,8 +86,8 @@ impl Consensus {
         self.tasks.spawn(self.ending.clone().run_until_cancelled_owned(task));
     }
 
-    /// Transfers the leadership if this node has it, then stops. All acknowledged data is on disk, and the file is
-    /// closed.
+    /// Transfers the leadership if this node has it, then stops. All acknowledged data is on disk,
+    /// and the file is closed.
     pub async fn stop(&self) {
         self.stopped.get_or_init(|| self.shut_down()).await;
     }
@@ -109,7 +110,8 @@ impl Consensus {
     }
 }
 
-/// Opens the node's file and assembles the node. Returns it with the thread that writes to the file.
+/// Opens the node's file and assembles the node. Returns it with the thread that writes to the
+/// file.
 async fn open_node(
     config: RaftConfig,
     listener: ApplyListener,

@@ -1,8 +1,8 @@
 //! The log in the form that openraft needs: readable at once, durable once the writer reports it.
 //!
-//! The newest entries stay in memory, because Raft reads an entry right after the append, to send and to apply it.
-//! Older entries are read from disk. Without that bound, a node would hold every command since the last snapshot in
-//! memory.
+//! The newest entries stay in memory, because Raft reads an entry right after the append, to send
+//! and to apply it. Older entries are read from disk. Without that bound, a node would hold every
+//! command since the last snapshot in memory.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -22,13 +22,15 @@ use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, RaftEntry, Types, Vote};
 use crate::raft::wire;
 
-/// The most entries, and the most bytes, that stay in memory once they are on disk. A follower a few seconds behind
-/// reads from memory.
+/// The most entries, and the most bytes, that stay in memory once they are on disk. A follower a
+/// few seconds behind reads from memory.
 const CACHED_ENTRIES_MAX: usize = 1_024;
 const CACHED_BYTES_MAX: usize = 8 << 20;
-/// The most bytes of entries in one request to a peer. They travel in parts, but must all be in memory.
+/// The most bytes of entries in one request to a peer. They travel in parts, but must all be in
+/// memory.
 const REQUEST_MAX_BYTES: usize = 1 << 20;
-/// The log grows to this many times the snapshot. Snapshots then cause a fifth of all writes (Ongaro's thesis, 5.1.2).
+/// The log grows to this many times the snapshot. Snapshots then cause a fifth of all writes
+/// (Ongaro's thesis, 5.1.2).
 const LOG_PER_SNAPSHOT: u64 = 4;
 /// A smaller log is not worth a snapshot.
 const DUE_BYTES_MIN: u64 = 8 << 20;
@@ -78,18 +80,20 @@ struct LogTail {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// The newest entries, with the bytes of their records. Invariant: there is no hole up to `last`, and all entries
-    /// that are not on disk yet are here.
+    /// The newest entries, with the bytes of their records. Invariant: there is no hole up to
+    /// `last`, and all entries that are not on disk yet are here.
     entries: VecDeque<(RaftEntry, usize)>,
     bytes: usize,
     /// Entries below this index are on disk.
     flushed: u64,
-    /// Counts truncations. A sync that was requested before a truncation proves nothing about entries after it.
+    /// Counts truncations. A sync that was requested before a truncation proves nothing about
+    /// entries after it.
     truncations: u64,
 }
 
 impl RaftLog {
-    /// Continues with the loaded log. The snapshot trigger fires at the latest when the log has grown by `grown_bytes`.
+    /// Continues with the loaded log. The snapshot trigger fires at the latest when the log has
+    /// grown by `grown_bytes`.
     pub(crate) fn new(
         disk: Arc<RaftDisk>,
         writer: DiskWriter,

@@ -7,7 +7,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::raft::node::RaftNode;
 
-/// The timeout for a snapshot. A state that needs longer has gigabytes, beyond the limits of a cluster.
+/// The timeout for a snapshot. A state that needs longer has gigabytes, beyond the limits of a
+/// cluster.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a snapshot and purges the covered log, whenever the log has grown by too many bytes.

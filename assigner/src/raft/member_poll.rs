@@ -1,13 +1,14 @@
-//! Polls each member every second for its identity. So this node learns the distance of the others, and the features
-//! that they support.
+//! Polls each member every second for its identity. So this node learns the distance of the others,
+//! and the features that they support.
 //!
-//! A feature is a part of the log that older versions cannot read (`mandoline_core::feature`). Three rules keep the
-//! state the same on all members during an update:
+//! A feature is a part of the log that older versions cannot read (`mandoline_core::feature`).
+//! Three rules keep the state the same on all members during an update:
 //!
-//! * The leader writes [`Command::EnableFeature`] only after every member has reported its support in the same round.
+//! * The leader writes [`Command::EnableFeature`] only after every member has reported its support
+//!   in the same round.
 //! * A node that lacks an enabled feature is not admitted, and gets the reason.
-//! * Older versions reject `EnableFeature` itself, and also the format of a snapshot with features. So an older version
-//!   that returns all the same stops at that point of the log.
+//! * Older versions reject `EnableFeature` itself, and also the format of a snapshot with features.
+//!   So an older version that returns all the same stops at that point of the log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -36,10 +37,11 @@ use crate::wall_clock::wall_time;
 
 /// The interval between two polls.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The timeout for a starting node to learn its own acknowledgements from the others. Near ones answer within
-/// milliseconds.
+/// The timeout for a starting node to learn its own acknowledgements from the others. Near ones
+/// answer within milliseconds.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Another disk must be this many times as fast. So the leadership does not go to and fro between equal disks.
+/// Another disk must be this many times as fast. So the leadership does not go to and fro between
+/// equal disks.
 const WORTH_A_TRANSFER: u32 = 4;
 
 /// Polls the members until this node fails.
@@ -74,7 +76,8 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
         }
         let addresses: Vec<&str> = others.iter().map(|(_, address)| address.as_str()).collect();
         if !others.is_empty() {
-            // Before the log names members, the measurements from the founding of the cluster count.
+            // Before the log names members, the measurements from the founding of the cluster
+            // count.
             node.dialer.round_trips().keep(&addresses);
             node.peer_reports.keep(|node| others.iter().any(|(id, _)| *id == node.0));
         }
@@ -91,8 +94,8 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
     }
 }
 
-/// Transfers the leadership to the voter with the fastest disk, if this node leads and its own disk is slow. `answers`
-/// tells which members answer.
+/// Transfers the leadership to the voter with the fastest disk, if this node leads and its own disk
+/// is slow. `answers` tells which members answer.
 async fn leave_slow_disk(node: &RaftNode, raft: &Raft, answers: impl Fn(NodeId) -> bool) {
     let own = node.writer.write_time().max(node.writer.hung_for());
     if own < SLOW_DISK || !raft.is_leader() {
@@ -122,8 +125,8 @@ fn others(node: &RaftNode, raft: &Raft) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// Asks a member for its features. Returns `None` if it does not answer. Fails if this node has lost entries that it
-/// had acknowledged to that member.
+/// Asks a member for its features. Returns `None` if it does not answer. Fails if this node has
+/// lost entries that it had acknowledged to that member.
 async fn ask(
     node: &RaftNode,
     id: u64,
@@ -143,7 +146,8 @@ async fn ask(
     Ok(Some(wire::features(&reply.features)))
 }
 
-/// The members that do not answer. A member is reported once, after two missed rounds: a starting node takes a moment.
+/// The members that do not answer. A member is reported once, after two missed rounds: a starting
+/// node takes a moment.
 #[derive(Debug, Default)]
 struct UnreachableMembers {
     last: BTreeSet<NodeId>,
@@ -176,8 +180,8 @@ fn report_unreachable(node: &RaftNode, members: usize, missing: &BTreeSet<NodeId
     }
 }
 
-/// Enables the features that all founders support, before the cluster has its first job. If a founder does not answer
-/// in time, the next polls enable them.
+/// Enables the features that all founders support, before the cluster has its first job. If a
+/// founder does not answer in time, the next polls enable them.
 pub(crate) async fn enable_at_founding(node: &RaftNode, raft: &Raft) {
     let others = others(node, raft);
     let ask_all = join_all(others.iter().map(|(id, address)| ask(node, *id, address)));

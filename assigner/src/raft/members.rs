@@ -19,8 +19,8 @@ use crate::raft::runner::Raft;
 use crate::raft::types::{ClusterMember, Types};
 use crate::raft::wire;
 
-/// The timeout for a node that an operator adds to catch up. It is shorter than the ten seconds that operators wait for
-/// an answer.
+/// The timeout for a node that an operator adds to catch up. It is shorter than the ten seconds
+/// that operators wait for an answer.
 pub const ADD_MEMBER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A reason why the members were not changed.
@@ -95,11 +95,11 @@ fn list(nodes: &[NodeId]) -> String {
 }
 
 impl Consensus {
-    /// Adds a node that has its id from the log. It is a learner until it has caught up, then it votes. If the node is
-    /// a member already, this changes its address.
+    /// Adds a node that has its id from the log. It is a learner until it has caught up, then it
+    /// votes. If the node is a member already, this changes its address.
     ///
-    /// A node that does not catch up `within` that time gets no vote, because it would count against every quorum. It
-    /// is then removed again, unless it was a member before.
+    /// A node that does not catch up `within` that time gets no vote, because it would count
+    /// against every quorum. It is then removed again, unless it was a member before.
     pub async fn add_member(
         &self,
         node: NodeId,
@@ -122,7 +122,8 @@ impl Consensus {
             return Err(MemberError::NotLeader { leader: self.leader() });
         }
         if known.is_none() {
-            // openraft rejects this for a voter: the node may have asked for its admission itself, and got it.
+            // openraft rejects this for a voter: the node may have asked for its admission itself,
+            // and got it.
             let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
             let removed =
                 self.change_members(node, || raft.change_membership(change.clone(), false)).await;
@@ -144,8 +145,8 @@ impl Consensus {
         self.change_members(node, || raft.change_membership(change.clone(), true)).await.map(drop)
     }
 
-    /// Adds a node that has its id from the log as a learner. Returns the index of the log entry, once that is
-    /// committed. The node may still have to catch up.
+    /// Adds a node that has its id from the log as a learner. Returns the index of the log entry,
+    /// once that is committed. The node may still have to catch up.
     pub async fn add_learner(
         &self,
         node: NodeId,
@@ -156,7 +157,8 @@ impl Consensus {
             return Err(MemberError::NotMinted(node));
         }
         let raft = self.running()?;
-        // A node that is not up yet cannot name its features. If it is too old, the log itself keeps it out.
+        // A node that is not up yet cannot name its features. If it is too old, the log itself
+        // keeps it out.
         if let Ok(reply) = self.node.dialer.hello(&member.peer).await {
             let known = wire::features(&reply.features);
             self.node.check_features(node, &known).map_err(MemberError::TooOld)?;
@@ -176,8 +178,8 @@ impl Consensus {
 
     /// Removes a member for good. Its id is never assigned again.
     ///
-    /// A leader that is asked to remove itself first transfers its leadership, and then names the new leader. Otherwise
-    /// it would be gone before it knew the result.
+    /// A leader that is asked to remove itself first transfers its leadership, and then names the
+    /// new leader. Otherwise it would be gone before it knew the result.
     pub async fn remove_member(&self, node: NodeId) -> Result<(), MemberError> {
         self.check_is_member(node)?;
         let raft = self.running()?;
@@ -202,8 +204,9 @@ impl Consensus {
         self.change_members(node, || raft.change_membership(change.clone(), false)).await.map(drop)
     }
 
-    /// Rejects the removal of a voter if the others could not form a quorum. The change itself could then neither be
-    /// finished nor undone. The others have one election timeout to answer a heartbeat.
+    /// Rejects the removal of a voter if the others could not form a quorum. The change itself
+    /// could then neither be finished nor undone. The others have one election timeout to answer a
+    /// heartbeat.
     async fn check_majority_without(&self, node: NodeId) -> Result<(), MemberError> {
         let raft = self.running()?;
         let asked = Instant::now();

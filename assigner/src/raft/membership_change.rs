@@ -1,7 +1,8 @@
 //! One membership change at a time, and none left half-way.
 //!
-//! openraft changes the voters in two steps: for a while, the old voters and the new ones must both agree. If the
-//! caller or the leader is lost between the steps, the next leader takes the second one.
+//! openraft changes the voters in two steps: for a while, the old voters and the new ones must both
+//! agree. If the caller or the leader is lost between the steps, the next leader takes the second
+//! one.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -89,7 +90,8 @@ async fn finish_change(raft: &Raft) {
     }
 }
 
-/// Returns true on a leader whose voters have committed the first step of a change and not the second.
+/// Returns true on a leader whose voters have committed the first step of a change and not the
+/// second.
 fn is_half_way(now: &RaftMetrics<Types>) -> bool {
     let newest = &now.membership_config;
     let agreed = &now.committed_membership_config;
@@ -97,11 +99,11 @@ fn is_half_way(now: &RaftMetrics<Types>) -> bool {
     joint && newest.log_id() == agreed.log_id() && now.state.is_leader()
 }
 
-/// Waits until a member has the log up to `index` on disk. Returns false after a timeout, or if this node loses its
-/// leadership.
+/// Waits until a member has the log up to `index` on disk. Returns false after a timeout, or if
+/// this node loses its leadership.
 ///
-/// openraft's own wait does not help here. It accepts a learner that lags by less than thousands of entries, and in a
-/// young cluster even one that is not there.
+/// openraft's own wait does not help here. It accepts a learner that lags by less than thousands of
+/// entries, and in a young cluster even one that is not there.
 pub(crate) async fn caught_up(raft: &Raft, node: u64, index: u64, within: Duration) -> bool {
     let wait = raft.wait(Some(within));
     let waited = wait.metrics(

@@ -1,13 +1,15 @@
-//! Consensus: the leader proposes commands, and every node applies them in the same order, once a quorum has them on
-//! disk.
+//! Consensus: the leader proposes commands, and every node applies them in the same order, once a
+//! quorum has them on disk.
 //!
-//! [`Consensus`] is the interface for the rest of the assigner. Only this folder names openraft. So another
-//! implementation could replace it without a change elsewhere (`docs/internals/adr/0008-openraft-0.10.md`).
+//! [`Consensus`] is the interface for the rest of the assigner. Only this folder names openraft. So
+//! another implementation could replace it without a change elsewhere
+//! (`docs/internals/adr/0008-openraft-0.10.md`).
 //!
-//! Read downward. `types` and `wire` define the log, and `record` its form on disk. `disk`, `disk_writer` and `log`
-//! store it, and `state_machine` applies it. `peer`, `network` and `peer_service` connect the nodes. `runner` runs
-//! openraft, and `node` and `bootstrap` make a process a member. `member_poll` learns the features that the other
-//! members support. The modules after it have the methods of [`Consensus`], by job.
+//! Read downward. `types` and `wire` define the log, and `record` its form on disk. `disk`,
+//! `disk_writer` and `log` store it, and `state_machine` applies it. `peer`, `network` and
+//! `peer_service` connect the nodes. `runner` runs openraft, and `node` and `bootstrap` make a
+//! process a member. `member_poll` learns the features that the other members support. The modules
+//! after it have the methods of [`Consensus`], by job.
 
 pub mod types;
 pub(crate) mod wire;
@@ -71,8 +73,8 @@ pub use crate::raft::role::{LeaderAddress, RaftRole};
 pub use crate::raft::status::{MemberStatus, RaftStatus};
 use crate::raft::types::Types;
 
-/// The log target of openraft, for filters. openraft logs every step of an election, and logs normal events of a start
-/// or stop as errors.
+/// The log target of openraft, for filters. openraft logs every step of an election, and logs
+/// normal events of a start or stop as errors.
 pub const LOG_TARGET: &str = "openraft";
 
 /// One node of the cluster: a handle, cheap to clone.
@@ -99,7 +101,8 @@ impl fmt::Debug for Consensus {
 }
 
 impl Consensus {
-    /// Returns the service for peers. The caller serves it on the peer port, with its own TLS and tokens.
+    /// Returns the service for peers. The caller serves it on the peer port, with its own TLS and
+    /// tokens.
     pub fn service(&self) -> PeerServer<PeerService> {
         // Parts are of 1 MiB, so the usual limit of 4 MiB for a message holds.
         PeerServer::new(PeerService::new(self.node.clone()))
@@ -125,12 +128,14 @@ impl Consensus {
         self.role.clone()
     }
 
-    /// Waits until this node has applied the entry at `index`. Returns false if the node stops first.
+    /// Waits until this node has applied the entry at `index`. Returns false if the node stops
+    /// first.
     pub async fn wait_applied(&self, index: u64) -> bool {
         self.node.state.wait(index).await
     }
 
-    /// Waits for a failure of the node, and returns it. Never returns for a node that runs, or that was asked to stop.
+    /// Waits for a failure of the node, and returns it. Never returns for a node that runs, or that
+    /// was asked to stop.
     pub async fn failed(&self) -> NodeFailure {
         let mut failed = self.failed.clone();
         let failure =

@@ -1,13 +1,15 @@
-//! openraft's connection to a peer: one gRPC connection, with a stream for log entries and plain calls for the rest.
+//! openraft's connection to a peer: one gRPC connection, with a stream for log entries and plain
+//! calls for the rest.
 //!
-//! openraft leaves three tasks to its network. First, it waits for its backoff inside the stream of requests. So the
-//! link awaits the first request before it dials; otherwise it would dial a lost peer in a loop. Second, each call ends
-//! within its timeout. Third, the link abandons a stream if a reply takes too long, so that a peer that hangs does not
-//! block the leader.
+//! openraft leaves three tasks to its network. First, it waits for its backoff inside the stream of
+//! requests. So the link awaits the first request before it dials; otherwise it would dial a lost
+//! peer in a loop. Second, each call ends within its timeout. Third, the link abandons a stream if
+//! a reply takes too long, so that a peer that hangs does not block the leader.
 //!
-//! An abandoned stream must not take another request from openraft: all streams to a peer share one position in the log,
-//! so the next stream would wait for the old one and miss its entries. But an HTTP/2 connection keeps the body of a call
-//! for as long as the call could go on. So a task of its own forwards the requests, and ends with the replies.
+//! An abandoned stream must not take another request from openraft: all streams to a peer share one
+//! position in the log, so the next stream would wait for the old one and miss its entries. But an
+//! HTTP/2 connection keeps the body of a call for as long as the call could go on. So a task of its
+//! own forwards the requests, and ends with the replies.
 
 use std::collections::VecDeque;
 use std::future::{Future, ready};
@@ -48,12 +50,13 @@ use crate::raft::state_machine::snapshot_header;
 use crate::raft::types::{ClusterMember, RaftSnapshot, Types, Vote};
 use crate::raft::wire;
 
-/// The shortest timeout for a reply from a fast disk: a sync on a busy one takes longer than three quarters of a
-/// heartbeat.
+/// The shortest timeout for a reply from a fast disk: a sync on a busy one takes longer than three
+/// quarters of a heartbeat.
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
-/// The extra timeout of a reply for each MiB of its request. The request must be sent, decoded and synced first, and a
-/// command may have 64 MiB. A heartbeat has no payload, so a lost one is noticed quickly.
+/// The extra timeout of a reply for each MiB of its request. The request must be sent, decoded and
+/// synced first, and a command may have 64 MiB. A heartbeat has no payload, so a lost one is
+/// noticed quickly.
 const REPLY_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 
 /// The number of rejections for one log line.
@@ -136,7 +139,8 @@ impl PeerLink {
         self.dialer.address_book().failed(self.target.0, &address);
         self.dialer.renew_after(&address, status);
         if let Some(kind) = rejection_kind(status) {
-            // A leader calls ten times a second. The first rejection is news, and the others only a reminder.
+            // A leader calls ten times a second. The first rejection is news, and the others only a
+            // reminder.
             if self.refusals.fetch_add(1, Ordering::Relaxed).is_multiple_of(REFUSALS_PER_WARNING) {
                 let peer = self.target;
                 let error = status.message();
@@ -191,7 +195,8 @@ impl PeerLink {
             return Ok(stream::empty().boxed());
         };
         let mut client = self.client()?;
-        // The peer may have begun one write before the request arrives, and the next one has the entries.
+        // The peer may have begun one write before the request arrives, and the next one has the
+        // entries.
         let writes = 2 * self.peer_reports.longest_write(self.target);
         let within = option.soft_ttl().max(REPLY_TIMEOUT_MIN) + writes;
         let first: Bytes = wire::pb_append(&first).encode_to_vec().into();

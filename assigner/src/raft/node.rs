@@ -1,7 +1,7 @@
 //! The shared parts of a node, and the moment when it gets its identity.
 //!
-//! A new node must serve its peers before it has an identity, because the others ask for it. So the service runs from
-//! the start, and Raft begins once the identity is on disk.
+//! A new node must serve its peers before it has an identity, because the others ask for it. So the
+//! service runs from the start, and Raft begins once the identity is on disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -50,14 +50,15 @@ pub(crate) struct RaftNode {
     pub(crate) state: AppliedState,
     pub(crate) writer: DiskWriter,
     pub(crate) log: RaftLog,
-    /// Set once this node's log has all entries that it acknowledged, according to the other members.
+    /// Set once this node's log has all entries that it acknowledged, according to the other
+    /// members.
     pub(crate) log_verified: SetOnce<()>,
     /// When this node last led, or took something from a leader that has a quorum.
     pub(crate) leader_heard: watch::Sender<Option<Instant>>,
     /// Its lock is also the lock for a change of the identity.
     pub(crate) raft: RaftRunner,
-    /// Held during a membership change, and while a feature is enabled. So there is one change at a time, and a
-    /// decision about the members cannot be outdated.
+    /// Held during a membership change, and while a feature is enabled. So there is one change at a
+    /// time, and a decision about the members cannot be outdated.
     pub(crate) membership_lock: AsyncMutex<()>,
 }
 
@@ -75,8 +76,8 @@ pub(crate) enum IdentityError {
 impl RaftNode {
     /// Gives the node its identity: first on disk, then for others, then Raft begins.
     ///
-    /// A pledge for a cluster that was never founded can be replaced by another one, under the same id. A node that has
-    /// a log never changes its identity.
+    /// A pledge for a cluster that was never founded can be replaced by another one, under the same
+    /// id. A node that has a log never changes its identity.
     pub(crate) async fn adopt_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
         let mut machine = self.raft.lock().await;
         let before = self.identity.get();
@@ -151,7 +152,8 @@ impl RaftNode {
         self.features.iter().map(|feature| feature.number()).collect()
     }
 
-    /// Rejects a node that does not support all enabled features. The operators' token is checked with each call.
+    /// Rejects a node that does not support all enabled features. The operators' token is checked
+    /// with each call.
     pub(crate) fn check_features(
         &self,
         node: NodeId,

@@ -1,8 +1,8 @@
 //! Calls between nodes: the metadata of each call, and the rejection of strangers.
 //!
-//! A call names the protocol, the caller's cluster and node, and the node that it is for. Two kinds of callers
-//! therefore cannot write to the log: a node of another cluster with a wrong address, and a member whose address
-//! belongs to another node.
+//! A call names the protocol, the caller's cluster and node, and the node that it is for. Two kinds
+//! of callers therefore cannot write to the log: a node of another cluster with a wrong address,
+//! and a member whose address belongs to another node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,9 +37,11 @@ const LEADER_KEY: &str = "mandoline-leader";
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shortest time between two new connections to a peer. One that is down fails many calls a second.
+/// The shortest time between two new connections to a peer. One that is down fails many calls a
+/// second.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
-/// So large that only the windows of streams count. Otherwise a few relayed tasks that do not read would stall all others.
+/// So large that only the windows of streams count. Otherwise a few relayed tasks that do not read
+/// would stall all others.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for a short question to a peer.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -218,7 +220,8 @@ pub(crate) struct PeerDialer {
     identity: OwnIdentity,
     address_book: AddressBook,
     round_trips: RoundTrips,
-    /// The connections, and when each was created if it uses TLS. Held for a few lines, and never across an await.
+    /// The connections, and when each was created if it uses TLS. Held for a few lines, and never
+    /// across an await.
     channels: Mutex<BTreeMap<String, (Channel, Option<Instant>)>>,
 }
 
@@ -269,8 +272,9 @@ impl PeerDialer {
         Ok(channel)
     }
 
-    /// Opens a new connection for the next call if this failure may be one of TLS. A connection keeps the certificate and the
-    /// authority from its start, even if it reconnects, and both may have been replaced since.
+    /// Opens a new connection for the next call if this failure may be one of TLS. A connection
+    /// keeps the certificate and the authority from its start, even if it reconnects, and both may
+    /// have been replaced since.
     pub(crate) fn renew_after(&self, address: &str, failure: &Status) {
         if rejection_kind(failure).is_some() {
             return;

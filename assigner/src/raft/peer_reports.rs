@@ -1,4 +1,5 @@
-//! What the other members say about themselves each second: their version, their clock and their disk.
+//! What the other members say about themselves each second: their version, their clock and their
+//! disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +16,8 @@ pub struct PeerReport {
     pub version: String,
     /// The numbers of the log features that it supports.
     pub features: Vec<u32>,
-    /// How far its clock is ahead of this node's, in milliseconds. The round trip makes it a little inexact.
+    /// How far its clock is ahead of this node's, in milliseconds. The round trip makes it a little
+    /// inexact.
     pub clock_ahead_ms: Option<i64>,
     /// How long its disk takes for a write with its syncs. `None`: an older member does not say.
     pub write_time: Option<Duration>,
@@ -71,8 +73,8 @@ impl PeerReports {
         self.reports().get(&node).map(|report| report.longest_write).unwrap_or_default()
     }
 
-    /// Returns the time in which a majority of all members writes, this one included. A leader needs no others. `time`
-    /// reads the time of a member.
+    /// Returns the time in which a majority of all members writes, this one included. A leader
+    /// needs no others. `time` reads the time of a member.
     pub(crate) fn majority(
         &self,
         own: Duration,

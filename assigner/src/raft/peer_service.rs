@@ -1,7 +1,7 @@
 //! The service for peers.
 //!
-//! Incoming messages are decoded and checked here. So a malformed or damaged message is rejected and never reaches
-//! Raft, where a storage error would end the node.
+//! Incoming messages are decoded and checked here. So a malformed or damaged message is rejected
+//! and never reaches Raft, where a storage error would end the node.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -74,8 +74,9 @@ impl PeerService {
         self.0.raft.current().ok_or_else(|| PeerRejection::NoCluster.into())
     }
 
-    /// Lets only nodes with the operators' token join, once all members have it. Calls between members need no proof: a
-    /// member that lost its token may have the newest log, and then nobody else could lead.
+    /// Lets only nodes with the operators' token join, once all members have it. Calls between
+    /// members need no proof: a member that lost its token may have the newest log, and then nobody
+    /// else could lead.
     fn check_operator_token<T>(&self, request: &Request<T>) -> Result<(), PeerRejection> {
         let caller = Caller::of(request.extensions());
         if caller.is_node() || !self.0.state.get().has(Feature::OperatorToken) {
@@ -113,8 +114,8 @@ impl PeerService {
         self.raft()
     }
 
-    /// Admits a call from a member once this node has verified its log. With an older copy of its disk, the node must
-    /// not vote or report its log.
+    /// Admits a call from a member once this node has verified its log. With an older copy of its
+    /// disk, the node must not vote or report its log.
     async fn admit_when_verified<T>(
         &self,
         request: &Request<T>,
@@ -170,8 +171,8 @@ fn change_failed(raft: &Raft, error: &RaftError<Types, ClientWriteError<Types>>)
     }
 }
 
-/// Returns the voters after `node` gets its vote. The node replaces a voter with the same address. That voter has lost
-/// its disk or is gone for good, because the new node answers at its address.
+/// Returns the voters after `node` gets its vote. The node replaces a voter with the same address.
+/// That voter has lost its disk or is gone for good, because the new node answers at its address.
 fn with_successor(raft: &Raft, node: u64) -> BTreeSet<u64> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -366,12 +367,13 @@ impl Peer for PeerService {
         };
         let mut known = listed();
         if known.is_none() && !fresh {
-            // Only a confirmed leader may say so: a replaced leader may not know the newest members.
+            // Only a confirmed leader may say so: a replaced leader may not know the newest
+            // members.
             let confirmed = raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
             confirmed.map_err(|_| PeerRejection::NotLeader(leader_address(&raft)))?;
             known = listed();
-            // A fresh node got its id and then stopped before it received any log. It is admitted, because it has
-            // promised nothing.
+            // A fresh node got its id and then stopped before it received any log. It is admitted,
+            // because it has promised nothing.
             if known.is_none() {
                 return Err(PeerRejection::Removed(NodeId(node)).into());
             }
@@ -388,7 +390,8 @@ impl Peer for PeerService {
             }
             let added = raft.add_learner(node, member, false).await?;
             drop(changing);
-            // Without this wait, a node that leaves again at once would have a vote that it cannot cast.
+            // Without this wait, a node that leaves again at once would have a vote that it cannot
+            // cast.
             if !caught_up(&raft, node, added.log_id.index, CATCH_UP_TIMEOUT).await {
                 return Ok(None);
             }

@@ -111,8 +111,8 @@ impl Consensus {
         }
     }
 
-    /// Proposes a command of the leader of `term`, in that term and no later one. In between another node may have led,
-    /// with other knowledge. There is no retry.
+    /// Proposes a command of the leader of `term`, in that term and no later one. In between
+    /// another node may have led, with other knowledge. There is no retry.
     pub async fn propose_in(
         &self,
         term: u64,
@@ -139,12 +139,14 @@ impl Consensus {
         }
     }
 
-    /// Returns true if slow disks delay [`Self::confirm_leadership`] for longer than callers usually wait.
+    /// Returns true if slow disks delay [`Self::confirm_leadership`] for longer than callers
+    /// usually wait.
     pub fn confirms_slowly(&self) -> bool {
         !self.node.raft.slow_write_time().is_zero()
     }
 
-    /// Confirms with a quorum that this node leads, as of this call. The state is then no older than the call.
+    /// Confirms with a quorum that this node leads, as of this call. The state is then no older
+    /// than the call.
     pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
         let confirmed = timeout(
@@ -164,7 +166,8 @@ impl Consensus {
         }
     }
 
-    /// Adds the origin to an entry, if every member can read it. A new cluster says so only once it has its identity.
+    /// Adds the origin to an entry, if every member can read it. A new cluster says so only once it
+    /// has its identity.
     fn add_origin(&self, entry: &mut Arc<LogEntry>, by: Option<&Operator>) {
         if entry.origin.is_none() && self.node.state.get().has(Feature::Origins) {
             let origin = EntryOrigin { at: wall_time(), by: by.cloned() };
@@ -172,8 +175,8 @@ impl Consensus {
         }
     }
 
-    /// Waits until the leader of a new cluster has stored its id and the ids of its first members, but not for longer
-    /// than two elections.
+    /// Waits until the leader of a new cluster has stored its id and the ids of its first members,
+    /// but not for longer than two elections.
     pub(super) async fn until_named(&self) {
         let deadline = Instant::now() + 2 * self.node.raft.timings().election_max;
         while self.node.raft.current().is_some_and(|raft| self.is_unnamed(&raft))
@@ -183,8 +186,8 @@ impl Consensus {
         }
     }
 
-    /// Returns true if the cluster has no id yet. The id comes before all else, because generations begin with the
-    /// cluster's incarnation.
+    /// Returns true if the cluster has no id yet. The id comes before all else, because generations
+    /// begin with the cluster's incarnation.
     fn is_unnamed(&self, raft: &Raft) -> bool {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -192,8 +195,8 @@ impl Consensus {
         !led_elsewhere && self.node.state.get().cluster.is_none()
     }
 
-    /// Returns the error for a call that Raft did not finish: the node has stopped, or another Raft has replaced this
-    /// one.
+    /// Returns the error for a call that Raft did not finish: the node has stopped, or another Raft
+    /// has replaced this one.
     fn interruption(&self) -> ProposeError {
         if self.has_ended() { ProposeError::Stopped } else { ProposeError::Unknown }
     }

@@ -28,7 +28,8 @@ impl RecentTimes {
         self.0.iter().map(|(_, took)| *took).min()
     }
 
-    /// Returns the longest duration of the last seconds. If there was none, returns the shortest one.
+    /// Returns the longest duration of the last seconds. If there was none, returns the shortest
+    /// one.
     pub(crate) fn longest(&self) -> Option<Duration> {
         let lately = self.0.iter().filter(|(ended, _)| ended.elapsed() < OUTLIER_COUNTS_FOR);
         lately.map(|(_, took)| *took).max().max(self.shortest())

@@ -5,9 +5,9 @@
 //! format   kind    zero   XXH3-64, seed = key   payload
 //! ```
 //!
-//! The checksum also covers the first four bytes. Its seed is the key of the record, so a record in the place of
-//! another one is detected. redb has checksums of its own. These checksums cover the whole way from encoding to
-//! decoding, and the files in `golden/`.
+//! The checksum also covers the first four bytes. Its seed is the key of the record, so a record in
+//! the place of another one is detected. redb has checksums of its own. These checksums cover the
+//! whole way from encoding to decoding, and the files in `golden/`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -41,7 +41,8 @@ pub(crate) enum DiskRecordError {
     Damaged(String),
 }
 
-/// Seals a message under `key`: the index of an entry, the number of a part, or zero for records that exist only once.
+/// Seals a message under `key`: the index of an entry, the number of a part, or zero for records
+/// that exist only once.
 pub(crate) fn seal(kind: RecordKind, key: u64, message: &impl Message) -> Bytes {
     seal_bytes(kind, key, &message.encode_to_vec())
 }

@@ -1,7 +1,7 @@
 //! The role of a node in its cluster: for the leader's loop, and for calls that need the leader.
 //!
-//! A leader without a quorum does not lead. It is silent then, now and then. Otherwise followers that still hear it would
-//! never elect another.
+//! A leader without a quorum does not lead. It is silent then, now and then. Otherwise followers
+//! that still hear it would never elect another.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::raft::types::Types;
 /// The role of a node in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftRole {
-    /// The node leads: it has applied all entries that were committed before its term, and may propose.
+    /// The node leads: it has applied all entries that were committed before its term, and may
+    /// propose.
     Leader {
         /// The leader's term. Two leaders never have the same term and the same node.
         term: u64,
@@ -59,7 +60,8 @@ impl fmt::Display for LeaderAddress {
     }
 }
 
-/// Returns the role of a node. A leader without answers from a quorum `quorum_within` that time does not lead.
+/// Returns the role of a node. A leader without answers from a quorum `quorum_within` that time
+/// does not lead.
 pub(crate) fn role_of(metrics: &RaftMetrics<Types>, quorum_within: Duration) -> RaftRole {
     let leader = metrics.current_leader;
     if leader != Some(metrics.id) {
@@ -112,7 +114,8 @@ pub(crate) async fn publish_role(
         }
     };
     ending.run_until_cancelled(watching).await;
-    // The new leader is still worth knowing for redirected callers, and the last change may have come with the end.
+    // The new leader is still worth knowing for redirected callers, and the last change may have
+    // come with the end.
     let quorum_within = node.raft.quorum_timeout();
     let last =
         node.raft.current().map(|raft| role_of(&raft.metrics().borrow_watched(), quorum_within));
@@ -166,10 +169,12 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
     }
 }
 
-/// Returns true if a leader may send heartbeats, though a quorum has been `unanswered` for this time.
+/// Returns true if a leader may send heartbeats, though a quorum has been `unanswered` for this
+/// time.
 ///
-/// It is silent for three timeouts: longer than the lease of its followers and an election timeout, with time for the
-/// election itself. Then it tries for as long, since the others may have been away.
+/// It is silent for three timeouts: longer than the lease of its followers and an election timeout,
+/// with time for the election itself. Then it tries for as long, since the others may have been
+/// away.
 fn may_send_heartbeats(unanswered: Duration, quorum_timeout: Duration) -> bool {
     let Some(lost) = unanswered.checked_sub(quorum_timeout) else { return true };
     (lost.as_nanos() / (3 * quorum_timeout).as_nanos()) % 2 == 1

@@ -1,7 +1,7 @@
 //! The Raft of a node, which another Raft can replace.
 //!
-//! openraft reads its timeouts only when it begins. So a node that needs other timeouts replaces its Raft by a new one,
-//! over the same log and state.
+//! openraft reads its timeouts only when it begins. So a node that needs other timeouts replaces
+//! its Raft by a new one, over the same log and state.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) type Raft = openraft::Raft<Types, BorrowedStateMachine>;
 
 /// Runs openraft for a node, one Raft at a time.
 pub(crate) struct RaftRunner {
-    /// Raft, once the node has an identity. `None` also for a moment while another Raft replaces it.
+    /// Raft, once the node has an identity. `None` also for a moment while another Raft replaces
+    /// it.
     current: watch::Sender<Option<Raft>>,
     /// What the Raft before knew when it ended.
     last_metrics: Mutex<Option<RaftMetrics<Types>>>,
@@ -64,7 +65,8 @@ impl RaftRunner {
         }
     }
 
-    /// Locks the runner: while the caller holds the state machine's lender, nobody else starts or replaces Raft.
+    /// Locks the runner: while the caller holds the state machine's lender, nobody else starts or
+    /// replaces Raft.
     pub(crate) async fn lock(&self) -> MutexGuard<'_, StateMachineLender> {
         self.machine.lock().await
     }
@@ -94,7 +96,8 @@ impl RaftRunner {
     pub(crate) async fn end(&self) -> Result<(), RunnerError> {
         let metrics = self.metrics();
         *self.last_metrics.lock().unwrap_or_else(PoisonError::into_inner) = metrics;
-        // Subscribers lose sight of this Raft first, so its end does not count as the end of the node.
+        // Subscribers lose sight of this Raft first, so its end does not count as the end of the
+        // node.
         let Some(raft) = self.current.send_replace(None) else { return Ok(()) };
         raft.shutdown().await.map_err(|error| RunnerError(error.to_string()))
     }
@@ -104,7 +107,8 @@ impl RaftRunner {
         self.current.borrow().clone()
     }
 
-    /// Returns what Raft knows. While another replaces it, or has not named the members yet, returns what it knew last.
+    /// Returns what Raft knows. While another replaces it, or has not named the members yet,
+    /// returns what it knew last.
     pub(crate) fn metrics(&self) -> Option<RaftMetrics<Types>> {
         let current = self.current().map(|raft| raft.metrics().borrow_watched().clone());
         if current.as_ref().is_some_and(|it| it.membership_config.nodes().next().is_some()) {
@@ -130,25 +134,29 @@ impl RaftRunner {
         self.timings.lock().unwrap_or_else(PoisonError::into_inner).timings()
     }
 
-    /// Returns the time after which a majority usually has answered: the way to the farthest peer, and a slow disk.
+    /// Returns the time after which a majority usually has answered: the way to the farthest peer,
+    /// and a slow disk.
     fn answer_time(&self) -> Duration {
         let own = self.log.writer().write_time();
         let write = self.peer_reports.majority(own, |report| report.write_time.unwrap_or_default());
         self.dialer.round_trips().farthest() + if_slow(write)
     }
 
-    /// Returns the time without answers from a majority after which a leader does not lead any more.
+    /// Returns the time without answers from a majority after which a leader does not lead any
+    /// more.
     pub(crate) fn quorum_timeout(&self) -> Duration {
         self.timings().for_round_trip(self.slow_write_time()).election_max
     }
 
-    /// Returns how long a majority may need for a write at the moment, or zero if its disks are fast.
+    /// Returns how long a majority may need for a write at the moment, or zero if its disks are
+    /// fast.
     pub(crate) fn slow_write_time(&self) -> Duration {
         let own = self.log.writer().longest_write();
         if_slow(self.peer_reports.majority(own, |report| report.longest_write))
     }
 
-    /// Returns true if the peers answer so much faster or slower that this node needs other timeouts.
+    /// Returns true if the peers answer so much faster or slower that this node needs other
+    /// timeouts.
     pub(crate) fn needs_other_timings(&self) -> bool {
         let timings = *self.timings.lock().unwrap_or_else(PoisonError::into_inner);
         let raft = self.current();
@@ -176,9 +184,11 @@ pub(crate) fn openraft_config(
         heartbeat_interval: millis(timings.heartbeat),
         election_timeout_min: millis(timings.election_min),
         election_timeout_max: millis(timings.election_max),
-        // openraft would silence a leader as soon as slow disks delay answers: `role` does it with more patience.
+        // openraft would silence a leader as soon as slow disks delay answers: `role` does it with
+        // more patience.
         quorum_loss_probe_interval: None,
-        // For a snapshot of a hundred megabytes over a slow line. The connection itself detects a lost peer.
+        // For a snapshot of a hundred megabytes over a slow line. The connection itself detects a
+        // lost peer.
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshots.every),
         max_in_snapshot_log_to_keep: snapshots.keep,

@@ -1,13 +1,13 @@
-//! The state machine in the form that openraft needs. It applies committed commands to `core::state::ClusterState` in
-//! order, and reports each change to one listener.
+//! The state machine in the form that openraft needs. It applies committed commands to
+//! `core::state::ClusterState` in order, and reports each change to one listener.
 //!
-//! The state is an `Arc` behind a lock that is held while one command is applied. Readers clone the `Arc`. The next
-//! command copies the state only if a reader still holds it (`Arc::make_mut`). So a state of many jobs is not copied
-//! for every command.
+//! The state is an `Arc` behind a lock that is held while one command is applied. Readers clone the
+//! `Arc`. The next command copies the state only if a reader still holds it (`Arc::make_mut`). So a
+//! state of many jobs is not copied for every command.
 //!
-//! The listener is a function, called in the order of the log, from the one task that applies commands. It must be
-//! quick and must not wait. It is the distributor's hub, and only puts a delta into the single slot of each watcher. So
-//! no queue can grow between Raft and the hub.
+//! The listener is a function, called in the order of the log, from the one task that applies
+//! commands. It must be quick and must not wait. It is the distributor's hub, and only puts a delta
+//! into the single slot of each watcher. So no queue can grow between Raft and the hub.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +35,8 @@ use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, Types};
 use crate::raft::wire::{self, SnapshotHeader};
 
-/// The timeout for a Raft that has ended to finish its work. A command takes milliseconds, a snapshot a second or two.
+/// The timeout for a Raft that has ended to finish its work. A command takes milliseconds, a
+/// snapshot a second or two.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A committed change, in the order of the log.
@@ -65,18 +66,20 @@ pub enum ApplyEvent {
         /// The new documents, with their earlier versions.
         documents: Arc<DocumentStore>,
     },
-    /// The whole state was replaced. The node started from a snapshot, or received one because it was far behind.
+    /// The whole state was replaced. The node started from a snapshot, or received one because it
+    /// was far behind.
     SnapshotInstalled {
         /// The new state.
         state: Arc<ClusterState>,
     },
 }
 
-/// Receives every event, in order. Called where commands are applied: it must be quick and must not wait.
+/// Receives every event, in order. Called where commands are applied: it must be quick and must not
+/// wait.
 pub type ApplyListener = Box<dyn FnMut(ApplyEvent) + Send>;
 
-/// The state as of the newest entry that this node has applied, and the place of that entry in the log. Clones are
-/// cheap, and share the state with the state machine.
+/// The state as of the newest entry that this node has applied, and the place of that entry in the
+/// log. Clones are cheap, and share the state with the state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedState {
     state: Arc<Mutex<Arc<ClusterState>>>,
@@ -109,7 +112,8 @@ pub(crate) struct StateMachine {
     state: AppliedState,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// This lock is never taken. It is here because openraft requires a state machine that is `Sync`.
+    /// This lock is never taken. It is here because openraft requires a state machine that is
+    /// `Sync`.
     listener: Mutex<ApplyListener>,
     progress: watch::Sender<Option<LogId>>,
     snapshots: SnapshotStore,
@@ -120,7 +124,8 @@ pub(crate) struct StateMachine {
 pub(crate) struct SnapshotStore {
     disk: Arc<RaftDisk>,
     writer: DiskWriter,
-    /// The header of the newest snapshot on disk. Its lock also keeps an older snapshot from replacing a newer one.
+    /// The header of the newest snapshot on disk. Its lock also keeps an older snapshot from
+    /// replacing a newer one.
     head: Arc<AsyncMutex<Option<SnapshotHeader>>>,
 }
 
@@ -288,8 +293,8 @@ impl StateMachineLender {
         Self(Arc::new(AsyncMutex::new(machine)))
     }
 
-    /// Lends the state machine to a new Raft, once the previous one has finished its work. Returns `None` after a
-    /// timeout.
+    /// Lends the state machine to a new Raft, once the previous one has finished its work. Returns
+    /// `None` after a timeout.
     pub(crate) async fn lend(&mut self) -> Option<BorrowedStateMachine> {
         timeout(RETURN_TIMEOUT, Arc::clone(&self.0).lock_owned()).await.ok()
     }
@@ -343,8 +348,8 @@ pub(crate) fn snapshot_header(meta: SnapshotMeta, bytes: &[u8]) -> SnapshotHeade
     SnapshotHeader { format, meta, length, checksum: record::snapshot_checksum(bytes) }
 }
 
-/// Returns the format of a state. A state with features has a format of its own, so that older versions reject it and
-/// do not lose the features.
+/// Returns the format of a state. A state with features has a format of its own, so that older
+/// versions reject it and do not lose the features.
 fn snapshot_format(bytes: &[u8]) -> u32 {
     let features = pb::StateFeatures::decode(bytes).map_or_else(|_| Vec::new(), |it| it.features);
     if features.is_empty() { 1 } else { SNAPSHOT_FORMAT }

@@ -65,8 +65,8 @@ pub struct MemberStatus {
 }
 
 impl Consensus {
-    /// Returns true if this node leads, or has heard from a leader lately. A node that the leader cannot reach still
-    /// learns from the others who leads.
+    /// Returns true if this node leads, or has heard from a leader lately. A node that the leader
+    /// cannot reach still learns from the others who leads.
     pub fn hears_leader(&self) -> bool {
         let is_recent = |at: Instant| at.elapsed() < 4 * self.node.raft.quorum_timeout();
         self.role.borrow().leader_term().is_some() || self.leader_heard_at().is_some_and(is_recent)
@@ -102,7 +102,8 @@ impl Consensus {
         status.snapshot = metrics.snapshot.map(|id| id.index);
         status.purged = metrics.purged.map(|id| id.index);
         status.members = member_statuses(&metrics, |member| {
-            // A member answers after up to two writes, and the latest answer may be a third one old.
+            // A member answers after up to two writes, and the latest answer may be a third one
+            // old.
             self.node.raft.timings().election_max + 3 * self.node.peer_reports.longest_write(member)
         });
         for member in &mut status.members {
@@ -112,8 +113,8 @@ impl Consensus {
     }
 }
 
-/// Returns the status of each member. A member is reachable if it has answered the leader within its
-/// time.
+/// Returns the status of each member. A member is reachable if it has answered the leader within
+/// its time.
 fn member_statuses(
     metrics: &RaftMetrics<Types>,
     answer_within: impl Fn(NodeId) -> Duration,

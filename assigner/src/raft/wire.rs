@@ -1,7 +1,7 @@
 //! Conversions between openraft's types and `mandoline.v1`, for the disk and for peers.
 //!
-//! They are here and not in `proto`, because only this folder may name openraft. `pb_x` encodes, `x` decodes. A
-//! decoding error is a [`WireError`] with the name of the field.
+//! They are here and not in `proto`, because only this folder may name openraft. `pb_x` encodes,
+//! `x` decodes. A decoding error is a [`WireError`] with the name of the field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::raft::types::{
 pub(crate) struct NodeIdentity {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    /// The founding members of the cluster, in the order of their ids from one. Empty for a node that joined.
+    /// The founding members of the cluster, in the order of their ids from one. Empty for a node
+    /// that joined.
     pub(crate) founders: Vec<ClusterMember>,
 }
 
@@ -244,8 +245,8 @@ pub(crate) fn pb_vote_request(request: &VoteRequest<Types>, pre: bool) -> pb::Ra
     }
 }
 
-/// Decodes a request for a vote. An older node does not say which leader asked for its election. Then `own`, the vote of
-/// this node, stands for that leader.
+/// Decodes a request for a vote. An older node does not say which leader asked for its election.
+/// Then `own`, the vote of this node, stands for that leader.
 pub(crate) fn vote_request(
     wire: pb::RaftVoteRequest,
     own: Vote,

@@ -1,4 +1,5 @@
-// The program that the suite for all clients runs: one command a line on stdin, one answer a line on stdout.
+// The program that the suite for all clients runs: one command a line on stdin, one answer a line
+// on stdout.
 package driver;
 
 import static java.nio.charset.StandardCharsets.UTF_8;

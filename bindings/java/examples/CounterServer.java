@@ -1,4 +1,5 @@
-// A task of a sharded counter. POST /count/KEY adds one and returns the count. Arguments: PORT [SOURCES]
+// A task of a sharded counter. POST /count/KEY adds one and returns the count. Arguments: PORT
+// [SOURCES]
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;

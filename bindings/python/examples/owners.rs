@@ -1,7 +1,8 @@
-//! Prints the owners of many keys, as Rust's clerk finds them, so that tests can compare them with Python's.
+//! Prints the owners of many keys, as Rust's clerk finds them, so that tests can compare them with
+//! Python's.
 //!
-//! It reads keys from standard input, each after its length (two bytes, little-endian). It prints the generation, and
-//! then one address on a line for each key.
+//! It reads keys from standard input, each after its length (two bytes, little-endian). It prints
+//! the generation, and then one address on a line for each key.
 
 use std::error::Error;
 use std::io::{BufWriter, Read, Write, stdin, stdout};

@@ -1,7 +1,7 @@
 //! Calls Python from our own threads, and ends these calls before the interpreter ends.
 //!
-//! Up to Python 3.13, the ending interpreter kills threads that wait for its lock. Rust's frames cannot be unwound like
-//! that, so the whole process would crash.
+//! Up to Python 3.13, the ending interpreter kills threads that wait for its lock. Rust's frames
+//! cannot be unwound like that, so the whole process would crash.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread::sleep;
@@ -13,7 +13,8 @@ use tokio::time::Instant;
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 static IS_OVER: AtomicBool = AtomicBool::new(false);
 
-/// How long the interpreter's end waits for a callback. A callback that waits for the main thread would never return.
+/// How long the interpreter's end waits for a callback. A callback that waits for the main thread
+/// would never return.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 

@@ -49,7 +49,8 @@ impl Target {
         Generation(self.generation)
     }
 
-    /// True if the task does not own the key, and gets the request because the owners' load is above the job's cap.
+    /// True if the task does not own the key, and gets the request because the owners' load is
+    /// above the job's cap.
     #[getter]
     fn is_spilled(&self) -> bool {
         self.is_spilled
@@ -122,7 +123,8 @@ impl Clerk {
         self.clerk.assignment().map(|newest| Generation(newest.generation))
     }
 
-    /// Returns `empty`, `live` or `stale`, the duration of this state in seconds, and the last error, if any.
+    /// Returns `empty`, `live` or `stale`, the duration of this state in seconds, and the last
+    /// error, if any.
     fn _state(&self) -> (&'static str, f64, Option<String>) {
         state(&self.clerk)
     }

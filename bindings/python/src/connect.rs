@@ -9,7 +9,8 @@ use tonic::transport::{Certificate, ClientTlsConfig};
 
 use crate::failure::Failure;
 
-/// An argument: a list of addresses, or a text with commas between them, as in `MANDOLINE_ASSIGNERS`.
+/// An argument: a list of addresses, or a text with commas between them, as in
+/// `MANDOLINE_ASSIGNERS`.
 pub(crate) struct Addresses(pub(crate) Vec<String>);
 
 impl FromPyObject<'_, '_> for Addresses {
@@ -25,7 +26,8 @@ impl FromPyObject<'_, '_> for Addresses {
     }
 }
 
-/// Returns a connector that sends `token`, or the one in `token_file`, and trusts certificates signed by `ca` (PEM).
+/// Returns a connector that sends `token`, or the one in `token_file`, and trusts certificates
+/// signed by `ca` (PEM).
 pub(crate) fn connector(
     token: Option<&str>,
     token_file: Option<PathBuf>,

@@ -1,4 +1,5 @@
-//! Converts errors to the exceptions of `mandoline_sharding._errors`. These are Python classes, with attributes for handlers.
+//! Converts errors to the exceptions of `mandoline_sharding._errors`. These are Python classes,
+//! with attributes for handlers.
 
 use std::error::Error;
 

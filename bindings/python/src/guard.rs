@@ -11,7 +11,8 @@ use crate::failure::Failure;
 use crate::generation::Generation;
 use crate::wait::{Done, wait};
 
-/// Proof that this task owns a key while it works on a request: `with slicelet.acquire(key) as guard:`.
+/// Proof that this task owns a key while it works on a request:
+/// `with slicelet.acquire(key) as guard:`.
 #[pyclass(frozen, module = "mandoline_sharding")]
 pub(crate) struct Guard {
     /// `None` after the release.
@@ -22,7 +23,8 @@ pub(crate) struct Guard {
 
 struct Held {
     guard: Arc<Inner>,
-    /// Dropped with the guard, so that each wait drops its share, too. A hand-off waits until every share is dropped.
+    /// Dropped with the guard, so that each wait drops its share, too. A hand-off waits until every
+    /// share is dropped.
     open: watch::Sender<()>,
 }
 
@@ -58,14 +60,15 @@ impl Guard {
 
 #[pymethods]
 impl Guard {
-    /// Returns true if the task has owned the key without a break since it took the guard. Call this before you answer.
-    /// Once false, the result stays false. It is also false after the release.
+    /// Returns true if the task has owned the key without a break since it took the guard. Call
+    /// this before you answer. Once false, the result stays false. It is also false after the
+    /// release.
     fn still_owned(&self) -> bool {
         self.held(|held| held.guard.still_owned()).unwrap_or(false)
     }
 
-    /// Returns true if the key is being handed to another task, or is no longer owned. End the work then: no task
-    /// serves the key while its hand-off waits for a guard.
+    /// Returns true if the key is being handed to another task, or is no longer owned. End the work
+    /// then: no task serves the key while its hand-off waits for a guard.
     fn is_leaving(&self) -> bool {
         self.held(|held| held.guard.is_leaving()).unwrap_or(true)
     }

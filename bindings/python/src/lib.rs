@@ -1,8 +1,10 @@
-//! Mandoline for Python. It uses the same clerk and slicelet as Rust, so both give the same answers.
+//! Mandoline for Python. It uses the same clerk and slicelet as Rust, so both give the same
+//! answers.
 //!
-//! Calls that never wait hold the interpreter's lock for some hundred nanoseconds. The others (`wait`) run as futures
-//! on a separate runtime. A Python thread waits for them without the lock, or asyncio gets a callback. Users see Python
-//! classes (`python/mandoline_sharding`), which choose between the two.
+//! Calls that never wait hold the interpreter's lock for some hundred nanoseconds. The others
+//! (`wait`) run as futures on a separate runtime. A Python thread waits for them without the lock,
+//! or asyncio gets a callback. Users see Python classes (`python/mandoline_sharding`), which choose
+//! between the two.
 
 mod failure;
 mod generation;
@@ -18,7 +20,8 @@ use pyo3::prelude::{PyModule, PyResult};
 use pyo3::types::PyModuleMethods;
 use pyo3::{Bound, pymodule, wrap_pyfunction};
 
-/// Mandoline's clerk and slicelet. Use `mandoline_sharding` or `mandoline_sharding.aio`, not this module.
+/// Mandoline's clerk and slicelet. Use `mandoline_sharding` or `mandoline_sharding.aio`, not this
+/// module.
 #[pymodule]
 fn _mandoline(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<generation::Generation>()?;

@@ -182,7 +182,8 @@ impl Slicelet {
         self.slicelet.watch_address().map(|address| address.as_str())
     }
 
-    /// Returns `attached`, `alone` or `stopped`, the session, if any, and the current problem, if any.
+    /// Returns `attached`, `alone` or `stopped`, the session, if any, and the current problem, if
+    /// any.
     fn _state(&self) -> (&'static str, Option<u64>, Option<String>) {
         state(&self.slicelet)
     }
@@ -227,7 +228,8 @@ fn state(slicelet: &Inner) -> (&'static str, Option<u64>, Option<String>) {
     }
 }
 
-/// Calls Python from the session's thread. Python prints exceptions, since no caller could catch them.
+/// Calls Python from the session's thread. Python prints exceptions, since no caller could catch
+/// them.
 fn tell(call: &Py<PyAny>, what: impl for<'py> IntoPyObject<'py>) {
     calls::call(|py| {
         if let Err(error) = call.bind(py).call1((what,)) {

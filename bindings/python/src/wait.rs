@@ -36,8 +36,9 @@ impl Waiting {
 
 /// Waits for a future, at most for `seconds`, without the interpreter's lock.
 ///
-/// Without `done`, it returns the result, and after a timeout an error with the text of `late`. With `done`, it returns
-/// a [`Waiting`] at once, and calls `done(result, error)` from another thread later.
+/// Without `done`, it returns the result, and after a timeout an error with the text of `late`.
+/// With `done`, it returns a [`Waiting`] at once, and calls `done(result, error)` from another
+/// thread later.
 pub(crate) fn wait<T>(
     py: Python<'_>,
     seconds: Option<f64>,

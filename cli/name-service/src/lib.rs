@@ -1,9 +1,10 @@
 //! Keeps a statically linked glibc from loading the modules that `/etc/nsswitch.conf` names.
 //!
-//! Such a module brings the system's own glibc into the process. If that has another version, the first lookup of a name
-//! crashes. `tests/packages/names` shows it.
+//! Such a module brings the system's own glibc into the process. If that has another version, the
+//! first lookup of a name crashes. `tests/packages/names` shows it.
 
-/// Lets glibc look up names only in the files in `/etc` and by DNS, which it has built in. Call it before any lookup.
+/// Lets glibc look up names only in the files in `/etc` and by DNS, which it has built in. Call it
+/// before any lookup.
 pub fn use_only_built_in() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (database, sources) in [

@@ -1,5 +1,5 @@
-//! Combines the alarms of all nodes. A node knows only its own side of a broken link, so its advice may be wrong for the
-//! cluster as a whole.
+//! Combines the alarms of all nodes. A node knows only its own side of a broken link, so its advice
+//! may be wrong for the cluster as a whole.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ const MEMBER_UNREACHABLE: &str = "member_unreachable";
 /// A member, and its answer or the reason why there is none.
 type NodeAnswer = (pb::NodeStatus, Result<NodeCheck, String>);
 
-/// Returns the alarms of all nodes, each once. The leader knows since when a node does not answer, so its alarm comes
-/// first.
+/// Returns the alarms of all nodes, each once. The leader knows since when a node does not answer,
+/// so its alarm comes first.
 pub(super) fn all_alarms(nodes: &[NodeAnswer]) -> Vec<pb::Alarm> {
     let answers = || nodes.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().ok()?)));
     let leader = answers().find(|(_, answer)| answer.leads).map(|(node, _)| node);
@@ -90,7 +90,8 @@ fn unreachable(node: &pb::NodeStatus) -> pb::Alarm {
     }
 }
 
-/// Returns an alarm if the addresses belong to several clusters. An older node that has not joined names none.
+/// Returns an alarm if the addresses belong to several clusters. An older node that has not joined
+/// names none.
 pub(super) fn clusters_differ(
     answers: impl Iterator<Item = (Address, String)>,
 ) -> Option<pb::Alarm> {
@@ -113,8 +114,8 @@ pub(super) fn clusters_differ(
 mod tests {
     use super::*;
 
-    /// Returns the alarms for three nodes. Each is `down`, or has words: `leads`, `no_leader`, or the number of a node that
-    /// does not answer it.
+    /// Returns the alarms for three nodes. Each is `down`, or has words: `leads`, `no_leader`, or
+    /// the number of a node that does not answer it.
     fn check(nodes: [&str; 3]) -> String {
         let alarm = |word: &str| match word.parse() {
             Ok(node) => pb::Alarm { name: MEMBER_UNREACHABLE.into(), node, ..Default::default() },

@@ -13,8 +13,8 @@ use mandoline_terminal::text_table::TextTable;
 
 /// Checks a configuration file, and shows the order of its routes
 ///
-/// The check does not contact assigners or tasks. If the file is invalid, it prints the line, the column and a likely
-/// correction, and exits with 2.
+/// The check does not contact assigners or tasks. If the file is invalid, it prints the line, the
+/// column and a likely correction, and exits with 2.
 ///
 /// Example:
 ///   mandoline proxy check proxy.yaml
@@ -64,7 +64,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Finds routes with `cors` that a browser's preflight cannot reach. Another route may answer it, so this is no error.
+/// Finds routes with `cors` that a browser's preflight cannot reach. Another route may answer it,
+/// so this is no error.
 fn unreachable_preflights(config: &CheckedConfig) -> impl Iterator<Item = UserError> {
     let routes = config.routes.iter().filter(|route| route.options.cors.is_some());
     routes.filter(|route| !route.matches.headers.is_empty()).map(|route| {

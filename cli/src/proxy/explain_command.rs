@@ -1,4 +1,5 @@
-//! `mandoline proxy explain`: explains how a running proxy, or a configuration file, would treat a request.
+//! `mandoline proxy explain`: explains how a running proxy, or a configuration file, would treat a
+//! request.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -27,8 +28,8 @@ const WAIT: Duration = Duration::from_secs(10);
 
 /// Explains how a proxy would treat a request, stage by stage
 ///
-/// No request is sent to a task. A running proxy answers from its configuration, its pauses and the state of its tasks.
-/// With --config, the answer comes from a file alone and is less complete.
+/// No request is sent to a task. A running proxy answers from its configuration, its pauses and the
+/// state of its tasks. With --config, the answer comes from a file alone and is less complete.
 ///
 /// It shows the route and why similar ones do not match, the caller, what rules and scripts do, the
 /// key, the pauses that hold the request, the chosen task and the timeouts. It asks no lookup's

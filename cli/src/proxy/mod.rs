@@ -21,7 +21,8 @@ use mandoline_proxy::process;
 ///   mandoline proxy --job kv --key path:1
 ///   mandoline proxy --job carts --key header:x-user --listen 0.0.0.0:8080 --assigners a:7400,b:7400,c:7400
 ///
-/// Every option can also be set in the environment or in a YAML file (--config). In the file, its name has `_` for `-`:
+/// Every option can also be set in the environment or in a YAML file (--config). In the file, its
+/// name has `_` for `-`:
 ///
 ///   listen: 127.0.0.1:8080
 ///   job: kv
@@ -31,7 +32,8 @@ use mandoline_proxy::process;
 ///   region: eu
 ///   gateways: ['us=gw1.us.example:8080', 'us=gw2.us.example:8080']
 ///
-/// Instead of job and key, a file can have routes to several jobs (see docs/proxy.md and `mandoline proxy schema`):
+/// Instead of job and key, a file can have routes to several jobs (see docs/proxy.md and
+/// `mandoline proxy schema`):
 ///
 ///   routes:
 ///     - {host: shop.example.com, path: /carts/*, job: carts, key: header:x-user}

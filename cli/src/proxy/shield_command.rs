@@ -50,8 +50,8 @@ pub(crate) struct ShieldTestArgs {
     /// Folder with the documents that the configuration file includes
     #[arg(long, value_name = "DIR", requires = "config")]
     documents: Option<PathBuf>,
-    /// Format of the log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's access_log.format [default:
-    /// found in the first lines]
+    /// Format of the log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
+    /// access_log.format [default: found in the first lines]
     #[arg(long)]
     format: Option<Text<AccessLogFormat>>,
     #[command(flatten)]

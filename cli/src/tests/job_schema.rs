@@ -1,5 +1,5 @@
-//! Compares the JSON Schema of job specs with the parser: both accept the same examples. The examples of the
-//! documentation are tested too.
+//! Compares the JSON Schema of job specs with the parser: both accept the same examples. The
+//! examples of the documentation are tested too.
 
 use mandoline_input::yaml_file;
 use mandoline_terminal::job_file::{parse, schema};

@@ -3,8 +3,8 @@
 use regex::Regex;
 use serde_json::Value;
 
-/// Returns true if a value fits a schema. It supports the keywords of our schemas and panics at any other, so that no
-/// rule goes untested.
+/// Returns true if a value fits a schema. It supports the keywords of our schemas and panics at any
+/// other, so that no rule goes untested.
 pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
     let rules = schema.as_object().expect("a schema is an object");
     rules.iter().all(|(rule, given)| match rule.as_str() {

@@ -1,8 +1,8 @@
 //! How far above the mean a task's load may lie: a fixed width from the spec, or an adaptive one.
 //!
-//! An adaptive band is as narrow as its floor while loads are steady. It widens by the usual forecast error, scaled to
-//! the number of tasks, so that counting noise moves nothing. It also widens by a part of the recent surprises: no plan
-//! can avoid load that nobody could foresee.
+//! An adaptive band is as narrow as its floor while loads are steady. It widens by the usual
+//! forecast error, scaled to the number of tasks, so that counting noise moves nothing. It also
+//! widens by a part of the recent surprises: no plan can avoid load that nobody could foresee.
 
 use crate::balance::proportion::scale;
 use crate::balance::round::Round;
@@ -28,8 +28,8 @@ pub(super) struct PressureLimits {
 }
 
 impl PressureLimits {
-    /// Returns the limits for the job's load. `mean` is the load of an ordinary task if load were spread perfectly.
-    /// While moves cost nothing, the band is as narrow as placement allows.
+    /// Returns the limits for the job's load. `mean` is the load of an ordinary task if load were
+    /// spread perfectly. While moves cost nothing, the band is as narrow as placement allows.
     pub(super) fn of_load(
         round: &Round,
         tuning: &Tuning,
@@ -57,7 +57,8 @@ impl PressureLimits {
                         round.policy.spec.max_load_hint.map_or(mean, Load::milli).max(mean)
                     }
                 };
-                // A fixed width applies on both sides of the mean, and must hold until the next round.
+                // A fixed width applies on both sides of the mean, and must hold until the next
+                // round.
                 let width = ratio.of(whole);
                 let inner = tuning.fixed_inner;
                 Self {
@@ -74,7 +75,8 @@ impl PressureLimits {
         Self::above(mean, band.of(mean), tuning.give_to, tuning.take_to)
     }
 
-    /// Returns the limits for a band of this width above the mean. `give_to` and `take_to` are shares of the width.
+    /// Returns the limits for a band of this width above the mean. `give_to` and `take_to` are
+    /// shares of the width.
     fn above(mean: u64, width: u64, give_to: Ratio, take_to: Ratio) -> Self {
         let at = |share: Ratio| mean.saturating_add(share.of(width));
         Self {
@@ -90,8 +92,8 @@ impl PressureLimits {
 
 /// Returns the width of an adaptive band, which is at least `floor`.
 fn adaptive_width(floor: Ratio, round: &Round, tuning: &Tuning, serving: usize, mean: u64) -> u64 {
-    // Of n tasks the unluckiest is sqrt(2 ln n) deviations off. The margin on top keeps it from moving slices each
-    // round.
+    // Of n tasks the unluckiest is sqrt(2 ln n) deviations off. The margin on top keeps it from
+    // moving slices each round.
     let unluckiest = (2 * 693 * 1_000 * u64::from(serving.max(2).ilog2())).isqrt();
     let deviations = unluckiest + u64::from(tuning.error_margin.millionths() / 1_000);
     let error = u64::from(round.forecast_error.millionths());
@@ -102,5 +104,6 @@ fn adaptive_width(floor: Ratio, round: &Round, tuning: &Tuning, serving: usize, 
     scale(mean, wide.min(most), 1_000_000)
 }
 
-/// The band while nothing is measured. A task starts with 32 slices, so one more or less is three percent.
+/// The band while nothing is measured. A task starts with 32 slices, so one more or less is three
+/// percent.
 const EVEN: Ratio = Ratio::percent(3);

@@ -1,7 +1,7 @@
 //! The assignment after the edits so far: the one place that all phases read and write.
 //!
-//! A round without problems costs one pass over the slices. Anything else a phase needs (holders by pressure, the parts
-//! of a holder) is computed on first use.
+//! A round without problems costs one pass over the slices. Anything else a phase needs (holders by
+//! pressure, the parts of a holder) is computed on first use.
 
 mod holders;
 mod slices;
@@ -34,9 +34,11 @@ use crate::plan::{Edit, Plan, Reason, SLICES_MAX};
 use crate::slice::Slice;
 use crate::spec::Ratio;
 
-/// The assignment as it would be after the edits so far. Its slices are called *parts*, and its tasks *holders*.
+/// The assignment as it would be after the edits so far. Its slices are called *parts*, and its
+/// tasks *holders*.
 ///
-/// Phases read the fields. Only the methods `cut`, `shift`, `assign` and `merge` change the assignment.
+/// Phases read the fields. Only the methods `cut`, `shift`, `assign` and `merge` change the
+/// assignment.
 pub(super) struct Draft<'a> {
     pub(super) round: &'a Round,
     pub(super) tuning: &'a Tuning,
@@ -52,7 +54,8 @@ pub(super) struct Draft<'a> {
     pub(super) vacant: Vec<PartId>,
     /// Parts with several holders, or heavy enough for more.
     pub(super) heavy: Vec<PartId>,
-    /// The load of parts and holders, and its limits. The job's load comes first, then other metrics.
+    /// The load of parts and holders, and its limits. The job's load comes first, then other
+    /// metrics.
     pub(super) meters: Vec<LoadMeter>,
     /// The load of the whole job.
     totals: LoadTotals,
@@ -133,8 +136,8 @@ impl<'a> Draft<'a> {
         draft
     }
 
-    /// Counts recently moved slices at their former holders too. Callers may still ask for them there, and the plan
-    /// cannot move that load away.
+    /// Counts recently moved slices at their former holders too. Callers may still ask for them
+    /// there, and the plan cannot move that load away.
     fn count_recent_moves(&mut self) {
         if self.budget.is_free {
             return;
@@ -149,7 +152,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Counts slices in a hand-off as given to their next holder, whichever round began the hand-off.
+    /// Counts slices in a hand-off as given to their next holder, whichever round began the
+    /// hand-off.
     fn count_hand_offs(&mut self) {
         for part in self.round.moving_parts() {
             let share = self.share(LOAD, part);
@@ -176,7 +180,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Returns the highest load relative to capacity among the serving tasks, as a ratio of the mean.
+    /// Returns the highest load relative to capacity among the serving tasks, as a ratio of the
+    /// mean.
     fn imbalance(&self, load: impl Fn(&Holder) -> u64) -> Ratio {
         let meter = &self.meters[LOAD];
         let serving = || self.holders.all().filter(|holder| self.holders[*holder].serving);
@@ -198,8 +203,8 @@ impl Draft<'_> {
         (self.tuning.slices_max as usize * self.holders.serving_count()).min(SLICES_MAX)
     }
 
-    /// Cuts a part before `at`, with a load of `low` below. Other metrics are assumed to lie evenly. Returns the upper
-    /// part, or `None` if one side would be empty.
+    /// Cuts a part before `at`, with a load of `low` below. Other metrics are assumed to lie
+    /// evenly. Returns the upper part, or `None` if one side would be empty.
     pub(super) fn cut(&mut self, part: PartId, at: SliceKey, low: u64) -> Option<PartId> {
         if self.fixed.is_moving(part) {
             return None;
@@ -227,7 +232,8 @@ impl Draft<'_> {
         Some(new)
     }
 
-    /// Cuts a part in the middle, assuming that its load lies evenly. Returns `None` for a single key.
+    /// Cuts a part in the middle, assuming that its load lies evenly. Returns `None` for a single
+    /// key.
     pub(crate) fn halve(&mut self, part: PartId) -> Option<PartId> {
         let middle = self.slices.of(part).middle()?;
         let load = self.load(part);
@@ -318,7 +324,8 @@ impl Draft<'_> {
         self.replicas.set(part, new);
     }
 
-    /// Merges the parts from `first` to `last`. This must come last, because it leaves the draft's parts as they are.
+    /// Merges the parts from `first` to `last`. This must come last, because it leaves the draft's
+    /// parts as they are.
     pub(super) fn merge(&mut self, first: SliceKey, last: SliceKey) {
         let whole = Slice::new(first, last).expect("parts are in key order");
         self.log.merges.push(Edit::Merge(whole));

@@ -1,5 +1,5 @@
-//! Moves load to tasks that have next to none. Without this phase a newcomer to a large fleet would stay empty, because
-//! every other task is within the band.
+//! Moves load to tasks that have next to none. Without this phase a newcomer to a large fleet would
+//! stay empty, because every other task is within the band.
 
 use std::cmp::Reverse;
 
@@ -27,7 +27,8 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
     }
 }
 
-/// Finds the best part for the most loaded task to give to this one, such that both stay on their side of the mean.
+/// Finds the best part for the most loaded task to give to this one, such that both stay on their
+/// side of the mean.
 fn next(draft: &mut Draft<'_>, taker: HolderId) -> Option<(PartId, HolderId)> {
     let limits = draft.meters[LOAD].limits;
     let (_, from) = draft.meters[LOAD].ordered().next_back().filter(|(_, from)| *from != taker)?;

@@ -1,7 +1,8 @@
 //! The numbers by which the planner names parts and holders. They are types, so that a swapped
 //! argument does not compile.
 
-/// A slice of the draft. The slices of the assignment come first, then the pieces that were cut off.
+/// A slice of the draft. The slices of the assignment come first, then the pieces that were cut
+/// off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PartId(u32);
 

@@ -1,8 +1,9 @@
 //! Evens out key space, relative to the capacity of the tasks.
 //!
-//! Load is measured for a short time, and most keys are not asked for meanwhile. If load alone placed slices, each
-//! burst would leave its mark for good, and a new task would get few keys. So every round gives key space to tasks
-//! that have far too little of it, as long as that does not make the load less even.
+//! Load is measured for a short time, and most keys are not asked for meanwhile. If load alone
+//! placed slices, each burst would leave its mark for good, and a new task would get few keys. So
+//! every round gives key space to tasks that have far too little of it, as long as that does not
+//! make the load less even.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,7 +65,8 @@ fn even_share(draft: &Draft<'_>) -> u64 {
     scale(space_of(Slice::FULL), 1_000, draft.meters[LOAD].capacity())
 }
 
-/// Returns the tasks with room for load and far less key space than another, each after its key space.
+/// Returns the tasks with room for load and far less key space than another, each after its key
+/// space.
 fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, HolderId)> {
     let meter = &draft.meters[LOAD];
     let serving = || draft.holders.all().filter(|holder| meter.takes(*holder));
@@ -83,8 +85,8 @@ struct SparePart {
     space: u64,
 }
 
-/// Finds the next part for a taker, and its giver: the task with the most key space that has a part that fits.
-/// `offers` has the remaining spare parts of each giver so far.
+/// Finds the next part for a taker, and its giver: the task with the most key space that has a part
+/// that fits. `offers` has the remaining spare parts of each giver so far.
 fn next(
     draft: &mut Draft<'_>,
     offers: &mut BTreeMap<HolderId, Vec<SparePart>>,
@@ -105,8 +107,8 @@ fn next(
     None
 }
 
-/// Lists the spare parts of a holder, those with the fewest sockets first, and then by a hash. A choice by load
-/// would pick the parts that noise has raised or lowered.
+/// Lists the spare parts of a holder, those with the fewest sockets first, and then by a hash. A
+/// choice by load would pick the parts that noise has raised or lowered.
 fn spare_parts(draft: &mut Draft<'_>, holder: HolderId, share: u64) -> Vec<SparePart> {
     let mut parts = draft.replicas.parts_of(holder);
     parts.retain(|part| !draft.fixed.has(*part));
@@ -119,8 +121,8 @@ fn spare_parts(draft: &mut Draft<'_>, holder: HolderId, share: u64) -> Vec<Spare
     parts.into_iter().map(spare).filter(|spare| spare.space > share / NARROWEST).collect()
 }
 
-/// Finds the first part that brings the key space of two tasks closer, and leaves the taker with no more load than the
-/// mean and the giver.
+/// Finds the first part that brings the key space of two tasks closer, and leaves the taker with no
+/// more load than the mean and the giver.
 fn first_fit(
     draft: &Draft<'_>,
     parts: &[SparePart],
@@ -144,9 +146,11 @@ fn first_fit(
 
 /// No piece is wider than a task's even share divided by this.
 const PIECES: u64 = 8;
-/// A part is worth a move if it is wider than the even share divided by this. Hot keys and groups are narrower.
+/// A part is worth a move if it is wider than the even share divided by this. Hot keys and groups
+/// are narrower.
 const NARROWEST: u64 = 256;
-/// A task takes key space if another has this much of an even share more. 15 % and 40 % do about the same.
+/// A task takes key space if another has this much of an even share more. 15 % and 40 % do about
+/// the same.
 const BEGIN_GAP: Ratio = Ratio::percent(25);
 /// It goes on until it is this close to the givers: one or two slices.
 const END_GAP: Ratio = Ratio::percent(5);

@@ -4,12 +4,13 @@ use crate::assignment::SliceAssignment;
 use crate::balance::draft::Draft;
 use crate::balance::ids::PartId;
 
-/// Merges cold neighbours with the same holders while there are more slices than needed. Parts cut in this round can
-/// merge in the next one, and parts in a hand-off after it ends.
+/// Merges cold neighbours with the same holders while there are more slices than needed. Parts cut
+/// in this round can merge in the next one, and parts in a hand-off after it ends.
 pub(super) fn merge(draft: &mut Draft<'_>) {
     let enough = draft.tuning.slices_merge as usize * draft.holders.serving_count().max(1);
     let mut spare = draft.slices.count().saturating_sub(enough);
-    // More tasks may follow the first newcomer, and slices merged for a small fleet would be split again.
+    // More tasks may follow the first newcomer, and slices merged for a small fleet would be split
+    // again.
     if spare == 0 || draft.round.policy.frozen || draft.holders.has_newcomer() {
         return;
     }
@@ -49,8 +50,8 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     }
 }
 
-/// Returns true if two slices may become one. Slices with an owner must agree in owner and token: a token that grows
-/// without a change of hands would shut the owner out of its own writes.
+/// Returns true if two slices may become one. Slices with an owner must agree in owner and token: a
+/// token that grows without a change of hands would shut the owner out of its own writes.
 fn may_join(one: &SliceAssignment, other: &SliceAssignment) -> bool {
     !one.replicas.is_exclusive() || (one.replicas == other.replicas && one.token == other.token)
 }

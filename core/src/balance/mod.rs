@@ -1,10 +1,11 @@
 //! Keeps every task within a band around the mean, and moves as little as possible.
 //!
-//! `plan` is one pure function: the same round gives the same plan in the assigner, in the simulator and in a replay.
-//! It reads as its list of phases. Each phase looks at the draft and edits it.
+//! `plan` is one pure function: the same round gives the same plan in the assigner, in the
+//! simulator and in a replay. It reads as its list of phases. Each phase looks at the draft and
+//! edits it.
 //!
-//! Emergencies (an unserved slice, a leaving task) are always handled. Moves that only even out load spend a churn
-//! budget.
+//! Emergencies (an unserved slice, a leaving task) are always handled. Moves that only even out
+//! load spend a churn budget.
 
 mod ids;
 mod round;

@@ -1,7 +1,8 @@
 //! Lets a new excess of load wait, so that a short spike moves nothing.
 //!
-//! A move costs cache misses, and it comes too late for a spike that is over. The job has one count for all tasks. With
-//! a count for each, a hot group would wait again on every task that it reaches.
+//! A move costs cache misses, and it comes too late for a spike that is over. The job has one count
+//! for all tasks. With a count for each, a hot group would wait again on every task that it
+//! reaches.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Placement that comes before load: keys pinned to a task by an operator, keys with a home region, quarantined
-//! keys, and the former keys of a task that is back. Quarantined keys stay with one task, their keeper, which serves
-//! nothing else: `Holder::keeper`.
+//! Placement that comes before load: keys pinned to a task by an operator, keys with a home region,
+//! quarantined keys, and the former keys of a task that is back. Quarantined keys stay with one
+//! task, their keeper, which serves nothing else: `Holder::keeper`.
 
 use crate::balance::draft::{Draft, LOAD};
 use crate::balance::ids::{HolderId, PartId};
@@ -37,8 +37,8 @@ pub(super) fn pin(draft: &mut Draft<'_>) {
     }
 }
 
-/// Moves quarantined keys to their keeper. While the keeper is away, unserved keys wait for it and served keys stay
-/// where they are.
+/// Moves quarantined keys to their keeper. While the keeper is away, unserved keys wait for it and
+/// served keys stay where they are.
 pub(super) fn quarantine(draft: &mut Draft<'_>) {
     let round = draft.round;
     for range in &round.policy.quarantines {

@@ -1,4 +1,5 @@
-//! Places slices that are unserved, have too few replicas, or are on a leaving task. Nothing else is as urgent.
+//! Places slices that are unserved, have too few replicas, or are on a leaving task. Nothing else
+//! is as urgent.
 
 use std::cmp::Reverse;
 
@@ -7,11 +8,11 @@ use crate::balance::ids::{HolderId, PartId};
 use crate::balance::key_space;
 use crate::plan::Reason;
 
-/// Fills vacancies, the heaviest first, each with the least loaded task. Cold slices go to the task with the least key
-/// space.
+/// Fills vacancies, the heaviest first, each with the least loaded task. Cold slices go to the task
+/// with the least key space.
 ///
-/// In a rollout, tasks of the newest revision come first while they have room. Otherwise slices moved now would move
-/// again when the old task restarts.
+/// In a rollout, tasks of the newest revision come first while they have room. Otherwise slices
+/// moved now would move again when the old task restarts.
 pub(super) fn place(draft: &mut Draft<'_>) {
     let wanted = (draft.round.policy.spec.replicas.min as usize).min(draft.holders.serving_count());
     let mut vacant = std::mem::take(&mut draft.vacant);
@@ -46,8 +47,8 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     }
 }
 
-/// Returns the number of replicas for an unserved part. All of its load has to move anyway, so it gets as many replicas
-/// at once as a hot slice.
+/// Returns the number of replicas for an unserved part. All of its load has to move anyway, so it
+/// gets as many replicas at once as a hot slice.
 fn orphans_need(draft: &Draft<'_>, part: PartId) -> usize {
     let Draft { round, tuning, .. } = draft;
     let weight = draft.meters[LOAD].weight(part);
@@ -81,7 +82,8 @@ fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
     }
 }
 
-/// Finds the best task for a part. The newest revision and the home region come first where there is a choice.
+/// Finds the best task for a part. The newest revision and the home region come first where there
+/// is a choice.
 fn next(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     if let Some(back) = draft.returned(part).filter(|back| draft.may_take(part, *back, from)) {
         return Some(back);
@@ -109,7 +111,8 @@ fn least_pressed(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) ->
     draft.meters[LOAD].sort();
     let draft = &*draft;
     let coldest = || draft.meters[LOAD].ordered().map(|(_, holder)| holder);
-    // With a reservation, load is assumed on all keys, so the holder with the fewest keys has the most room.
+    // With a reservation, load is assumed on all keys, so the holder with the fewest keys has the
+    // most room.
     let is_reserved = draft.round.policy.spec.reservation.millionths() > 0;
     let choices = if is_reserved { RESERVED_CHOICES } else { 1 };
     let fits = |holder: &HolderId| draft.may_take(part, *holder, from);
@@ -135,5 +138,6 @@ fn newest(
 /// How many of the least loaded tasks to try before accepting any.
 const CHOICE_MAX: usize = 64;
 
-/// How many holders to compare when load is reserved. Only the coldest few, so that measured load stays even.
+/// How many holders to compare when load is reserved. Only the coldest few, so that measured load
+/// stays even.
 const RESERVED_CHOICES: usize = 2;

@@ -1,4 +1,5 @@
-//! Adds replicas to slices that are too hot for one task, and removes them when the slices have cooled for good.
+//! Adds replicas to slices that are too hot for one task, and removes them when the slices have
+//! cooled for good.
 
 use std::cmp::Reverse;
 
@@ -7,8 +8,8 @@ use crate::balance::ids::{HolderId, PartId};
 use crate::plan::Reason;
 use crate::spec::Ratio;
 
-/// Sets the number of replicas of hot slices. Removes replicas that are not needed or not allowed, and adds missing
-/// ones on the least loaded tasks.
+/// Sets the number of replicas of hot slices. Removes replicas that are not needed or not allowed,
+/// and adds missing ones on the least loaded tasks.
 pub(super) fn replicate(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen || draft.holders.serving_count() == 0 {
         return;
@@ -29,11 +30,11 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         if replicas == 0 || draft.fixed.has(part) {
             continue;
         }
-        // When a task joins without slices, another has probably left together with its replicas. This makes up for
-        // them.
+        // When a task joins without slices, another has probably left together with its replicas.
+        // This makes up for them.
         let is_eager = came && replicas > 1;
-        // The current number is enough while no replica carries more than `above`. Otherwise none may carry more than
-        // `to`.
+        // The current number is enough while no replica carries more than `above`. Otherwise none
+        // may carry more than `to`.
         let enough = |weight: u64, above: Ratio, to: Ratio| {
             let above = if is_eager { to } else { above };
             match weight / replicas as u64 > above.of(mean) {
@@ -67,7 +68,8 @@ fn shrink(draft: &mut Draft<'_>, part: PartId, kept: usize) {
     draft.assign(part, holders, Reason::Dereplicate);
 }
 
-/// Adds replicas up to `wanted`, on the least loaded tasks. A task that is overloaded by it sheds something else later.
+/// Adds replicas up to `wanted`, on the least loaded tasks. A task that is overloaded by it sheds
+/// something else later.
 pub(super) fn grow(draft: &mut Draft<'_>, part: PartId, wanted: usize) {
     let old = draft.replicas.of(part).to_vec();
     let weight = draft.meters[LOAD].weight(part);

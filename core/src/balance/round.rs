@@ -20,7 +20,8 @@ pub struct BalancePolicy {
     pub spec: JobSpec,
     /// Keys pinned to a task by an operator, in order.
     pub pins: Vec<Pin>,
-    /// Keys that crash tasks. Each range stays with one task, its keeper, which serves nothing else.
+    /// Keys that crash tasks. Each range stays with one task, its keeper, which serves nothing
+    /// else.
     pub quarantines: Vec<Quarantine>,
     /// Whether only emergencies may move slices.
     pub frozen: bool,
@@ -32,7 +33,8 @@ impl From<&JobSpec> for BalancePolicy {
     }
 }
 
-/// The load by a metric other than the main one, such as memory. Each task is kept within a band of it too.
+/// The load by a metric other than the main one, such as memory. Each task is kept within a band of
+/// it too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricLoads {
     /// The metric's name in the spec.
@@ -68,16 +70,20 @@ pub struct FormerSlice {
 pub struct OngoingChanges {
     /// Slices that moved recently.
     pub recent_moves: Vec<RecentMove>,
-    /// The indexes of slices that may not be touched, because they are in a hand-off, are reserved, or wait for their
-    /// turn in a drain. A slice in a hand-off is listed with its next task.
+    /// The indexes of slices that may not be touched, because they are in a hand-off, are reserved,
+    /// or wait for their turn in a drain. A slice in a hand-off is listed with its next task.
     pub moving: Vec<u32>,
-    /// Tasks that the leader cannot reach right now. Urgent slices go to other tasks if there are any.
+    /// Tasks that the leader cannot reach right now. Urgent slices go to other tasks if there are
+    /// any.
     pub away: BTreeSet<SessionId>,
-    /// Slices of crashed tasks, in order, each with the session that gets it if it is still unserved.
+    /// Slices of crashed tasks, in order, each with the session that gets it if it is still
+    /// unserved.
     pub returns: Vec<(Slice, SessionId)>,
-    /// Keys that go back to tasks that have returned. If two tasks want the same replica, the first gets it.
+    /// Keys that go back to tasks that have returned. If two tasks want the same replica, the first
+    /// gets it.
     pub former_slices: Vec<FormerSlice>,
-    /// During a rollout, the newest session from before it. Tasks with later sessions have restarted.
+    /// During a rollout, the newest session from before it. Tasks with later sessions have
+    /// restarted.
     pub rollout: Option<SessionId>,
 }
 
@@ -96,8 +102,8 @@ pub struct Round {
     pub hot: Vec<HotKey>,
     /// The load by other metrics.
     pub metrics: Vec<MetricLoads>,
-    /// The cost of moving each slice, in a unit of the application's choice. Empty if the application reports none; the
-    /// load is used instead.
+    /// The cost of moving each slice, in a unit of the application's choice. Empty if the
+    /// application reports none; the load is used instead.
     pub costs: Vec<u64>,
     /// The sockets that a move of each slice would close. Empty if there are none.
     pub sockets: Vec<u64>,
@@ -105,11 +111,11 @@ pub struct Round {
     pub ongoing: OngoingChanges,
     /// The recent forecast error of task loads, relative to the mean. It widens an adaptive band.
     pub forecast_error: Ratio,
-    /// How far the worst task's load recently exceeded its forecast, beyond chance. No plan could have avoided that, so
-    /// it widens an adaptive band.
+    /// How far the worst task's load recently exceeded its forecast, beyond chance. No plan could
+    /// have avoided that, so it widens an adaptive band.
     pub surprise: Ratio,
-    /// Whether neither load nor a metric was ever measured. Then moves cost nothing, and tasks are evened out by number of keys.
-    /// A job that is idle for a while is not fresh.
+    /// Whether neither load nor a metric was ever measured. Then moves cost nothing, and tasks are
+    /// evened out by number of keys. A job that is idle for a while is not fresh.
     pub fresh: bool,
     /// Whether no task has had enough requests to tell its load from chance.
     pub too_few_requests: bool,
@@ -149,12 +155,14 @@ impl Round {
         }
     }
 
-    /// Returns true if load is no reason to move or replicate a slice, because it may be chance or is over.
+    /// Returns true if load is no reason to move or replicate a slice, because it may be chance or
+    /// is over.
     pub const fn distrusts_load(&self) -> bool {
         (self.too_few_requests || self.idle) && !self.fresh
     }
 
-    /// Returns true if load does not even keep a slice from moving for a metric. One idle round is not enough for that.
+    /// Returns true if load does not even keep a slice from moving for a metric. One idle round is
+    /// not enough for that.
     pub const fn lacks_load(&self) -> bool {
         self.too_few_requests && !self.fresh
     }

@@ -1,4 +1,5 @@
-//! Moves the excess load off tasks above the limit, and no more. Moves with the most relief for their cost come first.
+//! Moves the excess load off tasks above the limit, and no more. Moves with the most relief for
+//! their cost come first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,8 +12,8 @@ use crate::balance::split::split_by_metric;
 use crate::key_hash::SliceKey;
 use crate::plan::Reason;
 
-/// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one meter after the
-/// other.
+/// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one
+/// meter after the other.
 pub(super) fn shed(draft: &mut Draft<'_>) {
     let first = if draft.round.distrusts_load() { LOAD + 1 } else { LOAD };
     for meter in first..draft.meters.len() {
@@ -38,7 +39,8 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
     draft.replicas.list_parts(|holder| over[holder.index()]);
     draft.meters[meter].sort();
     let mut solid = None;
-    // Each step gives load away, displaces a part, or gives up on a task. More steps than this would go in circles.
+    // Each step gives load away, displaces a part, or gives up on a task. More steps than this
+    // would go in circles.
     for _ in 0..4 * draft.holders.count() + 16 {
         let over =
             draft.meters[meter].ordered().rev().take_while(|(pressure, _)| *pressure > limit);
@@ -55,8 +57,8 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
     }
 }
 
-/// Moves the excess of a holder. Tries takers that stay well below the limit, then takers that stay below it, then a
-/// piece cut to fit.
+/// Moves the excess of a holder. Tries takers that stay well below the limit, then takers that stay
+/// below it, then a piece cut to fit.
 fn give(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
     give_parts(draft, meter, hot, |limits| limits.take_to);
     if draft.meters[meter].pressure(hot) > draft.meters[meter].limits.ceiling {
@@ -140,11 +142,13 @@ fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
     }
 }
 
-/// The way out when no single move helps, because two large parts met on one task. One of the two goes to a task with
-/// enough room beside its own unsplittable load. That task is then too hot, and sheds load that can be split.
+/// The way out when no single move helps, because two large parts met on one task. One of the two
+/// goes to a task with enough room beside its own unsplittable load. That task is then too hot, and
+/// sheds load that can be split.
 ///
-/// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot be split. Returns
-/// false if no move helps. `known` is that load of each holder, computed on first use and kept up to date.
+/// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot
+/// be split. Returns false if no move helps. `known` is that load of each holder, computed on first
+/// use and kept up to date.
 fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) -> bool {
     let limits = draft.meters[LOAD].limits;
     let excess = draft.meters[LOAD].above(hot, limits.give_to);
@@ -161,13 +165,15 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) 
     }
     let solid = known.get_or_insert_with(|| solid(draft));
     candidates.sort_unstable();
-    // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest down.
+    // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest
+    // down.
     let enough = candidates.partition_point(|(share, _)| *share < excess - excess / 10);
     candidates[..enough].reverse();
     candidates.rotate_left(enough);
     for (share, part) in candidates {
         let held = draft.meters[LOAD].held(hot);
-        // The part must be better off there than here, and the taker must be able to make room for it.
+        // The part must be better off there than here, and the taker must be able to make room for
+        // it.
         let fits = |holder: HolderId| {
             let after = solid[holder.index()] + share;
             let room = draft.meters[LOAD].weight_at(holder, limits.give_to);
@@ -195,7 +201,8 @@ fn is_solid(draft: &Draft<'_>, part: PartId) -> bool {
     draft.replicas.of(part).len() > 1 || draft.slices.of(part).width() == 1
 }
 
-/// Sums the load of each holder that cannot be split: single keys, and replicas of slices with several holders.
+/// Sums the load of each holder that cannot be split: single keys, and replicas of slices with
+/// several holders.
 fn solid(draft: &Draft<'_>) -> Vec<u64> {
     let mut solid = vec![0; draft.holders.count()];
     for part in draft.slices.all() {

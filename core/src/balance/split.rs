@@ -1,5 +1,6 @@
-//! Splits slices. This moves nothing, and gives later phases parts small enough to move. Hot keys and groups become
-//! slices of their own. Only then can they be replicated, or moved without their neighbours.
+//! Splits slices. This moves nothing, and gives later phases parts small enough to move. Hot keys
+//! and groups become slices of their own. Only then can they be replicated, or moved without their
+//! neighbours.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -31,7 +32,8 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
     }
 }
 
-/// Cuts at both ends of a range, unless parts end there. Hot keys count where they lie, and the rest evenly.
+/// Cuts at both ends of a range, unless parts end there. Hot keys count where they lie, and the
+/// rest evenly.
 pub(super) fn cut_out(draft: &mut Draft<'_>, range: Slice) {
     for border in [Some(range.first()), range.last().next()].into_iter().flatten() {
         let part = draft.slices.find(border);
@@ -43,8 +45,9 @@ pub(super) fn cut_out(draft: &mut Draft<'_>, range: Slice) {
     }
 }
 
-/// Splits a group by its members if it is too heavy for balancing. Its pieces are narrow, so they are cheaper to move
-/// than other keys. Lighter groups stay whole, so that their members stay together.
+/// Splits a group by its members if it is too heavy for balancing. Its pieces are narrow, so they
+/// are cheaper to move than other keys. Lighter groups stay whole, so that their members stay
+/// together.
 pub(super) fn split_groups(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen || draft.round.distrusts_load() {
         return;
@@ -68,10 +71,11 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
     }
 }
 
-/// Splits the parts that are too heavy for balancing by a metric, on the holders that are `over` its limit. Returns the
-/// holders of these parts.
+/// Splits the parts that are too heavy for balancing by a metric, on the holders that are `over`
+/// its limit. Returns the holders of these parts.
 ///
-/// A metric is known only for whole slices. So this is a search, which each report takes one step further.
+/// A metric is known only for whole slices. So this is a search, which each report takes one step
+/// further.
 pub(super) fn split_by_metric(
     draft: &mut Draft<'_>,
     meter: usize,
@@ -122,5 +126,6 @@ pub(super) fn split(draft: &mut Draft<'_>) {
     }
 }
 
-/// The pieces of one step of a search. A group is found in seven steps, and a single key in fifteen.
+/// The pieces of one step of a search. A group is found in seven steps, and a single key in
+/// fifteen.
 const SEARCH_PIECES: usize = 16;

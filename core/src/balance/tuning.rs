@@ -1,7 +1,8 @@
 //! All chosen constants of the balancer in one place, for studies that vary them.
 //!
-//! One set serves every workload; none is meant to be tuned per job. Operators use the job's spec for that. Unless
-//! noted otherwise, values come from a study on twelve real traces and synthetic load.
+//! One set serves every workload; none is meant to be tuned per job. Operators use the job's spec
+//! for that. Unless noted otherwise, values come from a study on twelve real traces and synthetic
+//! load.
 
 use crate::spec::Ratio;
 
@@ -14,8 +15,8 @@ pub struct Tuning {
     pub slices_merge: u32,
     /// Hot slices are split up to this number of slices per task.
     pub slices_max: u32,
-    /// Assumed load that lies evenly over all keys, as a share of the measured load. It spreads currently cold slices
-    /// over all tasks.
+    /// Assumed load that lies evenly over all keys, as a share of the measured load. It spreads
+    /// currently cold slices over all tasks.
     pub reserve: Ratio,
     /// A key with more than this share of the mean task load becomes a slice of its own.
     pub isolate_above: Ratio,
@@ -27,38 +28,40 @@ pub struct Tuning {
     pub surprise_widens: Ratio,
     /// The widest adaptive band.
     pub band_max: Ratio,
-    /// A task stops giving load at this share of the band's width. It is short of the limit, so that the task does not
-    /// reach the limit again at once.
+    /// A task stops giving load at this share of the band's width. It is short of the limit, so
+    /// that the task does not reach the limit again at once.
     pub give_to: Ratio,
     /// A task stops giving or taking load at this share of a fixed band's width.
     pub fixed_inner: Ratio,
-    /// A task stops taking load at this share of the band's width. It is below `give_to`, so that the task does not
-    /// pass the load on.
+    /// A task stops taking load at this share of the band's width. It is below `give_to`, so that
+    /// the task does not pass the load on.
     pub take_to: Ratio,
-    /// A replica with more than this share of the mean load is too heavy for balancing. So is a group.
+    /// A replica with more than this share of the mean load is too heavy for balancing. So is a
+    /// group.
     pub grow_above: Ratio,
     /// Replicas are added until none carries more than this share.
     pub grow_to: Ratio,
-    /// As `grow_above`, for the long-run load of a slice. Small replicas mix well, so one key has little effect on one
-    /// task. They are not worth the moves for a key that is hot only today.
+    /// As `grow_above`, for the long-run load of a slice. Small replicas mix well, so one key has
+    /// little effect on one task. They are not worth the moves for a key that is hot only today.
     pub split_above: Ratio,
     /// Replicas are added until none carries more than this share in the long run.
     pub split_to: Ratio,
-    /// A replica is removed if the others would then carry no more than this share. It is low, so that the replica does
-    /// not return soon.
+    /// A replica is removed if the others would then carry no more than this share. It is low, so
+    /// that the replica does not return soon.
     pub shrink_below: Ratio,
-    /// The cost of key space relative to load. At 100 %, moving a slice of average heat costs twice its load.
+    /// The cost of key space relative to load. At 100 %, moving a slice of average heat costs twice
+    /// its load.
     pub space_costs: Ratio,
-    /// The largest slice to move off a task, as a share of the task's excess. A larger one would leave the task too
-    /// cold.
+    /// The largest slice to move off a task, as a share of the task's excess. A larger one would
+    /// leave the task too cold.
     pub overshoot: Ratio,
     /// Tasks below this share of the mean load are filled.
     pub fill_below: Ratio,
-    /// Tasks are filled up to this share of the mean load. It is short of the mean, so that they need not give load
-    /// away at once.
+    /// Tasks are filled up to this share of the mean load. It is short of the mean, so that they
+    /// need not give load away at once.
     pub fill_to: Ratio,
-    /// Neighbours are merged if together they carry less than this share of the mean load. A heavy group is split into
-    /// pieces that are as light.
+    /// Neighbours are merged if together they carry less than this share of the mean load. A heavy
+    /// group is split into pieces that are as light.
     pub merge_below: Ratio,
 }
 

@@ -115,8 +115,9 @@ struct LoadComparison {
 pub(super) struct LoadComparisons(BTreeMap<SessionId, LoadComparison>);
 
 impl LoadComparisons {
-    /// Returns whether at least half of the tasks that count agree with their callers within a quarter. Only tasks
-    /// with enough requests have a say. Returns `None` if there is no such task.
+    /// Returns whether at least half of the tasks that count agree with their callers within a
+    /// quarter. Only tasks with enough requests have a say. Returns `None` if there is no such
+    /// task.
     pub(super) fn count_alike(&self) -> Option<bool> {
         let telling = || self.0.values().filter(|task| task.counts && task.is_telling);
         let alike = telling().filter(|task| {
@@ -132,7 +133,8 @@ impl LoadComparisons {
         self.sessions(|task| !task.counts)
     }
 
-    /// Returns the tasks that report far more load than other tasks, and than callers offered to them.
+    /// Returns the tasks that report far more load than other tasks, and than callers offered to
+    /// them.
     pub(super) fn suspects(&self) -> BTreeSet<SessionId> {
         let total: Load = self.0.values().map(|task| task.served).sum();
         let others = (self.0.len() as u64).saturating_sub(1).max(1);

@@ -39,7 +39,8 @@ impl KeyCounts {
         }
     }
 
-    /// Returns the report of a window: the load of each slice in a second, and the hot keys and groups.
+    /// Returns the report of a window: the load of each slice in a second, and the hot keys and
+    /// groups.
     pub fn report(
         &self,
         caller: CallerId,

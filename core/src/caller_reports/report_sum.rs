@@ -10,8 +10,8 @@ use crate::report::{HotKey, keep_hottest, merge_by_key};
 /// A sum of reports. Its loads are amounts, not rates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReportSum {
-    /// The number of reports without load. Their windows say nothing: that of an idle clerk also covers the silence
-    /// that follows it. So each counts as long as the longest other one.
+    /// The number of reports without load. Their windows say nothing: that of an idle clerk also
+    /// covers the silence that follows it. So each counts as long as the longest other one.
     idle_reports: u32,
     /// The sum of the other windows, and the longest one.
     span: Duration,
@@ -56,8 +56,8 @@ impl ReportSum {
         self.span.is_zero()
     }
 
-    /// Returns the caller's mean load in a round of this length. Other fields are those of `newest`, without texts
-    /// and sockets.
+    /// Returns the caller's mean load in a round of this length. Other fields are those of
+    /// `newest`, without texts and sockets.
     ///
     /// The sum is divided by the time that it covers, so a report that comes twice or late changes
     /// no rate. But some callers send nothing while they are idle. So the round counts as covered,

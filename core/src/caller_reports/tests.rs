@@ -20,8 +20,8 @@ fn units(units: u64) -> Load {
     Load::from_milli(units * 1_000)
 }
 
-/// An assignment with slices of a hundred keys. The n-th belongs to session n+1, and the last one reaches to the
-/// end.
+/// An assignment with slices of a hundred keys. The n-th belongs to session n+1, and the last one
+/// reaches to the end.
 fn assignment(slices: u64) -> Assignment {
     let run = |nth: u64| {
         let replica = Replica { session: SessionId(nth + 1), since: Generation::ZERO };

@@ -114,9 +114,11 @@ pub enum RecipeError {
 /// The deepest nesting. Deeper recipes are unreadable.
 const DEPTH_MAX: usize = 8;
 
-/// The recipe behind `llm-session`. A change moves sessions, and lets routers of two versions disagree.
+/// The recipe behind `llm-session`. A change moves sessions, and lets routers of two versions
+/// disagree.
 ///
-/// `x-session-token` is no id of the client's: it returns a key that a picker has made, so it is not hashed again.
+/// `x-session-token` is no id of the client's: it returns a key that a picker has made, so it is
+/// not hashed again.
 ///
 /// `user` is left out because many sessions share it, and `x-correlation-id` and
 /// `previous_response_id` because they change with each request. If a field of the body is empty,
@@ -217,7 +219,8 @@ pub fn group_and_member(text: &str) -> Option<(&str, &str)> {
     Some((text[..at].trim(), text[at + 1..].trim()))
 }
 
-/// Returns the places of a separator outside of parentheses and quotes, and whether those are balanced.
+/// Returns the places of a separator outside of parentheses and quotes, and whether those are
+/// balanced.
 fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
     let mut found = Vec::new();
     let mut depth = 0_usize;

@@ -74,8 +74,9 @@ impl CrashTracker {
         self.ranges = ranges;
     }
 
-    /// Records the slices of a task that crashed at `at`. Returns the command to quarantine ranges that seem to cause
-    /// crashes. It must be proposed before the end of the session, and so before other tasks get the slices.
+    /// Records the slices of a task that crashed at `at`. Returns the command to quarantine ranges
+    /// that seem to cause crashes. It must be proposed before the end of the session, and so before
+    /// other tasks get the slices.
     pub(super) fn note_crash(
         &mut self,
         now: Time,
@@ -102,8 +103,9 @@ impl CrashTracker {
         self.history.forget_crash(session);
     }
 
-    /// Returns commands for quarantines that need a change. A quarantine ends after an hour without a crash, or if a
-    /// task in its evidence did not crash. Its keys move to another keeper if theirs does not come back.
+    /// Returns commands for quarantines that need a change. A quarantine ends after an hour without
+    /// a crash, or if a task in its evidence did not crash. Its keys move to another keeper if
+    /// theirs does not come back.
     pub(super) fn due_commands(&self, now: Time, job: &Job, loads: &LoadMonitor) -> Vec<Command> {
         let mut commands = Vec::new();
         for (keeper, KeeperStatus { last_crash, away_since }) in &self.keepers {
@@ -129,8 +131,9 @@ impl CrashTracker {
     }
 }
 
-/// Returns the keeper with the fewest ranges, if the job has as many keepers as it can spare: a tenth of its tasks, but
-/// at least one. Without this limit, a few wrong quarantines would leave a small job without a task for all other keys.
+/// Returns the keeper with the fewest ranges, if the job has as many keepers as it can spare: a
+/// tenth of its tasks, but at least one. Without this limit, a few wrong quarantines would leave a
+/// small job without a task for all other keys.
 fn keeper_to_share(job: &Job) -> Option<TaskName> {
     let mut ranges: BTreeMap<&TaskName, usize> = BTreeMap::new();
     for quarantine in &job.quarantines {

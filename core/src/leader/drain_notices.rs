@@ -1,4 +1,5 @@
-//! Tells leaving tasks when they can stop: the last slice has moved, or no task is left to take the slices.
+//! Tells leaving tasks when they can stop: the last slice has moved, or no task is left to take the
+//! slices.
 
 use std::collections::BTreeSet;
 

@@ -35,7 +35,8 @@ pub enum LeaderEvent {
         /// The number of the renewal, which the grant repeats.
         request: u64,
     },
-    /// The requested confirmation of leadership is back. True if this node has led at some time since the request.
+    /// The requested confirmation of leadership is back. True if this node has led at some time
+    /// since the request.
     LeadershipConfirmed(bool),
     /// A task is ready for a slice that is on its way to it.
     Ready {
@@ -90,7 +91,8 @@ pub enum LeaderEvent {
         /// The plan.
         plan: Plan,
     },
-    /// Another process wants to register under the name of a session, because it believes that the session is gone.
+    /// Another process wants to register under the name of a session, because it believes that the
+    /// session is gone.
     NameContested {
         /// The job.
         job: JobName,
@@ -139,7 +141,8 @@ pub enum LeaderAction {
     },
     /// Run `balance::plan` on a worker, and report `Planned`.
     Plan(Box<Round>),
-    /// Tell a leaving task that it can stop: its last slice has moved, or no task is left to take its slices.
+    /// Tell a leaving task that it can stop: its last slice has moved, or no task is left to take
+    /// its slices.
     Drained {
         /// The job.
         job: JobName,

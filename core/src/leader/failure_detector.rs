@@ -1,8 +1,8 @@
 //! Finds the lost sessions of a job, and remembers which of them still have to be ended.
 //!
-//! Heartbeats decide first (`liveness`). If too many tasks are missing at once, the brake holds, and other evidence is
-//! needed: requests of callers that fail, an operator's declaration, or a new process that wants the task's name or
-//! address. In an affinity job a drain counts, too.
+//! Heartbeats decide first (`liveness`). If too many tasks are missing at once, the brake holds,
+//! and other evidence is needed: requests of callers that fail, an operator's declaration, or a new
+//! process that wants the task's name or address. In an affinity job a drain counts, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::state::Job;
 use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
-/// How long a held task may take to attach after its address has registered for another job. One process may serve both, and
-/// each of its sessions comes back by itself.
+/// How long a held task may take to attach after its address has registered for another job. One
+/// process may serve both, and each of its sessions comes back by itself.
 const YIELD_AFTER: Duration = Duration::from_secs(3);
 
 /// The evidence for and against the loss of each session.
@@ -29,7 +29,8 @@ pub(super) struct FailureDetector {
     pub(super) liveness: Liveness,
     /// Sessions under whose name another process wants to register.
     contested: BTreeSet<SessionId>,
-    /// Held sessions whose address a task of another job has, each with the time of that task's registration.
+    /// Held sessions whose address a task of another job has, each with the time of that task's
+    /// registration.
     yielding: BTreeMap<SessionId, Time>,
     /// When to ask the callers' reports about missing tasks again.
     next_caller_check: Time,
@@ -64,8 +65,8 @@ impl FailureDetector {
         self.contested.insert(session);
     }
 
-    /// Records that a new task of another job has this address. A held task there is gone unless it attaches soon, and
-    /// requests for its keys would reach the wrong job.
+    /// Records that a new task of another job has this address. A held task there is gone unless it
+    /// attaches soon, and requests for its keys would reach the wrong job.
     pub(super) fn yield_address(&mut self, now: Time, assignment: &Assignment, address: &Address) {
         let Some(hold) = self.liveness.hold() else { return };
         let held = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
@@ -114,7 +115,8 @@ impl FailureDetector {
         due.map(|(session, _)| session).collect()
     }
 
-    /// Returns the command that withdraws an operator's declaration of loss, once all tasks that it names are back.
+    /// Returns the command that withdraws an operator's declaration of loss, once all tasks that it
+    /// names are back.
     pub(super) fn withdraw_declaration(&self, job: &Job) -> Option<Command> {
         let is_back = |session: &SessionId| self.liveness.is_connected(*session);
         let is_void = !job.declared_lost.is_empty() && job.declared_lost.iter().all(is_back);
@@ -128,8 +130,8 @@ impl FailureDetector {
     }
 }
 
-/// Returns the sessions with their leases by the leader's clock. A session keeps the lease it registered with, even if
-/// the spec changes.
+/// Returns the sessions with their leases by the leader's clock. A session keeps the lease it
+/// registered with, even if the spec changes.
 fn leases(
     assignment: &Assignment,
     margin: Margin,

@@ -1,4 +1,5 @@
-//! The hold-off after a restore from a backup: exclusive slices get no owner until all leases from before are over.
+//! The hold-off after a restore from a backup: exclusive slices get no owner until all leases from
+//! before are over.
 
 use crate::command::Command;
 use crate::leader::RETRY_AFTER;

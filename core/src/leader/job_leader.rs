@@ -1,4 +1,5 @@
-//! The leader of one job. `tick` lists all that it does on its own, and `applied` all that follows from a change.
+//! The leader of one job. `tick` lists all that it does on its own, and `applied` all that follows
+//! from a change.
 
 use std::sync::Arc;
 
@@ -73,8 +74,8 @@ impl JobLeader {
         }
     }
 
-    /// Takes over the settings and hand-offs of the job, before any decision. `hold_off` tells whether the cluster is
-    /// in the hold-off after a restore.
+    /// Takes over the settings and hand-offs of the job, before any decision. `hold_off` tells
+    /// whether the cluster is in the hold-off after a restore.
     pub(super) fn sync(&mut self, now: Time, job: &Job, hold_off: bool) {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
         self.hold_off = hold_off && job.spec.consistency == Consistency::Exclusive;
@@ -118,7 +119,8 @@ impl JobLeader {
         soon.into_iter().flatten().fold(always, Time::min)
     }
 
-    /// Handles an applied command of this job. Emergencies are planned for at once, everything else in the next round.
+    /// Handles an applied command of this job. Emergencies are planned for at once, everything else
+    /// in the next round.
     pub(super) fn applied(&mut self, now: Time, job: &Job, out: &mut Actions) {
         if job.deleting {
             return;
@@ -149,7 +151,8 @@ impl JobLeader {
         }
         self.rounds.patience = plan.patience;
         if job.assignment.generation != plan.base {
-            // Another command came first. Urgent work is still urgent, and the rest should not wait for a whole round.
+            // Another command came first. Urgent work is still urgent, and the rest should not wait
+            // for a whole round.
             self.rounds.retry(now);
             self.applied(now, job, out);
         } else if !plan.edits.is_empty() {
@@ -167,8 +170,9 @@ impl JobLeader {
 
     /// Handles a failed proposal to end a session.
     ///
-    /// A session with a renewable lease is watched again. A denied session is over, even if it sends heartbeats:
-    /// otherwise it might keep unserved slices forever. Its end is proposed until it succeeds.
+    /// A session with a renewable lease is watched again. A denied session is over, even if it
+    /// sends heartbeats: otherwise it might keep unserved slices forever. Its end is proposed until
+    /// it succeeds.
     pub(super) fn end_failed(&mut self, now: Time, session: SessionId, is_denied: bool) {
         if is_denied {
             self.failures.retry_end(now, session);
@@ -178,8 +182,8 @@ impl JobLeader {
         }
     }
 
-    /// Returns the session that a registration replaces, if any. `stopped` is the session that the new process declares
-    /// stopped.
+    /// Returns the session that a registration replaces, if any. `stopped` is the session that the
+    /// new process declares stopped.
     pub(super) fn replaced_session(
         &mut self,
         now: Time,
@@ -213,7 +217,8 @@ impl JobLeader {
         self.restarts.may_restart(now, job, task, |session| liveness.is_connected(session))
     }
 
-    /// Denies the owners of a deleted job further leases, and proposes its removal once all leases are over.
+    /// Denies the owners of a deleted job further leases, and proposes its removal once all leases
+    /// are over.
     fn remove_deleted(&mut self, now: Time, job: &Job, leases: &mut LeaseTable, out: &mut Actions) {
         self.next_removal = Some(now + RETRY_AFTER);
         let sessions = || job.assignment.tasks.keys();
@@ -266,7 +271,8 @@ impl JobLeader {
         out.extend(steps.map(LeaderAction::Propose));
     }
 
-    /// Proposes to release the slices reserved for tasks that did not return within their grace period.
+    /// Proposes to release the slices reserved for tasks that did not return within their grace
+    /// period.
     fn release_reserved(&mut self, now: Time, job: &Job, out: &mut Actions) {
         for (task, session) in self.restarts.expired_graces(now) {
             let job = job.spec.name.clone();
@@ -274,7 +280,8 @@ impl JobLeader {
         }
     }
 
-    /// Begins a balancing round: ends overrides that have served their purpose, updates the forecast, and plans.
+    /// Begins a balancing round: ends overrides that have served their purpose, updates the
+    /// forecast, and plans.
     fn begin_round(&mut self, now: Time, job: &Job, out: &mut Actions) {
         self.rounds.begin_round(now, job);
         let overrides = self.failures.withdraw_declaration(job).into_iter();
@@ -293,8 +300,9 @@ impl JobLeader {
     pub(super) fn next_round(&self, now: Time, job: &Job) -> NextRound {
         let mut ahead = self.clone();
         let due = self.rounds.next_round.since(now);
-        // Until all tasks have reported, also on slices that they have just got, the load of some is newer than that of
-        // others. Moves between them would mean nothing. The last round has used all that is known.
+        // Until all tasks have reported, also on slices that they have just got, the load of some
+        // is newer than that of others. Moves between them would mean nothing. The last round has
+        // used all that is known.
         let is_complete = self.loads.has_reports_of(self.served.reporting_tasks())
             && self.served.recent_moves(job).is_empty();
         if due.is_zero() || is_complete {
@@ -303,7 +311,8 @@ impl JobLeader {
         ahead.rounds.count_round(ahead.are_all_connected(&job.assignment));
         let mut round = ahead.round(now, job);
         if !due.is_zero() && job.spec.balance_every >= job.spec.report_every * 2 {
-            // By then all tasks will have reported since the last moves, so their callers know of them.
+            // By then all tasks will have reported since the last moves, so their callers know of
+            // them.
             round.iter_mut().for_each(|round| round.ongoing.recent_moves.clear());
         }
         let hold = match () {
@@ -338,8 +347,8 @@ impl JobLeader {
         assignment.serving_tasks().all(|task| liveness.is_connected(task.session))
     }
 
-    /// Returns true if all tasks have joined since the last round and are connected. They have no state to lose yet, so
-    /// load can be evened out among them at once.
+    /// Returns true if all tasks have joined since the last round and are connected. They have no
+    /// state to lose yet, so load can be evened out among them at once.
     fn has_only_new_tasks(&self, assignment: &Assignment) -> bool {
         let liveness = &self.failures.liveness;
         let is_new = |session| self.rounds.is_new(session) && !liveness.is_away(session);
@@ -355,7 +364,8 @@ impl JobLeader {
         out.push(LeaderAction::Plan(Box::new(round)));
     }
 
-    /// Returns the input of a plan. Returns `None` if nothing may be planned, or if no task takes slices.
+    /// Returns the input of a plan. Returns `None` if nothing may be planned, or if no task takes
+    /// slices.
     fn round(&self, now: Time, job: &Job) -> Option<Round> {
         if self.hold_off || job.deleting {
             return None;
@@ -379,8 +389,8 @@ impl JobLeader {
                 },
                 rollout: self.restarts.newest_before_rollout(),
             },
-            // Until something was measured, moves lose nothing. So a new job becomes even at once, if its tasks are
-            // connected.
+            // Until something was measured, moves lose nothing. So a new job becomes even at once,
+            // if its tasks are connected.
             fresh: measured.fresh && liveness.hold().is_none(),
             patience: self.rounds.patience,
             sockets: self.loads.closed_by_moves(now, &assignment),
@@ -399,8 +409,8 @@ fn policy(job: &Job) -> BalancePolicy {
     }
 }
 
-/// Returns the assignment as it will be after all hand-offs, and the indexes of slices that are in a hand-off or
-/// reserved.
+/// Returns the assignment as it will be after all hand-offs, and the indexes of slices that are in
+/// a hand-off or reserved.
 fn after_hand_offs(job: &Job, hand_offs: &HandOffTracker) -> (Arc<Assignment>, Vec<u32>) {
     let assignment = &job.assignment;
     let reserved = job.reserved_slices();

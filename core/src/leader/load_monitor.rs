@@ -1,4 +1,5 @@
-//! The load of a job: the reports of its tasks and callers, and the forecast that rounds are planned with.
+//! The load of a job: the reports of its tasks and callers, and the forecast that rounds are
+//! planned with.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::state::Job;
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// How often to store loads with the assignment. A new leader starts from loads no older than this, and the log hardly
-/// grows.
+/// How often to store loads with the assignment. A new leader starts from loads no older than this,
+/// and the log hardly grows.
 const STORE_EVERY: Duration = Duration::from_secs(60);
 
 /// The measured and the forecast load of a job.
@@ -70,7 +71,8 @@ impl LoadMonitor {
         self.task_sockets.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
-    /// Returns true if all of these tasks have reported since the last round. Without any tasks, there is no report.
+    /// Returns true if all of these tasks have reported since the last round. Without any tasks,
+    /// there is no report.
     pub(super) fn has_reports_of(&self, mut tasks: impl Iterator<Item = SessionId>) -> bool {
         !self.table.window().is_zero() && tasks.all(|session| self.table.has_report(session))
     }
@@ -123,8 +125,8 @@ impl LoadMonitor {
         tasks
     }
 
-    /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or callers report any, and
-    /// slices otherwise.
+    /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or
+    /// callers report any, and slices otherwise.
     pub(super) fn hottest(&self, assignment: &Assignment, most: usize) -> (Vec<HotRange>, Load) {
         let CallerTotals { load: offered, suspects, .. } = &self.caller_reports.totals;
         let mut keys = self.hottest.keys(assignment, &self.caller_reports.hot(), suspects, most);
@@ -158,7 +160,8 @@ impl LoadMonitor {
         }
     }
 
-    /// Returns the command that stores the loads with the assignment, if that is due and a load has changed.
+    /// Returns the command that stores the loads with the assignment, if that is due and a load has
+    /// changed.
     pub(super) fn store(&mut self, now: Time, assignment: &Assignment) -> Option<Command> {
         if now < self.next_store {
             return None;

@@ -1,4 +1,5 @@
-//! The next balancing round of a job as the leader would plan it now, for explanations and dry runs.
+//! The next balancing round of a job as the leader would plan it now, for explanations and dry
+//! runs.
 
 use std::fmt;
 use std::time::Duration;

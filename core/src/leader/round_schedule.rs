@@ -7,7 +7,8 @@ use crate::state::Job;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
-/// How many rounds to wait for a task to come back. A flapping task must not keep load uneven forever.
+/// How many rounds to wait for a task to come back. A flapping task must not keep load uneven
+/// forever.
 const HELD_ROUNDS: u32 = 3;
 
 /// The rounds of one job.
@@ -20,7 +21,8 @@ pub(super) struct RoundSchedule {
     newest_session: Option<SessionId>,
     /// Consecutive rounds without evening out load, because a task was not connected.
     rounds_held: u32,
-    /// For how many rounds an excess of load waits, as the last plan says. A new leader does not wait.
+    /// For how many rounds an excess of load waits, as the last plan says. A new leader does not
+    /// wait.
     pub(super) patience: u32,
     spec_version: u64,
 }
@@ -67,7 +69,8 @@ impl RoundSchedule {
         self.rounds_held = if all_connected { 0 } else { self.rounds_held + 1 };
     }
 
-    /// Returns true if evening out should wait for tasks without a connection. They learn late of new slices, if ever.
+    /// Returns true if evening out should wait for tasks without a connection. They learn late of
+    /// new slices, if ever.
     pub(super) const fn waits_for_tasks(&self, all_connected: bool) -> bool {
         !all_connected && self.rounds_held <= HELD_ROUNDS
     }
@@ -121,8 +124,8 @@ fn newest_session(assignment: &Assignment) -> Option<SessionId> {
     assignment.tasks.keys().next_back().copied()
 }
 
-/// Returns true if something cannot wait for the next round: an unserved slice, a leaving task with slices, or a task
-/// without any.
+/// Returns true if something cannot wait for the next round: an unserved slice, a leaving task with
+/// slices, or a task without any.
 pub(super) fn is_urgent(job: &Job) -> bool {
     let assignment = &job.assignment;
     let reserved = job.reserved_slices();

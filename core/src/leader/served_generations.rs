@@ -1,4 +1,5 @@
-//! Knows which assignment each task serves, and so which moves are too recent for all callers to know.
+//! Knows which assignment each task serves, and so which moves are too recent for all callers to
+//! know.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +40,8 @@ impl ServedGenerations {
         self.tasks.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
-    /// Returns slices that moved to a task that has not reported since. Callers may still ask the former task for them.
+    /// Returns slices that moved to a task that has not reported since. Callers may still ask the
+    /// former task for them.
     pub(super) fn recent_moves(&self, job: &Job) -> Vec<RecentMove> {
         let served = |session| self.tasks.get(&session).copied().unwrap_or(self.began);
         // A task that is gone never reports, so its moves would stay recent.

@@ -18,8 +18,8 @@ const ALL: Ratio = Ratio::percent(100);
 const TEN_TIMES: Ratio = Ratio::percent(1_000);
 const MOMENT: Duration = Duration::from_millis(100);
 const HOUR: Duration = Duration::from_secs(3_600);
-/// With a shorter lease, one election would cost every owner its slices. With a longer one, a crash would leave slices
-/// unserved for minutes.
+/// With a shorter lease, one election would cost every owner its slices. With a longer one, a crash
+/// would leave slices unserved for minutes.
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(2)..=LEASE_MAX;
 /// No job has more crashes than this to wait for.
 const CONFINE_AFTER_MAX: u32 = 1_000;
@@ -110,7 +110,8 @@ fn duration(
     require(valid.contains(&length), field, format_args!("{length:?}"), hint)
 }
 
-/// Checks the load hint. The load that a task can take is never guessed, so settings based on it need the hint.
+/// Checks the load hint. The load that a task can take is never guessed, so settings based on it
+/// need the hint.
 fn load_hint(spec: &JobSpec) -> Checked {
     if let Some(load) = spec.max_load_hint {
         let is_possible = load > Load::ZERO && load.units() <= LOAD_MAX_UNITS;

@@ -3,7 +3,8 @@
 use crate::spill::{SentMark, SpillTask};
 use crate::time::Time;
 
-/// A caller's knowledge of one task's load. Counts never reset; the value for a window is a difference.
+/// A caller's knowledge of one task's load. Counts never reset; the value for a window is a
+/// difference.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TaskGauge {
     pub(super) seat: SpillTask,
@@ -62,13 +63,15 @@ impl TaskGauge {
 
     /// Records an answer. `served` is the task's total for all callers.
     pub(super) fn learn(&mut self, now: Time, window_began: Time, mark: SentMark, served: u64) {
-        // Answers can overtake each other, and an answer to another caller's request means nothing here.
+        // Answers can overtake each other, and an answer to another caller's request means nothing
+        // here.
         if mark < self.heard || mark.0 > self.sent {
             return;
         }
         let others = served.saturating_sub(mark.0);
         match self.heard_at {
-            // Before the first answer, the time of these requests is unknown, so they do not count for this window.
+            // Before the first answer, the time of these requests is unknown, so they do not count
+            // for this window.
             None => self.others_before = others,
             // Some of the requests since the last answer came before the window began.
             Some(last) if last < window_began => {

@@ -6,7 +6,8 @@ use crate::key_hash::SliceKey;
 use crate::spill::mix;
 use crate::time::Time;
 
-/// The tasks that keys have spilled to. The size is fixed: if two keys share a slot, the newer one replaces the older.
+/// The tasks that keys have spilled to. The size is fixed: if two keys share a slot, the newer one
+/// replaces the older.
 #[derive(Clone, Debug)]
 pub(super) struct SpillMemory {
     slots: Vec<MemorySlot>,
@@ -35,7 +36,8 @@ impl SpillMemory {
         &mut self.slots[place]
     }
 
-    /// Returns the last task of a key and since when it is used, unless that is more than two rounds ago.
+    /// Returns the last task of a key and since when it is used, unless that is more than two
+    /// rounds ago.
     pub(super) fn recall(
         &mut self,
         key: SliceKey,

@@ -187,8 +187,8 @@ struct QueueOutcome {
     spilled: f64,
 }
 
-/// Sends 40 requests a second at random times to tasks that serve one at a time, in these many milliseconds. A task
-/// refuses a request while eight are waiting. Each key has `replicas` holders.
+/// Sends 40 requests a second at random times to tasks that serve one at a time, in these many
+/// milliseconds. A task refuses a request while eight are waiting. Each key has `replicas` holders.
 fn through_queues(service_millis: [u64; 4], replicas: u64, counts_in_flight: bool) -> QueueOutcome {
     const REQUESTS: u32 = 20_000;
     let mut router = overflow(4);

@@ -11,7 +11,8 @@ pub(super) struct LoadWindow {
     pub(super) began: Time,
     pub(super) length: Duration,
     ends: Time,
-    // When to update `noise` and `share`. They change slowly, so a thousand times per window is enough.
+    // When to update `noise` and `share`. They change slowly, so a thousand times per window is
+    // enough.
     stale: Time,
     // The requests in this window: sent by this caller, and by all callers as far as known.
     pub(super) own: u64,
@@ -19,14 +20,14 @@ pub(super) struct LoadWindow {
     // The same for the previous window.
     own_before: u64,
     load_before: u64,
-    // The load of a task of capacity 1: in the previous window, scaled to the length of this one; and in this one so
-    // far.
+    // The load of a task of capacity 1: in the previous window, scaled to the length of this one;
+    // and in this one so far.
     mean_before: f64,
     pub(super) mean: f64,
     // How far such a task may exceed the line.
     pub(super) noise: f64,
-    // This caller's share of all requests. It includes the previous window, because at first nothing is known of other
-    // callers.
+    // This caller's share of all requests. It includes the previous window, because at first
+    // nothing is known of other callers.
     pub(super) share: f64,
 }
 
@@ -36,8 +37,8 @@ impl LoadWindow {
         Self { length, ends: Time::ZERO + length, share: 1.0, ..Self::default() }
     }
 
-    /// Begins a new window if this one is over, and returns true then. `per_capacity` is one over the capacity of all
-    /// tasks.
+    /// Begins a new window if this one is over, and returns true then. `per_capacity` is one over
+    /// the capacity of all tasks.
     pub(super) fn advance(
         &mut self,
         now: Time,
@@ -96,6 +97,6 @@ impl LoadWindow {
 
 /// A window with more requests per task than this can be shortened. The counting noise is 5 % then.
 const ENOUGH: f64 = 400.0;
-/// How far a task may exceed the cap early in a window, in standard deviations of its count at the window's end. On
-/// seven traces, churn hardly falls for values above 3.
+/// How far a task may exceed the cap early in a window, in standard deviations of its count at the
+/// window's end. On seven traces, churn hardly falls for values above 3.
 const NOISE: f64 = 3.0;

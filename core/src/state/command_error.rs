@@ -44,7 +44,8 @@ pub enum CommandError {
         /// The expected version.
         expected: u64,
     },
-    /// The consistency of a job cannot change. Data written under one rule is not valid under the other.
+    /// The consistency of a job cannot change. Data written under one rule is not valid under the
+    /// other.
     #[error(
         "job {job} is {kind} and cannot become {asked}: create another job, and move the callers to it"
     )]

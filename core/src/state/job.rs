@@ -1,4 +1,5 @@
-//! The replicated state of a job: its spec, tasks, slices and hand-offs, and the operator's instructions.
+//! The replicated state of a job: its spec, tasks, slices and hand-offs, and the operator's
+//! instructions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::state::records::{MoveHistory, SpecHistory, SpecVersion};
 use crate::state::{Applied, ApplyResult, CommandError, CommandReply};
 use crate::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 
-/// How many departed tasks to remember. More do not restart at once, and removed tasks do not come back.
+/// How many departed tasks to remember. More do not restart at once, and removed tasks do not come
+/// back.
 const GONE_MAX: usize = 100;
 
 /// The replicated state of a job.
@@ -37,7 +39,8 @@ pub struct Job {
     pub pins: Vec<Pin>,
     /// The slices reserved for tasks that stopped without a drain, by task name.
     pub reserved: BTreeMap<TaskName, ReservedSlices>,
-    /// Tasks that ended and are not back, in the order of their end. The time since then is not stored.
+    /// Tasks that ended and are not back, in the order of their end. The time since then is not
+    /// stored.
     pub departed: VecDeque<TaskName>,
     /// The quarantines, in order, without overlap.
     pub quarantines: Vec<Quarantine>,
@@ -51,7 +54,8 @@ pub struct Job {
     pub specs: Arc<SpecHistory>,
     /// When each session began. Sessions from before `Feature::Origins` are missing.
     pub began: BTreeMap<SessionId, WallTime>,
-    /// Whether the job is being deleted: no task joins, and the leader waits for the leases of owners to end.
+    /// Whether the job is being deleted: no task joins, and the leader waits for the leases of
+    /// owners to end.
     pub deleting: bool,
 }
 
@@ -72,7 +76,8 @@ impl Job {
         if self.find(|known| known.info.name == task).is_none() {
             return Err(CommandError::NoSuchTask(self.spec.name.clone(), task));
         }
-        // Pins are sorted and do not overlap, so only the pin at this position can overlap the new one.
+        // Pins are sorted and do not overlap, so only the pin at this position can overlap the new
+        // one.
         let place = self.pins.partition_point(|pin| pin.slice.last() < slice.first());
         let full = self.pins.len() >= PINS_MAX;
         match self.pins.get_mut(place) {
@@ -107,8 +112,8 @@ impl Job {
         Ok(CommandReply::Done.into())
     }
 
-    /// Quarantines ranges on one task. The new generation invalidates a plan in progress, which does not know of the
-    /// quarantine.
+    /// Quarantines ranges on one task. The new generation invalidates a plan in progress, which
+    /// does not know of the quarantine.
     pub(super) fn quarantine(
         &mut self,
         slices: &[Slice],
@@ -235,11 +240,13 @@ impl Job {
         self.step(gone.into_iter().chain([TaskChange::Set(Arc::new(task))]).collect(), slices)
     }
 
-    /// Begins a session for an owner whose previous session has stopped. Both belong to the same process.
+    /// Begins a session for an owner whose previous session has stopped. Both belong to the same
+    /// process.
     ///
-    /// The new session owns the same slices with the same `since`, because no other task has owned them in between. So
-    /// the process knows that its state in memory is valid. The token is new, so that storage can refuse earlier
-    /// writes. Hand-offs away from the task are aborted, and its phase stays the same.
+    /// The new session owns the same slices with the same `since`, because no other task has owned
+    /// them in between. So the process knows that its state in memory is valid. The token is new,
+    /// so that storage can refuse earlier writes. Hand-offs away from the task are aborted, and its
+    /// phase stays the same.
     pub(super) fn resume_session(&mut self, task: Task, old: SessionId) -> Delta {
         let token = self.assignment.generation.next();
         let phase = self.assignment.tasks[&old].phase;
@@ -266,8 +273,8 @@ impl Job {
         }
     }
 
-    /// Returns the slices that would be reserved if a session ended now. A draining task gets none, and slices in a
-    /// hand-off are left out.
+    /// Returns the slices that would be reserved if a session ended now. A draining task gets none,
+    /// and slices in a hand-off are left out.
     pub(super) fn reservable_slices(&self, session: SessionId) -> Option<ReservedSlices> {
         if self.spec.grace.is_zero() || !self.may_take(session) {
             return None;
@@ -313,8 +320,8 @@ impl Job {
         self.reserved.values().flat_map(|kept| kept.slices.iter().copied()).collect()
     }
 
-    /// Records that a task has joined. If task names are random, as in a Kubernetes Deployment, it counts as the return
-    /// of the one that has been gone longest.
+    /// Records that a task has joined. If task names are random, as in a Kubernetes Deployment, it
+    /// counts as the return of the one that has been gone longest.
     fn note_arrival(&mut self, task: &TaskName) {
         let place = self.departed.iter().position(|gone| gone == task).unwrap_or(0);
         self.departed.remove(place);
@@ -363,7 +370,8 @@ impl Job {
         self.task(session).is_ok_and(|task| task.phase == TaskPhase::Serving)
     }
 
-    /// Returns true if a move begins a hand-off, because the owner must let go first or the next task must prepare.
+    /// Returns true if a move begins a hand-off, because the owner must let go first or the next
+    /// task must prepare.
     pub(super) fn hands_over(&self, step: &Move, assigned: &SliceAssignment) -> bool {
         let Some(to) = step.to.and_then(|to| self.task(to).ok()) else { return false };
         match self.spec.consistency {
@@ -375,8 +383,8 @@ impl Job {
         }
     }
 
-    /// Advances the hand-offs whose state matches the given steps. Each advances by one step at most, because tasks can
-    /// only react to a state that an assignment has shown.
+    /// Advances the hand-offs whose state matches the given steps. Each advances by one step at
+    /// most, because tasks can only react to a state that an assignment has shown.
     pub(super) fn hand_off(&mut self, steps: &[(HandOffId, HandOffStep)]) -> Applied {
         let now = self.assignment.generation.next();
         let mut changed: BTreeMap<Slice, SliceAssignment> = BTreeMap::new();
@@ -400,8 +408,9 @@ impl Job {
 
     /// Begins anew after a restore, with generation `first`.
     ///
-    /// Tasks of an affinity job serve without an assigner, so they keep their slices. They return with the sessions
-    /// that the backup knows, or the leader finds them missing. An exclusive job has no tasks and no owners.
+    /// Tasks of an affinity job serve without an assigner, so they keep their slices. They return
+    /// with the sessions that the backup knows, or the leader finds them missing. An exclusive job
+    /// has no tasks and no owners.
     pub(super) fn restart(&mut self, first: Generation) {
         debug_assert!(first > self.assignment.generation, "generations grow, even after a restore");
         let mut assignment = self.assignment.as_ref().clone();

@@ -1,4 +1,5 @@
-//! The newest records of the cluster, for people: changes by operators, versions of specs, and moves.
+//! The newest records of the cluster, for people: changes by operators, versions of specs, and
+//! moves.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -42,7 +43,8 @@ pub struct SpecVersion {
 
 /// The newest changes by operators.
 pub type ChangeLog = NewestRecords<OperatorChange, CHANGES_MAX>;
-/// The newest specs of a job; the last one is in force. Empty until the first change after `Feature::Origins` is on.
+/// The newest specs of a job; the last one is in force. Empty until the first change after
+/// `Feature::Origins` is on.
 pub type SpecHistory = NewestRecords<SpecVersion, SPECS_MAX>;
 
 /// The newest records, oldest first. Copies share them.
@@ -86,7 +88,8 @@ pub struct PastMove {
     pub step: Move,
     /// Who asked for it, and when. `None` if an earlier version wrote it.
     pub origin: Option<EntryOrigin>,
-    /// The name of the task that stopped serving the slice. For a slice whose task was lost, it is that task.
+    /// The name of the task that stopped serving the slice. For a slice whose task was lost, it is
+    /// that task.
     pub from: Option<TaskName>,
     /// The name of the task that began to serve the slice.
     pub to: Option<TaskName>,
@@ -96,7 +99,8 @@ pub struct PastMove {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveHistory {
     newest: NewestRecords<PastMove, HISTORY_MAX>,
-    /// The last move of each slice. Invariant: each range is made of whole slices of the assignment.
+    /// The last move of each slice. Invariant: each range is made of whole slices of the
+    /// assignment.
     last: SliceMap<Option<Arc<PastMove>>>,
 }
 
@@ -120,7 +124,8 @@ impl MoveHistory {
         self.newest.iter()
     }
 
-    /// Returns the last move of each slice. Slices that have not moved since `Feature::Origins` is on have none.
+    /// Returns the last move of each slice. Slices that have not moved since `Feature::Origins` is
+    /// on have none.
     pub const fn last(&self) -> &SliceMap<Option<Arc<PastMove>>> {
         &self.last
     }
@@ -136,8 +141,8 @@ impl MoveHistory {
         moves
     }
 
-    /// Records the moves of a plan that created `generation`. `task` names a session, and `is_served` says whether a
-    /// slice had a task before the plan.
+    /// Records the moves of a plan that created `generation`. `task` names a session, and
+    /// `is_served` says whether a slice had a task before the plan.
     pub(super) fn record(
         &mut self,
         plan: &Plan,

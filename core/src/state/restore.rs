@@ -10,20 +10,22 @@ use crate::origin::{Operator, WallTime};
 use crate::pause_flags::{Flags, PauseAges};
 use crate::state::{ClusterState, OperatorChange, no_flags};
 
-/// The assumed maximum of sessions minted between a backup and its restore: one a millisecond for seven weeks.
+/// The assumed maximum of sessions minted between a backup and its restore: one a millisecond for
+/// seven weeks.
 const RESTORE_GAP: u64 = 1 << 32;
 
 impl ClusterState {
     /// Returns the initial state after restoring a backup as cluster `id`.
     ///
-    /// Its generations are greater than all earlier ones, as long as `incarnation` is. Tasks of affinity jobs keep
-    /// their sessions, so they and their callers go on. Exclusive jobs have no sessions, and their slices have no owner
-    /// until all tasks of the old cluster have certainly stopped serving.
+    /// Its generations are greater than all earlier ones, as long as `incarnation` is. Tasks of
+    /// affinity jobs keep their sessions, so they and their callers go on. Exclusive jobs have no
+    /// sessions, and their slices have no owner until all tasks of the old cluster have certainly
+    /// stopped serving.
     #[must_use]
     pub fn restored(&self, id: ClusterId, incarnation: u64) -> Self {
         let incarnation = incarnation.max(self.incarnation + 1);
-        // The old cluster has minted more sessions since the backup. None may be reused, even if the clock behind
-        // `incarnation` went backwards.
+        // The old cluster has minted more sessions since the backup. None may be reused, even if
+        // the clock behind `incarnation` went backwards.
         let last_session = (self.last_session + RESTORE_GAP).max(incarnation);
         let flags = Arc::new(no_flags(incarnation));
         let last_pause = self.last_pause + RESTORE_GAP;
@@ -48,8 +50,8 @@ impl ClusterState {
         state
     }
 
-    /// Returns the initial state after restoring a backup from `saved_at` as cluster `id`, with the pauses that may
-    /// still run. `nodes` is the highest node id among the first members.
+    /// Returns the initial state after restoring a backup from `saved_at` as cluster `id`, with the
+    /// pauses that may still run. `nodes` is the highest node id among the first members.
     #[must_use]
     pub fn restored_at(
         &self,
@@ -73,8 +75,9 @@ impl ClusterState {
         state
     }
 
-    /// Returns the pauses that may still run `age` after the backup. It does not know how long they had lasted then.
-    /// They keep their ids, so a proxy that knows a pause goes on with its own clock.
+    /// Returns the pauses that may still run `age` after the backup. It does not know how long they
+    /// had lasted then. They keep their ids, so a proxy that knows a pause goes on with its own
+    /// clock.
     fn pauses_after(&self, age: Duration) -> Flags {
         let ages: BTreeMap<_, _> = self.flags.pauses.keys().map(|id| (*id, age)).collect();
         PauseAges(ages).apply_to(&self.flags)

@@ -7,7 +7,8 @@ use crate::watch::{BEHIND_EVERY, BEHIND_REST, BEHIND_TIMEOUT};
 /// A generation that was seen elsewhere, and the search for a source that has it.
 #[derive(Clone, Debug)]
 pub(super) struct LagDetector {
-    /// A generation seen elsewhere and not known yet, and the number of sources still to ask for it.
+    /// A generation seen elsewhere and not known yet, and the number of sources still to ask for
+    /// it.
     wanted: Option<(Generation, usize)>,
     /// The earliest time for the next change of source because of lag.
     next_change: Time,
@@ -19,8 +20,8 @@ impl LagDetector {
         Self { wanted: None, next_change: now }
     }
 
-    /// Records a generation seen elsewhere. Returns true if it is newer than all others, so each of the sources should
-    /// be asked for it.
+    /// Records a generation seen elsewhere. Returns true if it is newer than all others, so each of
+    /// the sources should be asked for it.
     pub(super) fn note_seen(
         &mut self,
         generation: Generation,

@@ -1,4 +1,5 @@
-//! Whether a leader stands behind the watcher's source. A source without one has the last assignment, but no news.
+//! Whether a leader stands behind the watcher's source. A source without one has the last
+//! assignment, but no news.
 
 use crate::time::Time;
 use crate::watch::StreamId;
@@ -35,7 +36,8 @@ impl LeaderContact {
         }
     }
 
-    /// Records the end of a stream. Returns true if a source without a leader is left to go back to.
+    /// Records the end of a stream. Returns true if a source without a leader is left to go back
+    /// to.
     pub(super) fn note_end(&mut self, now: Time, stream: StreamId, source: usize) -> bool {
         self.lost_at.get_or_insert(now);
         self.ended_at.get_or_insert(now);

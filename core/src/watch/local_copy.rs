@@ -14,7 +14,8 @@ pub(super) struct LocalCopy {
     pub(super) assignment: Option<Arc<Assignment>>,
     /// Whether an update did not fit the assignment, so that a full one is needed.
     resync: bool,
-    /// Whether a resync was needed since the last valid delta. A source gets a second chance only once.
+    /// Whether a resync was needed since the last valid delta. A source gets a second chance only
+    /// once.
     resynced: bool,
 }
 

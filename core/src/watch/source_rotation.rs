@@ -56,8 +56,8 @@ impl SourceRotation {
         pause
     }
 
-    /// Tries all sources in turn, then all peers, then the sources again. From a peer that worked it returns to the
-    /// sources.
+    /// Tries all sources in turn, then all peers, then the sources again. From a peer that worked
+    /// it returns to the sources.
     fn next_source(&mut self, prng: &mut SplitMix64) -> usize {
         if self.sources == 0 {
             return (self.current + 1) % self.count;

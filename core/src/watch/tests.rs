@@ -318,7 +318,8 @@ fn news_from_elsewhere_end_a_long_pause() {
     assert!(pause(&play) >= BACKOFF_MAX / 2, "the same news twice are none");
 }
 
-/// Plays steps that are separated by commas. Returns the state, and whether a leader stands behind the source.
+/// Plays steps that are separated by commas. Returns the state, and whether a leader stands behind
+/// the source.
 fn contact_after(play: &mut Play, steps: &str) -> (String, bool) {
     let last = steps.split(", ").map(|step| play.step(step)).last().unwrap();
     (last.split_once("| ").unwrap().1.to_owned(), play.watcher.leaderless_since().is_none())

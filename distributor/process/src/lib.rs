@@ -1,7 +1,8 @@
 //! `mandoline distributor`: the fan-out tier as a process of its own.
 //!
-//! It follows the assigners or another distributor, and passes updates on to any number of clerks, proxies and tasks.
-//! So assigners have few watchers, and callers keep working while all assigners are down.
+//! It follows the assigners or another distributor, and passes updates on to any number of clerks,
+//! proxies and tasks. So assigners have few watchers, and callers keep working while all assigners
+//! are down.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -46,13 +47,16 @@ use tracing::warn;
 ///   mandoline distributor --job kv,carts --upstream a:7400,b:7400 --listen 0.0.0.0:7600 --cache-dir /var/lib/mandoline
 ///   mandoline proxy --job kv --assigners 127.0.0.1:7600       # callers use it like an assigner
 ///
-/// It holds the assignments of its jobs in memory and sends each change once to every watcher. While all assigners are
-/// down, it serves the last assignments, also to new callers. With --cache-dir it does so even after a restart.
+/// It holds the assignments of its jobs in memory and sends each change once to every watcher.
+/// While all assigners are down, it serves the last assignments, also to new callers. With
+/// --cache-dir it does so even after a restart.
 ///
-/// Only assigners register tasks and take the load reports of clerks and proxies. So these need the assigners' addresses
-/// too. The distributor passes reports by plain HTTP on to an assigner among its upstreams.
+/// Only assigners register tasks and take the load reports of clerks and proxies. So these need the
+/// assigners' addresses too. The distributor passes reports by plain HTTP on to an assigner among
+/// its upstreams.
 ///
-/// The same port serves /livez, /readyz (ready once the assignment of every job is known) and /metrics.
+/// The same port serves /livez, /readyz (ready once the assignment of every job is known) and
+/// /metrics.
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]
@@ -70,7 +74,8 @@ pub struct DistributorArgs {
     /// Address for callers [default: 127.0.0.1:7600]
     #[arg(long, env = "MANDOLINE_LISTEN", value_name = "IP:PORT")]
     listen: Option<Text<SocketAddr>>,
-    /// Directory for the last assignment of each job, to start from if no assigner answers [default: none]
+    /// Directory for the last assignment of each job, to start from if no assigner answers
+    /// [default: none]
     #[arg(long, env = "MANDOLINE_CACHE_DIR", value_name = "DIR")]
     cache_dir: Option<PathBuf>,
     /// Experimental: also serves the autosharding protocol of gRPC's own clients (gRFC A119)
@@ -195,8 +200,8 @@ fn pages(followed: Arc<FollowedJobs>) -> Router {
 }
 
 impl FollowedJobs {
-    /// Answers `/readyz`. The distributor is ready once it knows every job's assignment. A stale assignment is good
-    /// enough, and the page says how old it is.
+    /// Answers `/readyz`. The distributor is ready once it knows every job's assignment. A stale
+    /// assignment is good enough, and the page says how old it is.
     fn readiness(&self) -> Response {
         let mut good = true;
         let mut text = String::new();

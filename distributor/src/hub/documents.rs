@@ -1,6 +1,7 @@
 //! The documents of a hub, and the subscription of a watcher to them.
 //!
-//! Most watchers lack the same: everything, or the last changes. Those messages are encoded once for all of them.
+//! Most watchers lack the same: everything, or the last changes. Those messages are encoded once
+//! for all of them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -29,7 +30,8 @@ struct EncodedChanges {
     frames: Arc<[Frame]>,
 }
 
-/// The most starting points whose messages are kept. Watchers that were away have one of the latest versions, or nothing.
+/// The most starting points whose messages are kept. Watchers that were away have one of the latest
+/// versions, or nothing.
 const ENCODED_MAX: usize = 8;
 
 impl PublishedDocuments {
@@ -66,8 +68,8 @@ fn encode(changes: &DocumentChanges) -> Arc<[Frame]> {
     change_messages(changes).iter().map(|part| Frame::new(&part.encode_to_vec())).collect()
 }
 
-/// The subscription of one watcher to the documents. It first gets what it lacks, and then each change. A slow watcher
-/// gets several changes in one.
+/// The subscription of one watcher to the documents. It first gets what it lacks, and then each
+/// change. A slow watcher gets several changes in one.
 #[derive(Debug)]
 pub struct DocumentsSubscription {
     changed: watch::Receiver<Option<Arc<PublishedDocuments>>>,

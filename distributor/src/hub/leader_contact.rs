@@ -1,7 +1,8 @@
-//! Whether a leader stands behind a hub. Without one its data may be outdated, so it sends its watchers elsewhere.
+//! Whether a leader stands behind a hub. Without one its data may be outdated, so it sends its
+//! watchers elsewhere.
 //!
-//! A hub has one feed in an assigner node, and one for each job in a distributor or proxy. It is without a leader while all
-//! its feeds are.
+//! A hub has one feed in an assigner node, and one for each job in a distributor or proxy. It is
+//! without a leader while all its feeds are.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -54,8 +55,8 @@ impl LeaderContact {
         self.lost_for() >= LEADERLESS_AFTER
     }
 
-    /// Waits until a stream has to end. `was_lost` is what its watcher was told at the start. Such a stream ends even if a
-    /// leader is back, so that the next one tells the watcher.
+    /// Waits until a stream has to end. `was_lost` is what its watcher was told at the start. Such
+    /// a stream ends even if a leader is back, so that the next one tells the watcher.
     pub async fn until_stream_ends(self, was_lost: bool) {
         if was_lost {
             return sleep(LEADERLESS_STAY).await;

@@ -1,4 +1,5 @@
-//! The text of an update for watchers without gRPC. The first of them writes it, and all others share it.
+//! The text of an update for watchers without gRPC. The first of them writes it, and all others
+//! share it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,7 +10,8 @@ use bytes::Bytes;
 pub struct SharedText(Arc<Mutex<Vec<Bytes>>>);
 
 impl SharedText {
-    /// Returns a piece, and calls `write` if no watcher has asked for it before. Each watcher asks in order, from 0.
+    /// Returns a piece, and calls `write` if no watcher has asked for it before. Each watcher asks
+    /// in order, from 0.
     pub fn piece(&self, index: usize, write: impl FnOnce() -> String) -> Bytes {
         let mut pieces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if index == pieces.len() {

@@ -1,4 +1,5 @@
-//! The watchers of a job, and the generation that each of them has. A watcher that does not read falls behind.
+//! The watchers of a job, and the generation that each of them has. A watcher that does not read
+//! falls behind.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

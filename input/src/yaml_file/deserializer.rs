@@ -77,8 +77,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Spanned<T> {
     }
 }
 
-/// A struct field with this name gets all fields of a file that the struct does not have. So two structs can read fields
-/// that stand side by side:
+/// A struct field with this name gets all fields of a file that the struct does not have. So two
+/// structs can read fields that stand side by side:
 ///
 /// ```ignore
 /// #[serde(rename = "..")]
@@ -118,8 +118,8 @@ const SECTIONS: &[&str] = &[
     "timeouts",
 ];
 
-/// Fields that restrict access. Without a value they allow everything. So even an explicit `null` gets a warning,
-/// because a program may have written it for a missing value.
+/// Fields that restrict access. Without a value they allow everything. So even an explicit `null`
+/// gets a warning, because a program may have written it for a missing value.
 const GUARDS: &[&str] =
     &["clients", "headers", "host", "methods", "networks", "path", "query", "tls"];
 
@@ -232,8 +232,8 @@ fn empty_field() -> FileProblem {
         .try_this("give it a value, or remove the line")
 }
 
-/// Replaces `~` at the start of a path with the user's home folder, as a shell does. If a folder named `~` has this
-/// path, the path stays.
+/// Replaces `~` at the start of a path with the user's home folder, as a shell does. If a folder
+/// named `~` has this path, the path stays.
 fn expand_home(text: &str) -> Cow<'_, str> {
     let home = || std::env::home_dir().filter(|_| !Path::new(text).exists());
     let Some((rest, home)) = text.strip_prefix("~/").and_then(|rest| Some((rest, home()?))) else {

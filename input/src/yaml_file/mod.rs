@@ -1,11 +1,11 @@
-//! Reads configuration files in YAML, and so in JSON too. An error names the file, line, column and field, and suggests
-//! a correction.
+//! Reads configuration files in YAML, and so in JSON too. An error names the file, line, column and
+//! field, and suggests a correction.
 //!
-//! `text_encoding` decodes the text, `yaml_tree` parses it into values with positions, `deserializer` reads the values,
-//! and `problem` has the errors.
+//! `text_encoding` decodes the text, `yaml_tree` parses it into values with positions,
+//! `deserializer` reads the values, and `problem` has the errors.
 //!
-//! Each version accepts all files that an older one accepted. If a value is most likely a mistake, servers only warn at
-//! their start, but `proxy check` fails.
+//! Each version accepts all files that an older one accepted. If a value is most likely a mistake,
+//! servers only warn at their start, but `proxy check` fails.
 
 mod text_encoding;
 pub mod problem;
@@ -219,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_file_that_repeats_itself_without_end_is_refused_at_once() {
-        // Each level is a list of aliases of the level before. The last level is the value of `field`.
+        // Each level is a list of aliases of the level before. The last level is the value of
+        // `field`.
         let file = |first: &str, levels: usize, aliases: usize, field: &str| {
             let level = |n| format!("a{n}: &a{n} [{}]", format!("*a{}, ", n - 1).repeat(aliases));
             let later: Vec<String> = (1..=levels).map(level).collect();

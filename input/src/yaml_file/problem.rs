@@ -1,5 +1,5 @@
-//! Errors in configuration files: the position, the field and a correction. They use the words of the file, not of the
-//! parser.
+//! Errors in configuration files: the position, the field and a correction. They use the words of
+//! the file, not of the parser.
 
 use std::fmt;
 
@@ -24,8 +24,8 @@ pub struct FileProblem {
     why: Option<String>,
     try_this: Option<String>,
     place: Option<FilePosition>,
-    // The innermost field around the error. `None` means not set yet. An empty name means that the message needs no
-    // field.
+    // The innermost field around the error. `None` means not set yet. An empty name means that the
+    // message needs no field.
     field: Option<String>,
 }
 

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use mandoline_core::user_error::UserError;
 
-/// The size limit of a file. It is far above any configuration, and keeps a wrong path from filling the memory.
+/// The size limit of a file. It is far above any configuration, and keeps a wrong path from filling
+/// the memory.
 const FILE_MAX_BYTES: usize = 1 << 20;
 
 /// Reads a file's text, up to the size limit.
@@ -23,7 +24,8 @@ pub fn read_text(path: &Path) -> Result<String, UserError> {
     decode_text(&bytes).map_err(|failure| failure.at(shown))
 }
 
-/// Reads the first `most` bytes of a file. If the file is a named pipe, it says so, because the read waits until another program writes.
+/// Reads the first `most` bytes of a file. If the file is a named pipe, it says so, because the
+/// read waits until another program writes.
 pub fn read_start(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     if is_named_pipe(path) {
         eprintln!("waiting for a program that writes to the named pipe {}", path.display());
@@ -33,7 +35,8 @@ pub fn read_start(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns true for a pipe with a file of its own. The pipes behind `/dev/stdin` and `<(..)` have none, and their writers are there.
+/// Returns true for a pipe with a file of its own. The pipes behind `/dev/stdin` and `<(..)` have
+/// none, and their writers are there.
 fn is_named_pipe(path: &Path) -> bool {
     let file = fs::canonicalize(path).and_then(fs::symlink_metadata);
     file.is_ok_and(|file| file.file_type().is_fifo())

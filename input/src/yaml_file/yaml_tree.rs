@@ -1,4 +1,5 @@
-//! Parses YAML into a tree of texts, lists and fields with their positions. `deserializer` interprets the texts.
+//! Parses YAML into a tree of texts, lists and fields with their positions. `deserializer`
+//! interprets the texts.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -28,7 +29,8 @@ pub(super) struct YamlField {
     pub(super) value: Rc<YamlNode>,
 }
 
-/// The limit on values in a file, including those that its aliases repeat. It is far above any configuration.
+/// The limit on values in a file, including those that its aliases repeat. It is far above any
+/// configuration.
 pub(super) const VALUES_MAX: usize = 250_000;
 /// The limit on what aliases repeat, since a short file can stand for any amount of text. It is
 /// 64 times the largest file.
@@ -68,8 +70,8 @@ impl YamlNode {
 
 /// Parses the only document of a text. An empty text becomes an empty value.
 pub(super) fn parse_tree(text: &str) -> Result<Rc<YamlNode>, FileProblem> {
-    // A text with an asterisk in front, such as the host *.example.com, is an alias only if the file defines this
-    // anchor.
+    // A text with an asterisk in front, such as the host *.example.com, is an alias only if the
+    // file defines this anchor.
     let options = options! { emit_unresolved_aliases: true, emit_comments: false };
     let events = Parser::new_from_str_with_options(text, options);
     let mut grower =

@@ -1,11 +1,12 @@
 //! `mandoline bench route`: the time to find a key's task, compared with other crates.
 //!
-//! Every contender finds one of 50 tasks for the same keys of 16 bytes. The keys do not fit in the second-level cache.
-//! The contenders take turns in short batches, and their threads' processor time counts, so other processes disturb all
-//! of them alike. The result is the median of a contender's batches.
+//! Every contender finds one of 50 tasks for the same keys of 16 bytes. The keys do not fit in the
+//! second-level cache. The contenders take turns in short batches, and their threads' processor
+//! time counts, so other processes disturb all of them alike. The result is the median of a
+//! contender's batches.
 //!
-//! In other crates, hashing costs more than the look-up. So each is measured twice: as shipped, and with the XXH3 hash
-//! that we use. They are built in only with `--features bench`.
+//! In other crates, hashing costs more than the look-up. So each is measured twice: as shipped, and
+//! with the XXH3 hash that we use. They are built in only with `--features bench`.
 
 #[cfg(feature = "bench")]
 mod other_crates;
@@ -30,8 +31,8 @@ use crate::sample::{LookupKey, assignment, keys};
 ///
 ///     cargo run --release --features bench -- bench route
 ///
-/// Exits with 1 if a goal is missed: 1.1 times the best other crate with the same hash, and half of the best as
-/// shipped.
+/// Exits with 1 if a goal is missed: 1.1 times the best other crate with the same hash, and half of
+/// the best as shipped.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct RouteArgs {
@@ -64,7 +65,8 @@ enum LookupContenderKind {
 /// Looks up these keys, and returns the sum of the tasks found.
 type LookupBatch = dyn FnMut(&[LookupKey]) -> u64;
 
-/// A way to find a key's task. It returns a number that depends on the task, so the compiler cannot remove the work.
+/// A way to find a key's task. It returns a number that depends on the task, so the compiler cannot
+/// remove the work.
 struct LookupContender {
     name: &'static str,
     kind: LookupContenderKind,

@@ -11,7 +11,8 @@ use mandoline_core::key_hash::SliceKey;
 
 use super::{LookupContender, LookupContenderKind};
 
-/// Points of each task on a ring. Rings commonly have so many, which spreads keys evenly to within about 10 %.
+/// Points of each task on a ring. Rings commonly have so many, which spreads keys evenly to within
+/// about 10 %.
 const POINTS: u64 = 100;
 
 /// Returns all contenders, for this number of tasks.

@@ -1,8 +1,9 @@
-//! `mandoline bench backhaul`: how much memory an application needs to forward a large body, and how soon each side
-//! notices that the other one has left.
+//! `mandoline bench backhaul`: how much memory an application needs to forward a large body, and
+//! how soon each side notices that the other one has left.
 //!
-//! An assigner and two tasks run as processes. All requests go to the task that does not own the key. The kernel
-//! reports its memory: before the large body, after a small one of the same kind, and the peak until the end.
+//! An assigner and two tasks run as processes. All requests go to the task that does not own the
+//! key. The kernel reports its memory: before the large body, after a small one of the same kind,
+//! and the peak until the end.
 
 use std::fs;
 use std::process::ExitCode;
@@ -146,8 +147,8 @@ impl BackhaulCluster {
         cluster.served("kv", 2, WITHIN).await?;
         let mut stage = Self { cluster, near, far, key: String::new() };
         stage.key = stage.of_far().await?;
-        // Otherwise the benchmark's own load could move the key to the near task. Then the far task's death would not
-        // affect the client.
+        // Otherwise the benchmark's own load could move the key to the near task. Then the far
+        // task's death would not affect the client.
         let freeze = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: false };
         stage.cluster.admin(0).freeze_job(freeze).await?;
         // A move that began before the freeze has ended by now.
@@ -330,7 +331,8 @@ async fn die(
         }
         stage.far.process.kill();
         let since = Instant::now();
-        // Either the near task answers with a failure, or the request fails. It must not hang or succeed.
+        // Either the near task answers with a failure, or the request fails. It must not hang or
+        // succeed.
         let answer = timeout(WITHIN, upload)
             .await
             .context("the client did not notice that the owner died")?;

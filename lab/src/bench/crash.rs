@@ -1,10 +1,12 @@
-//! `mandoline bench crash`: how long the slices of an exclusive job have no owner after their task is killed.
+//! `mandoline bench crash`: how long the slices of an exclusive job have no owner after their task
+//! is killed.
 //!
-//! No other task may serve them before the dead owner's lease ends, because only the lease proves that the owner has
-//! stopped. Each heartbeat renews the lease. So when the owner dies, between the whole lease and a heartbeat less is
-//! left. The benchmark kills each owner at another moment of the heartbeat. It measures the time from the kill to the
-//! first answer of another task, for keys in all of the owner's slices. The first answer must not come too early, and
-//! the last one ends the outage.
+//! No other task may serve them before the dead owner's lease ends, because only the lease proves
+//! that the owner has stopped. Each heartbeat renews the lease. So when the owner dies, between the
+//! whole lease and a heartbeat less is left. The benchmark kills each owner at another moment of
+//! the heartbeat. It measures the time from the kill to the first answer of another task, for keys
+//! in all of the owner's slices. The first answer must not come too early, and the last one ends
+//! the outage.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -95,8 +97,8 @@ struct Outage {
 #[derive(Debug, Default)]
 struct CrashResults {
     outages: Vec<Outage>,
-    /// Outages during which the leader changed, as it may on a busy machine. A new leader first waits for owners that
-    /// it has not heard of, so these outages do not count.
+    /// Outages during which the leader changed, as it may on a busy machine. A new leader first
+    /// waits for owners that it has not heard of, so these outages do not count.
     under_new_leader: Vec<Outage>,
 }
 
@@ -147,8 +149,8 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
     Ok(found)
 }
 
-/// Freezes the job once each task serves some of the keys, and returns the keys of each. A key that the balancer moved
-/// later would look like one with two owners.
+/// Freezes the job once each task serves some of the keys, and returns the keys of each. A key that
+/// the balancer moved later would look like one with two owners.
 async fn freeze_with_both_owners(
     cluster: &Cluster,
     tasks: &[TaskProcess; 2],
@@ -231,8 +233,8 @@ async fn outage(
 /// As short as in the tests. The goal is one second beyond the lease, for a lease of any length.
 const LEASE: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(500);
-/// The earliest possible end of a lease. The last heartbeat was at most 500 ms before the kill, and on a busy machine
-/// it may have been sent 100 ms late.
+/// The earliest possible end of a lease. The last heartbeat was at most 500 ms before the kill, and
+/// on a busy machine it may have been sent 100 ms late.
 const EARLIEST: Duration = Duration::from_millis(1_400);
 /// Number of requested keys, spread over the whole key space.
 const KEYS: usize = 64;

@@ -1,6 +1,6 @@
-//! The application that benches and tests send requests to: a task that returns its name, and forwards requests for
-//! keys of other tasks. The path chooses the action. The key is in the header `x-shard-key`, unless the caller names
-//! another place.
+//! The application that benches and tests send requests to: a task that returns its name, and
+//! forwards requests for keys of other tasks. The path chooses the action. The key is in the header
+//! `x-shard-key`, unless the caller names another place.
 //!
 //! | path | action |
 //! |---|---|

@@ -1,9 +1,11 @@
-//! `mandoline bench failover`: how long the cluster has no leader after the leader dies, and whether callers notice.
+//! `mandoline bench failover`: how long the cluster has no leader after the leader dies, and
+//! whether callers notice.
 //!
-//! A real cluster runs as child processes, and load goes through its proxy. The leader is killed many times. Measured
-//! are the time until another node reports that it leads, and the longest time without an accepted change, for a caller
-//! that retries. Then the dead node restarts. A second phase sends SIGTERM instead, so that the leader hands over
-//! first. At the end, every accepted change must still be there.
+//! A real cluster runs as child processes, and load goes through its proxy. The leader is killed
+//! many times. Measured are the time until another node reports that it leads, and the longest time
+//! without an accepted change, for a caller that retries. Then the dead node restarts. A second
+//! phase sends SIGTERM instead, so that the leader hands over first. At the end, every accepted
+//! change must still be there.
 //!
 //! Nodes are asked every 5 ms. That costs little, and a figure is at most this much too high.
 
@@ -33,8 +35,8 @@ use crate::drive::{Driver, DriverLoad, Rate, RunLimits};
 /// Kills the leader again and again under load, and measures how long the cluster has none
 ///
 /// Starts assigners, tasks and a proxy as separate processes on loopback, with data in a temporary
-/// directory. They stop with this command. Exits with 1 if a request failed or an acknowledged change
-/// is lost.
+/// directory. They stop with this command. Exits with 1 if a request failed or an acknowledged
+/// change is lost.
 ///
 /// Example: mandoline bench failover --kills 20 --json
 #[derive(Debug, Args)]
@@ -206,8 +208,8 @@ impl LeaderExit {
     }
 }
 
-/// Ends the leader, and restarts it when another leads. Returns the time until then, and the longest time without an
-/// accepted change.
+/// Ends the leader, and restarts it when another leads. Returns the time until then, and the
+/// longest time without an accepted change.
 async fn replace_leader(
     cluster: &mut Cluster,
     way: LeaderExit,
@@ -231,7 +233,8 @@ async fn replace_leader(
             leads.store(true, Ordering::Relaxed);
             anyhow::Ok(began.elapsed())
         };
-        // The old leader may accept some changes before it ends. So changes go on, and the longest gap counts.
+        // The old leader may accept some changes before it ends. So changes go on, and the longest
+        // gap counts.
         let change = async {
             let mut accepted_at = began;
             let mut longest = Duration::ZERO;
@@ -317,7 +320,8 @@ impl AcceptedChanges {
     }
 }
 
-/// Follows the assignments as a caller does, and reports each one that is older than an earlier one.
+/// Follows the assignments as a caller does, and reports each one that is older than an earlier
+/// one.
 #[derive(Debug)]
 struct GenerationMonitor {
     changes: watch::Receiver<Option<Arc<Assignment>>>,

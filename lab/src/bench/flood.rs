@@ -1,12 +1,14 @@
-//! `mandoline bench flood`: how much memory a flood costs the proxy, and how much longer other clients wait.
+//! `mandoline bench flood`: how much memory a flood costs the proxy, and how much longer other
+//! clients wait.
 //!
-//! An assigner, a task and a proxy with one worker run as processes. A few clients send requests at a steady pace, from
-//! their own thread. Each flood lasts for one window, and the window before has none. The two are compared, so other
-//! processes disturb both.
+//! An assigner, a task and a proxy with one worker run as processes. A few clients send requests at
+//! a steady pace, from their own thread. Each flood lasts for one window, and the window before has
+//! none. The two are compared, so other processes disturb both.
 //!
-//! A flood also takes processor time from the other clients, even if the proxy is fair. So the same flood goes to a
-//! second proxy on the same machine, in a third window. The difference is the first proxy's own effect. Memory is the
-//! kernel's count for the proxy's process, read during the whole flood.
+//! A flood also takes processor time from the other clients, even if the proxy is fair. So the same
+//! flood goes to a second proxy on the same machine, in a third window. The difference is the first
+//! proxy's own effect. Memory is the kernel's count for the proxy's process, read during the whole
+//! flood.
 
 mod kinds;
 
@@ -35,9 +37,9 @@ use crate::bench::raw_client::RawClient;
 
 /// Floods a proxy in all known ways, and measures its memory and the latency of other clients
 ///
-/// Starts an assigner, a task and two proxies as separate processes on loopback. They stop with this
-/// command. Exits with 1 if the proxy needed over 64 MiB more than at rest, if the other clients' 99th
-/// percentile more than doubled, or if one of their requests failed.
+/// Starts an assigner, a task and two proxies as separate processes on loopback. They stop with
+/// this command. Exits with 1 if the proxy needed over 64 MiB more than at rest, if the other
+/// clients' 99th percentile more than doubled, or if one of their requests failed.
 ///
 /// The second proxy is for comparison: if the clients wait longer while it gets the same flood, the
 /// cause is the machine.
@@ -65,7 +67,8 @@ struct FloodEffect {
     name: &'static str,
     /// The proxy's peak memory, beyond its memory at rest.
     more_kib: u64,
-    /// The other clients' 99th percentile during the flood, divided by that without it. The median of the rounds.
+    /// The other clients' 99th percentile during the flood, divided by that without it. The median
+    /// of the rounds.
     p99_ratio: f64,
     p99_ms: f64,
     /// The same ratio while another proxy was flooded.
@@ -213,7 +216,8 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
     Ok(FloodResults { rest_kib, effects, asked, failed })
 }
 
-/// Runs a flood for one window. Returns the proxy's peak memory, and the number of connections that it closed.
+/// Runs a flood for one window. Returns the proxy's peak memory, and the number of connections that
+/// it closed.
 async fn flood(
     proxy: &ProxyProcess,
     kind: &FloodKind,
@@ -388,11 +392,12 @@ fn median(values: &mut [f64]) -> f64 {
 const MORE_KIB: u64 = 64 << 10;
 /// Goal: the highest ratio of the other clients' 99th percentiles.
 const P99_RATIO: f64 = 2.0;
-/// Pause of a flood's connection between two pieces. A hundred pieces a second make some ten thousand frames.
+/// Pause of a flood's connection between two pieces. A hundred pieces a second make some ten
+/// thousand frames.
 const TICK: Duration = Duration::from_millis(10);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Together, the clients send two thousand requests a second. That is enough for a percentile in one window, and a
-/// small part of a worker's capacity.
+/// Together, the clients send two thousand requests a second. That is enough for a percentile in
+/// one window, and a small part of a worker's capacity.
 const CLIENTS: usize = 8;
 const ASK_EVERY: Duration = Duration::from_millis(4);
 /// Size of the requested value. A hundred answers on each connection exceed any window.

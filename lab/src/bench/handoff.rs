@@ -1,9 +1,11 @@
-//! `mandoline bench handoff`: how long a slice of an exclusive job has no owner while it moves in a real cluster.
+//! `mandoline bench handoff`: how long a slice of an exclusive job has no owner while it moves in a
+//! real cluster.
 //!
-//! The cluster runs as child processes. An operator's pin moves a slice to and fro between two tasks. Each move is a
-//! planned hand-off, with state. One caller keeps asking for a key of the slice, and after a refusal it asks the other
-//! task. A move's dark time is from the old owner's last answer to the new owner's first one, including the caller's
-//! own time. Then both tasks are asked for a while, and the old owner must not answer again.
+//! The cluster runs as child processes. An operator's pin moves a slice to and fro between two
+//! tasks. Each move is a planned hand-off, with state. One caller keeps asking for a key of the
+//! slice, and after a refusal it asks the other task. A move's dark time is from the old owner's
+//! last answer to the new owner's first one, including the caller's own time. Then both tasks are
+//! asked for a while, and the old owner must not answer again.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,8 +27,8 @@ use crate::bench::raw_client::RawClient;
 /// Moves a slice of an exclusive job to and fro, and measures how long no task serves it
 ///
 /// Starts three assigners and two tasks as separate processes on loopback, with data in a temporary
-/// directory. They stop with this command. Exits with 1 if both tasks ever answered for the key at the
-/// same time.
+/// directory. They stop with this command. Exits with 1 if both tasks ever answered for the key at
+/// the same time.
 ///
 /// Example: mandoline bench handoff --moves 100 --json
 #[derive(Debug, Args)]
@@ -89,7 +91,8 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let tasks = [cluster.start_task("kv-0")?, cluster.start_task("kv-1")?];
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
-    // All keys lie in one slice, narrower than any other. The first one is asked for, and the others hold the state.
+    // All keys lie in one slice, narrower than any other. The first one is asked for, and the
+    // others hold the state.
     let block = SliceKey::of(b"key-0").0 & !(WIDTH - 1);
     let slice = Slice::new(SliceKey(block), SliceKey(block + (WIDTH - 1))).context("a slice")?;
     let mut keys = (0..)
@@ -188,6 +191,6 @@ const WIDTH: u64 = 1 << 52;
 
 /// The state consists of values of this size, like that of a real service.
 const VALUE_KIB: u32 = 64;
-/// How often to ask both tasks after a move. This takes some 20 ms, many times as long as an assignment takes to
-/// spread.
+/// How often to ask both tasks after a move. This takes some 20 ms, many times as long as an
+/// assignment takes to spread.
 const ASK_AGAIN: u32 = 50;

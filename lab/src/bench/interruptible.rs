@@ -6,8 +6,8 @@ use mandoline_terminal::shutdown_signal;
 /// Exit code after a signal.
 pub(crate) const STOPPED: u8 = 130;
 
-/// Measures, and returns `None` after a signal. In both cases, `measure` drops its handles, and that kills its
-/// processes.
+/// Measures, and returns `None` after a signal. In both cases, `measure` drops its handles, and
+/// that kills its processes.
 pub(crate) async fn until_stopped<T>(
     measure: impl Future<Output = anyhow::Result<T>>,
 ) -> Result<Option<T>, UserError> {

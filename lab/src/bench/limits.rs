@@ -1,7 +1,7 @@
 //! `mandoline bench limits`: how well limits hold over all proxies.
 //!
-//! Many clients send three times as many requests as they may, through all proxies in turn, and a few want three times as many
-//! at a time. Then one proxy is killed.
+//! Many clients send three times as many requests as they may, through all proxies in turn, and a
+//! few want three times as many at a time. Then one proxy is killed.
 
 mod slow_service;
 
@@ -28,10 +28,11 @@ use crate::bench::raw_client::RawClient;
 
 /// Measures how well limits hold over all proxies, also when one is killed
 ///
-/// Starts an assigner, a task and proxies as separate processes on loopback. They stop with this command.
+/// Starts an assigner, a task and proxies as separate processes on loopback. They stop with this
+/// command.
 ///
-/// Exits with 1 if the admitted requests differ from the limit on a rate by more than 2 %, or 10 % after the kill, or if as many
-/// are beyond the limit on requests in flight.
+/// Exits with 1 if the admitted requests differ from the limit on a rate by more than 2 %, or 10 %
+/// after the kill, or if as many are beyond the limit on requests in flight.
 ///
 /// Example: mandoline bench limits --json
 #[derive(Debug, Args)]
@@ -60,7 +61,8 @@ const OVERLOAD: u32 = 3;
 const CONNECTIONS: usize = 8;
 /// The largest error over a minute, and over the minute after a kill.
 const GOALS: [f64; 2] = [0.02, 0.1];
-/// What clients should have in flight on average, as a share of what they may. The slots of a killed proxy come back after a while.
+/// What clients should have in flight on average, as a share of what they may. The slots of a
+/// killed proxy come back after a while.
 const USED: f64 = 0.75;
 
 /// Runs the benchmark until its end or a signal.

@@ -1,12 +1,15 @@
-//! `mandoline bench moving`: how many requests notice that the slices of an exclusive job move all the time.
+//! `mandoline bench moving`: how many requests notice that the slices of an exclusive job move all
+//! the time.
 //!
-//! This repeats the experiment of Slicer's paper (OSDI'16, 4.4.2) on one machine. There are fifty task processes, and
-//! 25 clients in this process, each with its own clerk. They ask for evenly drawn keys. Meanwhile an operator's pins
-//! move slices from task to task, and the old owner releases each one in a hand-off. The number of moves comes from the
-//! assignments, slice by slice, and not from the pins.
+//! This repeats the experiment of Slicer's paper (OSDI'16, 4.4.2) on one machine. There are fifty
+//! task processes, and 25 clients in this process, each with its own clerk. They ask for evenly
+//! drawn keys. Meanwhile an operator's pins move slices from task to task, and the old owner
+//! releases each one in a hand-off. The number of moves comes from the assignments, slice by slice,
+//! and not from the pins.
 //!
-//! Load is open: each request has its due time, whatever happened to earlier ones, and its latency counts from then.
-//! After a refusal, clients do as the library does: `Attempts` chooses the next task and the time.
+//! Load is open: each request has its due time, whatever happened to earlier ones, and its latency
+//! counts from then. After a refusal, clients do as the library does: `Attempts` chooses the next
+//! task and the time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -39,8 +42,8 @@ use crate::drive::histogram::Histogram;
 
 /// Moves slices of an exclusive job all the time under load, and measures how many requests notice
 ///
-/// Starts assigners and tasks as separate processes on loopback, with data in a temporary directory.
-/// They stop with this command. Exits with 1 if a request failed.
+/// Starts assigners and tasks as separate processes on loopback, with data in a temporary
+/// directory. They stop with this command. Exits with 1 if a request failed.
 ///
 /// Example: mandoline bench moving --rate 5000 --json
 #[derive(Debug, Args)]
@@ -173,7 +176,8 @@ struct SliceMover {
     clerk: Clerk,
     every: Option<Duration>,
     due: Instant,
-    // The last position, as a share of the key space. Steps by the golden ratio spread evenly, for any number of them.
+    // The last position, as a share of the key space. Steps by the golden ratio spread evenly, for
+    // any number of them.
     at: f64,
     prng: SplitMix64,
     // Pinned slices, the oldest first. Once unpinned, a slice may stay or be moved by the balancer.
@@ -197,7 +201,8 @@ impl SliceMover {
             while self.due < end {
                 sleep_until(self.due).await;
                 self.due += every;
-                // An election or a slow leader reduces the number of moves, and the figures show that.
+                // An election or a slow leader reduces the number of moves, and the figures show
+                // that.
                 let ordered = timeout(ORDER_WITHIN, self.order(cluster)).await;
                 match ordered {
                     Ok(Ok(())) => {}
@@ -565,7 +570,8 @@ impl CpuTicks {
 /// Reads the processor time, on Linux.
 fn processor_time() -> Option<CpuTicks> {
     let text = std::fs::read_to_string("/proc/stat").ok()?;
-    // cpu  user nice system idle iowait irq softirq steal guest guest_nice; guests are in user and nice.
+    // cpu user nice system idle iowait irq softirq steal guest guest_nice; guests are in user and
+    // nice.
     let line = text.lines().next()?.strip_prefix("cpu ")?;
     let ticks: Vec<u64> = line.split_whitespace().take(8).map_while(|n| n.parse().ok()).collect();
     Some(CpuTicks { all: ticks.iter().sum(), idle: ticks.get(3)? + ticks.get(4)? })

@@ -1,7 +1,8 @@
 //! `mandoline bench overload`: whether a flood keeps others from a slow service.
 //!
-//! A service can do 200 requests in a second. Many clients need a part of that, and then a few more send many times as much. Each
-//! client has an address of its own on loopback. The same happens behind HAProxy.
+//! A service can do 200 requests in a second. Many clients need a part of that, and then a few more
+//! send many times as much. Each client has an address of its own on loopback. The same happens
+//! behind HAProxy.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,10 +29,11 @@ use crate::bench::raw_client::RawClient;
 
 /// Measures whether a flood by a few clients keeps others from a slow service
 ///
-/// Starts a service and proxies as separate processes on loopback. They stop with this command. HAProxy is compared if it is
-/// installed.
+/// Starts a service and proxies as separate processes on loopback. They stop with this command.
+/// HAProxy is compared if it is installed.
 ///
-/// Exits with 1 if over 0.1 % of the other clients' requests failed, or if their 99th percentile more than doubled.
+/// Exits with 1 if over 0.1 % of the other clients' requests failed, or if their 99th percentile
+/// more than doubled.
 ///
 /// Example: mandoline bench overload --json
 #[derive(Debug, Args)]
@@ -199,7 +201,8 @@ async fn start_proxy(
 
 const START_TRIES: u32 = 500;
 
-/// Starts a service on a thread of its own. It works on some requests at a time, and others wait inside it.
+/// Starts a service on a thread of its own. It works on some requests at a time, and others wait
+/// inside it.
 fn start_service() -> anyhow::Result<SocketAddr> {
     let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     listener.set_nonblocking(true)?;

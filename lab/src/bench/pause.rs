@@ -1,12 +1,15 @@
-//! `mandoline bench pause`: what callers notice when all tasks are down for a while, and a pause holds their requests.
+//! `mandoline bench pause`: what callers notice when all tasks are down for a while, and a pause
+//! holds their requests.
 //!
-//! A real cluster runs as child processes: assigners, tasks and two proxies. Callers send an even stream of writes
-//! through the proxies. An operator's pause begins. Once no request is in flight, all tasks stop, stay down for a
-//! while, and start again. Then the pause ends, and the proxies release the held requests slowly. Each caller waits on
-//! its own connection. Meanwhile other clients disconnect while the pause holds them, some after sending a megabyte.
-//! The bench measures how soon the proxy notices.
+//! A real cluster runs as child processes: assigners, tasks and two proxies. Callers send an even
+//! stream of writes through the proxies. An operator's pause begins. Once no request is in flight,
+//! all tasks stop, stay down for a while, and start again. Then the pause ends, and the proxies
+//! release the held requests slowly. Each caller waits on its own connection. Meanwhile other
+//! clients disconnect while the pause holds them, some after sending a megabyte. The bench measures
+//! how soon the proxy notices.
 //!
-//! The answers' times show how many requests were released in each second, and in which order for each key.
+//! The answers' times show how many requests were released in each second, and in which order for
+//! each key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,11 +37,12 @@ use crate::bench::raw_client::RawClient;
 
 /// Stops every task for a while behind a pause, and measures how callers are affected
 ///
-/// Starts assigners, tasks and two proxies as separate processes on loopback, with data in a temporary
-/// directory. They stop with this command.
+/// Starts assigners, tasks and two proxies as separate processes on loopback, with data in a
+/// temporary directory. They stop with this command.
 ///
-/// Exits with 1 if a request failed, if the proxy took more than 300 ms to notice a client that left,
-/// or if it released held requests out of order or more than 10 % faster or slower than ordered.
+/// Exits with 1 if a request failed, if the proxy took more than 300 ms to notice a client that
+/// left, or if it released held requests out of order or more than 10 % faster or slower than
+/// ordered.
 ///
 /// Example: mandoline bench pause --json
 #[derive(Debug, Args)]
@@ -83,7 +87,8 @@ struct PauseResults {
     quiet: Duration,
     /// From the first task's stop until all keys had a task again.
     down: Duration,
-    /// How soon the proxy noticed clients that left: those without a body, and those with a megabyte.
+    /// How soon the proxy noticed clients that left: those without a body, and those with a
+    /// megabyte.
     left: [Vec<Duration>; 2],
     /// The ordered rate of release, and the actual rate in each second.
     set: f64,
@@ -195,7 +200,8 @@ impl SteadyWrites {
                     _ = ticks.tick() => {}
                 }
                 let key = number % KEYS;
-                // All requests for a key go through one proxy, since proxies do not know each other's order.
+                // All requests for a key go through one proxy, since proxies do not know each
+                // other's order.
                 let mut caller = RawClient::new(proxies[key % proxies.len()]);
                 all.spawn(async move {
                     let body = number.to_string();
@@ -359,7 +365,8 @@ async fn number(proxy: &ProxyProcess, what: &str, pause: u64) -> anyhow::Result<
     Ok(line.with_context(|| format!("the proxy does not show {what} of p{pause}"))?.parse()?)
 }
 
-/// Raises the limit of open files for this process and its children. Each held request needs one at both ends.
+/// Raises the limit of open files for this process and its children. Each held request needs one at
+/// both ends.
 fn room_for_connections() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

@@ -1,8 +1,9 @@
-//! A cluster of real processes on loopback: assigner nodes, tasks of the sample service, and proxies. Each can be
-//! killed or stopped, and restarted with its data on disk. Dropping a handle kills its process.
+//! A cluster of real processes on loopback: assigner nodes, tasks of the sample service, and
+//! proxies. Each can be killed or stopped, and restarted with its data on disk. Dropping a handle
+//! kills its process.
 //!
-//! The benches use this module, and the integration tests include it by path. So it must not use the rest of the
-//! binary.
+//! The benches use this module, and the integration tests include it by path. So it must not use
+//! the rest of the binary.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -203,7 +204,8 @@ pub(crate) struct ClusterAccess {
     pub(crate) authorization: Option<MetadataValue<Ascii>>,
 }
 
-/// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs and data.
+/// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs
+/// and data.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The binary for the next processes. Tests change it to mix versions in one cluster.
@@ -330,7 +332,8 @@ impl Cluster {
     /// Waits until a running node reports that it leads.
     pub(crate) async fn leader(&self, within: Duration) -> anyhow::Result<LeadingNode> {
         let end = Instant::now() + within;
-        // All nodes are asked at the same time, so that a slow one does not delay the leader's answer.
+        // All nodes are asked at the same time, so that a slow one does not delay the leader's
+        // answer.
         let asked = self.running().into_iter().map(|index| {
             let look = async move {
                 while Instant::now() < end {
@@ -347,7 +350,8 @@ impl Cluster {
         Ok(leader)
     }
 
-    /// Returns the term in which a node leads. Asks for its page, which costs the node far less than a `Status` call.
+    /// Returns the term in which a node leads. Asks for its page, which costs the node far less
+    /// than a `Status` call.
     async fn term_led(&self, index: usize) -> Option<u64> {
         let page = page(self.nodes[index].client, "/readyz?verbose").await?;
         let (_, term) = page.split_once("this node leads, term ")?;
@@ -394,8 +398,8 @@ impl Cluster {
         self.until(&what, within, look).await
     }
 
-    /// Creates or updates a job through any node. Retries, since applying a spec twice does no harm. Returns the last
-    /// error if no node accepts the spec in time.
+    /// Creates or updates a job through any node. Retries, since applying a spec twice does no
+    /// harm. Returns the last error if no node accepts the spec in time.
     pub(crate) async fn apply(&self, spec: &pb::JobSpec, within: Duration) -> anyhow::Result<u64> {
         let end = Instant::now() + within;
         let mut error = None;
@@ -500,7 +504,8 @@ impl Cluster {
         clients.join(",")
     }
 
-    /// Polls until `look` returns something. The error names `what`, and has the last lines of the nodes' logs.
+    /// Polls until `look` returns something. The error names `what`, and has the last lines of the
+    /// nodes' logs.
     pub(crate) async fn until<T>(
         &self,
         what: &str,
@@ -632,8 +637,8 @@ const PORTS: Range<u16> = 18_432..32_768;
 const BLOCK_PORTS: u16 = 64;
 /// A long bench gives its oldest blocks back, so that three of them fit on one machine.
 const BLOCKS_MAX: usize = 64;
-/// A start takes a second or two, and several times as long on a busy machine. After this time something is wrong, and
-/// more waiting does not help.
+/// A start takes a second or two, and several times as long on a busy machine. After this time
+/// something is wrong, and more waiting does not help.
 pub(crate) const START_WITHIN: Duration = Duration::from_secs(120);
 /// Timeout of a status call. A busy machine may stall for some seconds.
 const CALL_WITHIN: Duration = Duration::from_secs(10);

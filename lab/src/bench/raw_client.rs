@@ -118,8 +118,8 @@ impl RawClient {
     }
 }
 
-/// Parses the head of an answer, once it is complete. Also returns the length of the answer with its body. Expects
-/// header names in lower case, as our tasks send them.
+/// Parses the head of an answer, once it is complete. Also returns the length of the answer with
+/// its body. Expects header names in lower case, as our tasks send them.
 fn head_of(bytes: &[u8]) -> anyhow::Result<Option<(RawAnswer, usize)>> {
     let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
         return Ok(None);

@@ -1,14 +1,16 @@
-//! `mandoline bench reaction`: how long a real cluster takes to balance the load of a suddenly hot key.
+//! `mandoline bench reaction`: how long a real cluster takes to balance the load of a suddenly hot
+//! key.
 //!
-//! The cluster runs as child processes, and even load goes through its proxy. Then a new key draws a large part of all
-//! requests. The figure is the time from its first request until every task has served at most 1.2 times the mean. It
-//! includes a load report, a round, a commit, and the new assignment's way to tasks and the proxy. Two jobs are
-//! measured. In one, the key is too much for one task and may have as many replicas as there are tasks. In the other,
-//! slices have one replica, so the key's neighbours must move.
+//! The cluster runs as child processes, and even load goes through its proxy. Then a new key draws
+//! a large part of all requests. The figure is the time from its first request until every task has
+//! served at most 1.2 times the mean. It includes a load report, a round, a commit, and the new
+//! assignment's way to tasks and the proxy. Two jobs are measured. In one, the key is too much for
+//! one task and may have as many replicas as there are tasks. In the other, slices have one
+//! replica, so the key's neighbours must move.
 //!
-//! The answers name their task, which gives the load of each task over a sliding window. The time includes the whole
-//! first balanced window, so it is rather too high than too low. The key appears at another moment of the round each
-//! time.
+//! The answers name their task, which gives the load of each task over a sliding window. The time
+//! includes the whole first balanced window, so it is rather too high than too low. The key appears
+//! at another moment of the round each time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
@@ -32,7 +34,8 @@ use crate::drive::{Driver, DriverLoad, ReplayPace, RunLimits};
 /// Makes a new key hot again and again, and measures how long the load stays uneven
 ///
 /// Starts assigners, tasks and a proxy as separate processes on loopback, with data in a temporary
-/// directory. They stop with this command. Exits with 1 if the load stayed uneven for twelve rounds.
+/// directory. They stop with this command. Exits with 1 if the load stayed uneven for twelve
+/// rounds.
 ///
 /// Example: mandoline bench reaction --runs 5 --json
 #[derive(Debug, Args)]
@@ -103,8 +106,8 @@ impl Remedy {
         Ok(spec)
     }
 
-    /// Returns the hot key's requests per second, as a multiple of a task's mean load. Twice the mean is too much for
-    /// one task; three quarters leave room for other keys.
+    /// Returns the hot key's requests per second, as a multiple of a task's mean load. Twice the
+    /// mean is too much for one task; three quarters leave room for other keys.
     fn hot_rate(self, args: &ReactionArgs) -> f64 {
         let of_mean = match self {
             Self::Replicate => 2.0_f64.min(f64::from(args.tasks) / 2.0),
@@ -324,8 +327,8 @@ impl ReactionResults {
 const EVEN: f64 = 1.2;
 /// Interval of looks, and so the error of a figure, beside the window.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Looks in a window. It is 2 s long: at a hundred requests a second for each task, chance then changes a task's load
-/// by a tenth.
+/// Looks in a window. It is 2 s long: at a hundred requests a second for each task, chance then
+/// changes a task's load by a tenth.
 const WINDOW_LOOKS: usize = 20;
 /// A run gives up after this many rounds.
 const ROUNDS_MAX: u32 = 12;

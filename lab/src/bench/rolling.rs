@@ -1,11 +1,13 @@
-//! `mandoline bench rolling`: what callers and the cache notice when all tasks restart, one after another.
+//! `mandoline bench rolling`: what callers and the cache notice when all tasks restart, one after
+//! another.
 //!
-//! Tasks of the sample cache run behind a proxy. Their values move with their slices, and an open load fills the
-//! misses. When the restart gate allows it, a task drains and ends, and starts again with the same name and no values.
-//! This happens once with an exclusive job and once with an affinity job.
+//! Tasks of the sample cache run behind a proxy. Their values move with their slices, and an open
+//! load fills the misses. When the restart gate allows it, a task drains and ends, and starts again
+//! with the same name and no values. This happens once with an exclusive job and once with an
+//! affinity job.
 //!
-//! Each task's load at its stop had to move. The last task gets its part back by balancing, since no other task drains
-//! after it.
+//! Each task's load at its stop had to move. The last task gets its part back by balancing, since
+//! no other task drains after it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -168,7 +170,8 @@ async fn restart_all(
     }
     let lasted = began.elapsed();
     let totals = driver.totals();
-    // The moves of balancing count for this run. If they take too long, the other results are still valid.
+    // The moves of balancing count for this run. If they take too long, the other results are still
+    // valid.
     let job = timeout(FILL_WITHIN, until_all_carry(cluster, count)).await;
     let filled = job.is_ok_and(|job| job.is_ok());
     Ok(Restarts {
@@ -237,8 +240,8 @@ async fn restart(cluster: &Cluster, task: &mut TaskProcess, count: usize) -> any
     Ok(carried)
 }
 
-/// Waits until each task has a quarter of its part. More would take long: with so few requests the measured load is
-/// noisy, and balancing is slow.
+/// Waits until each task has a quarter of its part. More would take long: with so few requests the
+/// measured load is noisy, and balancing is slow.
 async fn until_all_carry(cluster: &Cluster, count: usize) -> anyhow::Result<pb::JobStatus> {
     let look = async |cluster: &Cluster| {
         let job = cluster.served("kv", count, WITHIN).await.ok()?;

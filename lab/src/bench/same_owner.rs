@@ -1,8 +1,8 @@
-//! `mandoline bench same`: checks that the proxy, the stub, backhaul and Python find the same owner for a key, at one
-//! generation of a real cluster.
+//! `mandoline bench same`: checks that the proxy, the stub, backhaul and Python find the same owner
+//! for a key, at one generation of a real cluster.
 //!
-//! An assigner runs as a process. 32 tasks in this process register with it, each with its own socket. Once the
-//! assignment is frozen, every router gets the same random keys:
+//! An assigner runs as a process. 32 tasks in this process register with it, each with its own
+//! socket. Once the assignment is frozen, every router gets the same random keys:
 //!
 //! | router | how it is asked |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | backhaul | the owner's layer has to serve; another task's may not forward, and has to name the owner |
 //! | Python | by the files of `--write`, which its test reads: the assignment, the keys, their owners |
 //!
-//! For some more keys, real requests are sent: through a proxy process, by the stub over gRPC, and to any task by HTTP
-//! and by gRPC. The answering task returns its name.
+//! For some more keys, real requests are sent: through a proxy process, by the stub over gRPC, and
+//! to any task by HTTP and by gRPC. The answering task returns its name.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -78,7 +78,8 @@ pub(crate) struct SameArgs {
     /// Seed of the random keys
     #[arg(long, default_value_t = 7)]
     seed: u64,
-    /// Write the assignment, the keys and their owners to this directory, for tests in other languages
+    /// Write the assignment, the keys and their owners to this directory, for tests in other
+    /// languages
     #[arg(long, value_name = "DIR")]
     write: Option<PathBuf>,
     /// Print the results as one JSON object on a line; everything else goes to stderr
@@ -279,8 +280,8 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
     })
 }
 
-/// Waits until the cluster, the clerk and all tasks have the same generation. A round that began before the freeze may
-/// still change the assignment.
+/// Waits until the cluster, the clerk and all tasks have the same generation. A round that began
+/// before the freeze may still change the assignment.
 async fn until_unchanged(
     cluster: &Cluster,
     clerk: &Clerk,

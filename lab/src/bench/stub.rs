@@ -1,9 +1,10 @@
-//! `mandoline bench stub`: the processor time that the sharded channel adds to a gRPC call, compared with tonic's own
-//! channel.
+//! `mandoline bench stub`: the processor time that the sharded channel adds to a gRPC call,
+//! compared with tonic's own channel.
 //!
-//! One task runs as a process. Both channels call it from one thread, which also runs everything that they spawn. They
-//! take turns in short blocks, and the thread's processor time counts. Each pair of neighbouring blocks gives one
-//! difference. The result is the median of these, so drift and interruptions affect both channels alike.
+//! One task runs as a process. Both channels call it from one thread, which also runs everything
+//! that they spawn. They take turns in short blocks, and the thread's processor time counts. Each
+//! pair of neighbouring blocks gives one difference. The result is the median of these, so drift
+//! and interruptions affect both channels alike.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -142,7 +143,8 @@ async fn blocks(address: SocketAddr, pairs: u16, calls: u32) -> anyhow::Result<S
     })
 }
 
-/// Makes a block of calls, each with another key, and returns this thread's processor time for one call.
+/// Makes a block of calls, each with another key, and returns this thread's processor time for one
+/// call.
 async fn block<S>(channel: &mut S, calls: u32) -> anyhow::Result<f64>
 where
     S: GrpcService<Body> + Clone,

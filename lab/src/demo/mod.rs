@@ -1,7 +1,8 @@
-//! The sample service: an in-memory cache of values by key, sharded by Mandoline. A task serves the keys that it owns.
+//! The sample service: an in-memory cache of values by key, sharded by Mandoline. A task serves the
+//! keys that it owns.
 //!
-//! `demo_task` connects it to a slicelet, as any service would: it binds, starts a slicelet, asks it about each
-//! request, drops the values of moved slices, and drains at the end.
+//! `demo_task` connects it to a slicelet, as any service would: it binds, starts a slicelet, asks
+//! it about each request, drops the values of moved slices, and drains at the end.
 
 pub(crate) mod store;
 pub(crate) mod server;

@@ -1,9 +1,11 @@
-//! The HTTP side of the sample service: `GET`, `PUT` and `DELETE` of `/kv/KEY`, for the keys that this task owns.
+//! The HTTP side of the sample service: `GET`, `PUT` and `DELETE` of `/kv/KEY`, for the keys that
+//! this task owns.
 //!
-//! For a key of another task, it answers 421 and names the owner, as far as it knows, so that the caller can go there.
-//! If the job allows spilling, it serves requests with the header `mandoline-spill`, which come here because their
-//! owner is overloaded. Each answer reports the task's load so far (`mandoline-load`). The header `mandoline-cost` is a
-//! request's load; the default is 1.
+//! For a key of another task, it answers 421 and names the owner, as far as it knows, so that the
+//! caller can go there. If the job allows spilling, it serves requests with the header
+//! `mandoline-spill`, which come here because their owner is overloaded. Each answer reports the
+//! task's load so far (`mandoline-load`). The header `mandoline-cost` is a request's load; the
+//! default is 1.
 
 use std::convert::Infallible;
 use std::io;
@@ -115,7 +117,8 @@ async fn accept<S: KeyOwnership>(
     stop: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    // Above this limit, callers wait in the kernel's backlog. When that is full, the kernel refuses them.
+    // Above this limit, callers wait in the kernel's backlog. When that is full, the kernel refuses
+    // them.
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let serve_all = async {
         loop {
@@ -131,7 +134,8 @@ async fn accept<S: KeyOwnership>(
                     });
                 }
                 Err(error) => {
-                    // The usual cause is a lack of file descriptors, and other connections will free some.
+                    // The usual cause is a lack of file descriptors, and other connections will
+                    // free some.
                     warn!(%error, "Accepting a connection failed");
                     sleep(ACCEPT_PAUSE).await;
                 }
@@ -243,8 +247,9 @@ impl<S: KeyOwnership> DemoService<S> {
         }
     }
 
-    /// Returns the answer if the task has owned the key all the time. Otherwise a read value may be old, and a written
-    /// one stays behind when the slice moves. Then the caller has to ask the new owner.
+    /// Returns the answer if the task has owned the key all the time. Otherwise a read value may be
+    /// old, and a written one stays behind when the slice moves. Then the caller has to ask the new
+    /// owner.
     fn reply(
         &self,
         key: &[u8],

@@ -1,7 +1,8 @@
 //! Moves the sample service's values to another task together with their slice.
 //!
-//! The bulk pass copies the slice's entries, a few at a time, while requests continue. From its start on, the store
-//! records changes, and the last pass sends these. Records follow one another, with little-endian numbers:
+//! The bulk pass copies the slice's entries, a few at a time, while requests continue. From its
+//! start on, the store records changes, and the last pass sends these. Records follow one another,
+//! with little-endian numbers:
 //!
 //! ```text
 //! 1  key bytes: u32  value bytes: u32  key  value      the key has this value
@@ -325,7 +326,8 @@ mod tests {
         }
         pair.pull(Pass::Bulk).await.unwrap();
         assert_eq!(pair.new.size(), (0, 0), "nothing is served before it is kept");
-        // Changes since the bulk pass: a value, a new key, a deleted key, and a key of another slice.
+        // Changes since the bulk pass: a value, a new key, a deleted key, and a key of another
+        // slice.
         pair.old.write(&keys[0], b"second");
         assert!(pair.old.delete(&keys[1]));
         pair.old.write(&stays, b"second");

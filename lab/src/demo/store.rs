@@ -1,9 +1,9 @@
 //! A task's values, in bounded memory. When it is full, values without recent requests go first.
 //!
-//! Values are sorted by slice key, so a slice's values lie together. The clock algorithm (Corbató, 1968) chooses the
-//! values to drop. Each value has a bit, which a request sets. A hand walks through the values in the order of arrival,
-//! clears set bits, and drops the first value without one. This is nearly as good as least-recently-used, and a read
-//! moves nothing.
+//! Values are sorted by slice key, so a slice's values lie together. The clock algorithm
+//! (Corbató, 1968) chooses the values to drop. Each value has a bit, which a request sets. A hand
+//! walks through the values in the order of arrival, clears set bits, and drops the first value
+//! without one. This is nearly as good as least-recently-used, and a read moves nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -26,8 +26,8 @@ pub(crate) struct Store {
 struct StoredValues {
     // Two keys with the same slice key (one pair in 2^64) replace each other, which a cache may do.
     by_place: BTreeMap<SliceKey, StoredValue>,
-    // The hand is at the front. Invariant: each value is in the clock once, under its own arrival. Entries of deleted
-    // and replaced values are skipped, and `tidy_clock` limits their number.
+    // The hand is at the front. Invariant: each value is in the clock once, under its own arrival.
+    // Entries of deleted and replaced values are skipped, and `tidy_clock` limits their number.
     clock: VecDeque<(SliceKey, u64)>,
     arrivals: u64,
     bytes: usize,
@@ -35,8 +35,8 @@ struct StoredValues {
     changes: BTreeMap<HandOffId, StoreChanges>,
 }
 
-/// Places of written and deleted values. Values dropped for lack of room are not included, since the other cache may
-/// keep them.
+/// Places of written and deleted values. Values dropped for lack of room are not included, since
+/// the other cache may keep them.
 #[derive(Debug)]
 struct StoreChanges {
     slice: Slice,
@@ -90,12 +90,14 @@ impl Store {
         Some(found.value.clone())
     }
 
-    /// Stores a value, and drops others if there is no room. A value larger than the whole store is dropped itself.
+    /// Stores a value, and drops others if there is no room. A value larger than the whole store is
+    /// dropped itself.
     pub(crate) fn write(&self, key: &[u8], value: &[u8]) {
         self.write_if(|| true, key, value);
     }
 
-    /// Does the same if the task still owns the key. Nothing is written after [`Store::forget`] has dropped the slice.
+    /// Does the same if the task still owns the key. Nothing is written after [`Store::forget`] has
+    /// dropped the slice.
     pub(crate) fn write_if(&self, is_owned: impl FnOnce() -> bool, key: &[u8], value: &[u8]) {
         let mut values = self.lock();
         if !is_owned() {
@@ -113,8 +115,8 @@ impl Store {
         let mut values = self.lock();
         let place = SliceKey::of(key);
         let is_there = values.by_place.get(&place).is_some_and(|value| *value.key == *key);
-        // Recorded even if the key is missing here. It may have been dropped for lack of room after it was copied to
-        // the other task.
+        // Recorded even if the key is missing here. It may have been dropped for lack of room after
+        // it was copied to the other task.
         values.changed(place);
         if is_there {
             values.remove(place);
@@ -136,7 +138,8 @@ impl Store {
         gone.len()
     }
 
-    /// Starts recording changes in a slice that is about to move. Drops earlier records for the same hand-off.
+    /// Starts recording changes in a slice that is about to move. Drops earlier records for the
+    /// same hand-off.
     pub(crate) fn note_changes(&self, hand_off: &HandOff) {
         let changes = StoreChanges { slice: hand_off.slice, places: BTreeSet::new() };
         self.lock().changes.insert(hand_off.id, changes);
@@ -154,7 +157,8 @@ impl Store {
         self.lock().changes.remove(&hand_off.id);
     }
 
-    /// Returns the next entries of a slice after a place. They are few, since requests wait for the lock.
+    /// Returns the next entries of a slice after a place. They are few, since requests wait for the
+    /// lock.
     pub(crate) fn entries_after(
         &self,
         after: Option<SliceKey>,
@@ -260,7 +264,8 @@ impl StoredValues {
 
 /// Overhead of a value: its entries in the tree and in the clock.
 const VALUE_OVERHEAD_BYTES: usize = 128;
-/// Limit of recorded changes for a hand-off. Above it the state does not move at all, rather than in part.
+/// Limit of recorded changes for a hand-off. Above it the state does not move at all, rather than
+/// in part.
 const CHANGES_MAX: usize = 1_000_000;
 /// Entries copied at once. Requests wait some 10 us for that.
 const AT_ONCE: usize = 64;

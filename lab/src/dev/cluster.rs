@@ -42,7 +42,8 @@ impl DevCluster {
         let listen = args.listen.unwrap_or_else(|| {
             SocketAddr::from(([127, 0, 0, 1], if args.port_base == 0 { 0 } else { 8080 }))
         });
-        // The proxy binds with SO_REUSEPORT, so its own bind would not notice another user of the port.
+        // The proxy binds with SO_REUSEPORT, so its own bind would not notice another user of the
+        // port.
         drop(ports::bind(listen, "requests to the proxy", "--listen")?);
 
         let job = spec.name.clone();
@@ -163,5 +164,6 @@ async fn apply_job(spec: &JobSpec, assigners: &[Address]) -> Result<(), UserErro
 
 /// Each task leaves by one commit.
 const LEAVE_WITHIN: Duration = Duration::from_secs(1);
-/// A start takes a second or two. After this time something is wrong, and more waiting does not help.
+/// A start takes a second or two. After this time something is wrong, and more waiting does not
+/// help.
 const START_WITHIN: Duration = Duration::from_secs(30);

@@ -1,5 +1,6 @@
-//! `mandoline dev`: a whole cluster in one process on loopback: assigner nodes, a job, tasks of the sample service, a
-//! proxy, and optionally load. All parts talk over sockets, as they do on many machines.
+//! `mandoline dev`: a whole cluster in one process on loopback: assigner nodes, a job, tasks of the
+//! sample service, a proxy, and optionally load. All parts talk over sockets, as they do on many
+//! machines.
 
 mod nodes;
 mod newest_assignment;
@@ -39,9 +40,9 @@ use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 ///   mandoline dev --replay access.log --key path --speed 60 --for 2m --json
 ///   mandoline dev --data-dir ./dev                       # keeps its data, so a restart continues
 ///
-/// With load, it prints a line every second: requests per second, the share that reached the right task
-/// at the first try, the busiest task's load over the mean, slices, moves, the share of load and keys
-/// moved so far, and the generation.
+/// With load, it prints a line every second: requests per second, the share that reached the right
+/// task at the first try, the busiest task's load over the mean, slices, moves, the share of load
+/// and keys moved so far, and the generation.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct DevArgs {
@@ -51,7 +52,8 @@ pub struct DevArgs {
     /// Number of assigner nodes; 3 tolerate the loss of one, 5 the loss of two
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     assigners: u16,
-    /// Directory for the assigners' logs; a restart with the same directory continues [default: a temporary directory]
+    /// Directory for the assigners' logs; a restart with the same directory continues [default: a
+    /// temporary directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -62,8 +64,8 @@ pub struct DevArgs {
     /// Print the results as one JSON object on a line; everything else goes to stderr
     #[arg(long)]
     json: bool,
-    /// The first node's port for callers; its peer port is the next one, and each further node adds ten; 0 picks free
-    /// ports
+    /// The first node's port for callers; its peer port is the next one, and each further node adds
+    /// ten; 0 picks free ports
     #[arg(long, default_value_t = 7400, value_name = "PORT")]
     port_base: u16,
     /// Address of the proxy [default: 127.0.0.1:8080, or a free port with --port-base 0]
@@ -85,16 +87,16 @@ struct LoadArgs {
     /// Generate load, with keys drawn by Zipf's law, such as zipf:0.99 or zipf:1.2,keys=1000
     #[arg(long, value_name = "LAW", conflicts_with = "replay")]
     load: Option<Workload>,
-    /// Replay recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip or zstd; - reads
-    /// standard input
+    /// Replay recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip
+    /// or zstd; - reads standard input
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME, cookie:NAME, target,
-    /// host (the client), site, user, referer, agent
+    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
+    /// cookie:NAME, target, host (the client), site, user, referer, agent
     #[arg(long, value_name = "PART", requires = "replay")]
     key: Option<KeyPart>,
-    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's access_log.format
-    /// [default: detected from the first lines]
+    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
+    /// access_log.format [default: detected from the first lines]
     #[arg(long, value_name = "FORMAT", requires = "replay")]
     format: Option<AccessLogFormat>,
     /// Requests per second [default: 1000]. A miss in the cache costs one more, which fills it
@@ -131,7 +133,8 @@ impl LoadArgs {
 /// The job.
 #[derive(Debug, Args)]
 struct JobArgs {
-    /// Job spec, in the format of `job apply`; fields that the file omits get the defaults of a job, not those of dev
+    /// Job spec, in the format of `job apply`; fields that the file omits get the defaults of a
+    /// job, not those of dev
     #[arg(long, value_name = "FILE")]
     spec: Option<PathBuf>,
     /// How often tasks report their load [default: 500ms, or as in the spec]
@@ -216,7 +219,8 @@ async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs until the end of the load. Prints a line every second, and adds or drains a task at its time.
+/// Runs until the end of the load. Prints a line every second, and adds or drains a task at its
+/// time.
 async fn watch(
     args: &DevArgs,
     town: &mut DevCluster,
@@ -269,7 +273,8 @@ enum DevEvent {
     Drain,
 }
 
-/// Waits for the end of the load; without load, until `end`. Returns an error if the load could not be read.
+/// Waits for the end of the load; without load, until `end`. Returns an error if the load could not
+/// be read.
 async fn ended(driver: Option<&mut Driver>, end: Instant) -> Option<UserError> {
     let Some(driver) = driver else {
         tokio::time::sleep_until(end).await;

@@ -40,7 +40,8 @@ impl AssignmentHistory {
         self.assignments.push_back((Instant::now(), assignment));
     }
 
-    /// Returns true if the task was a replica for `key` in an assignment that was the newest at any time since `began`.
+    /// Returns true if the task was a replica for `key` in an assignment that was the newest at any
+    /// time since `began`.
     fn was_replica(&self, key: SliceKey, session: SessionId, began: Instant) -> bool {
         let is_replica =
             |assignment: &Assignment| assignment.get(key).1.replicas.of(session).is_some();
@@ -122,8 +123,9 @@ fn lock(past: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
     past.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts requests, and those that succeeded at the first try. Such a request went to a task that the newest committed
-/// assignment named for its key while the request was running, and the task answered neither 421 nor 503.
+/// Counts requests, and those that succeeded at the first try. Such a request went to a task that
+/// the newest committed assignment named for its key while the request was running, and the task
+/// answered neither 421 nor 503.
 #[derive(Debug, Default)]
 pub(crate) struct FirstTryCounter {
     all: AtomicU64,

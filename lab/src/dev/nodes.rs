@@ -62,8 +62,8 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
     Ok(nodes)
 }
 
-/// Checks that as many nodes start as founded the cluster in `data`. With fewer there may be no quorum; additional ones
-/// would not be members.
+/// Checks that as many nodes start as founded the cluster in `data`. With fewer there may be no
+/// quorum; additional ones would not be members.
 fn check_founded(count: u16, data: &Path) -> Result<(), UserError> {
     let unread =
         |error: io::Error| UserError::new(format!("cannot read {}", data.display())).because(error);

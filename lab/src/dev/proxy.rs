@@ -32,7 +32,8 @@ pub(crate) struct DevProxy {
 }
 
 impl DevProxy {
-    /// Starts the proxy once its clerk has the newest assignment. That may take as long as `within`.
+    /// Starts the proxy once its clerk has the newest assignment. That may take as long as
+    /// `within`.
     pub(crate) async fn start(
         listen: SocketAddr,
         job: &JobName,

@@ -122,8 +122,8 @@ impl RunReport {
     }
 }
 
-/// Merges several seconds into one window. If a task came or went meanwhile, the greater number of tasks counts. That
-/// can make imbalance look greater, never smaller.
+/// Merges several seconds into one window. If a task came or went meanwhile, the greater number of
+/// tasks counts. That can make imbalance look greater, never smaller.
 fn merge<'a>(seconds: impl IntoIterator<Item = &'a (RunWindow, usize)>) -> (RunWindow, usize) {
     let mut window = RunWindow::default();
     let mut tasks = 1;

@@ -58,7 +58,8 @@ impl DevTasks {
         Ok((name, address))
     }
 
-    /// Drains the oldest task and stops it in the background. Returns its name, or `None` if it is the last one.
+    /// Drains the oldest task and stops it in the background. Returns its name, or `None` if it is
+    /// the last one.
     pub(crate) fn drain_oldest(&mut self) -> Option<String> {
         if self.serving.len() < 2 {
             return None;

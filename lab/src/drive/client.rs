@@ -1,7 +1,8 @@
-//! The driver's HTTP/1.1 client. It keeps its connections alive, and uses the most recent one first.
+//! The driver's HTTP/1.1 client. It keeps its connections alive, and uses the most recent one
+//! first.
 //!
-//! It sends a request again only if hyper reports that no byte went out. Any other error counts as a failure, since
-//! failures are measured here.
+//! It sends a request again only if hyper reports that no byte went out. Any other error counts as
+//! a failure, since failures are measured here.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -182,8 +183,8 @@ fn with_source(error: &hyper::Error) -> String {
     }
 }
 
-/// Limits connections that are being opened. A burst of hundreds overruns a server's backlog, and TCP retries a dropped
-/// one only after a second.
+/// Limits connections that are being opened. A burst of hundreds overruns a server's backlog, and
+/// TCP retries a dropped one only after a second.
 const DIALS_MAX: usize = 32;
 /// Length of an error's text that is kept: a line or two.
 const EXCERPT_BYTES: usize = 200;

@@ -1,4 +1,5 @@
-//! The source of a load's requests: a file, or a law that draws keys. A thread reads the file a little ahead.
+//! The source of a load's requests: a file, or a law that draws keys. A thread reads the file a
+//! little ahead.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -93,7 +94,8 @@ impl EventFeed {
         }
     }
 
-    /// Ends the reader. A reader that waits for a silent pipe cannot be stopped, so it is left running.
+    /// Ends the reader. A reader that waits for a silent pipe cannot be stopped, so it is left
+    /// running.
     pub(crate) async fn close(self) {
         if let Self::Recorded { batches, reader, .. } = self {
             drop(batches);
@@ -150,7 +152,8 @@ fn read(
     Ok(())
 }
 
-/// Requests in a batch, so that the channel costs little for each. Requests with one time may make it larger.
+/// Requests in a batch, so that the channel costs little for each. Requests with one time may make
+/// it larger.
 const BATCH_EVENTS: usize = 256;
 /// Batches that wait for the driver. A thousand requests ahead hide any delay of the disk.
 const BATCHES: usize = 4;

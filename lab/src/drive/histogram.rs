@@ -1,4 +1,5 @@
-//! A histogram of latencies. Buckets grow with the value, sixteen for each doubling, so quantiles are accurate to 6 %.
+//! A histogram of latencies. Buckets grow with the value, sixteen for each doubling, so quantiles
+//! are accurate to 6 %.
 
 use std::time::Duration;
 
@@ -66,8 +67,8 @@ impl Histogram {
     }
 }
 
-/// Returns a value's bucket. Values below 16 have one each. For greater ones, the four bits after the leading one
-/// choose the bucket in its doubling.
+/// Returns a value's bucket. Values below 16 have one each. For greater ones, the four bits after
+/// the leading one choose the bucket in its doubling.
 const fn bucket_of(micros: u64) -> usize {
     let highest = (1 << DOUBLINGS) - 1;
     let micros = if micros > highest { highest } else { micros };

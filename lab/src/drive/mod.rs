@@ -1,12 +1,14 @@
-//! Drives a running system with load: a recording, faster or slower than it was, or generated requests.
+//! Drives a running system with load: a recording, faster or slower than it was, or generated
+//! requests.
 //!
-//! The load is open: each request goes out at its due time, even if earlier ones have no answer yet, as with real
-//! callers. A closed loop would wait for a slow system, and so hide its slowness. At most `RunLimits::in_flight`
-//! requests run at the same time. Above this limit the driver waits and records its delay, which bounds its memory.
+//! The load is open: each request goes out at its due time, even if earlier ones have no answer
+//! yet, as with real callers. A closed loop would wait for a slow system, and so hide its slowness.
+//! At most `RunLimits::in_flight` requests run at the same time. Above this limit the driver waits
+//! and records its delay, which bounds its memory.
 //!
-//! A request is `GET /kv/KEY` with the header `mandoline-cost`, the request's weight. After a miss (404), the driver
-//! fills the cache by `PUT /kv/KEY` with a value of the request's size. A fill has no cost, so a run's load is exactly
-//! that of the recording.
+//! A request is `GET /kv/KEY` with the header `mandoline-cost`, the request's weight. After a miss
+//! (404), the driver fills the cache by `PUT /kv/KEY` with a value of the request's size. A fill
+//! has no cost, so a run's load is exactly that of the recording.
 
 pub(crate) mod histogram;
 pub(crate) mod client;
@@ -40,8 +42,8 @@ use crate::drive::run_stats::{DriverOutcome, RunStats, RunTotals, RunWindow};
 /// A load and its pace.
 #[derive(Clone, Debug)]
 pub(crate) enum DriverLoad {
-    /// The requests of a trace or an access log. Sent once, or repeated if the run has a length. Then the next pass
-    /// begins one mean gap after the last request.
+    /// The requests of a trace or an access log. Sent once, or repeated if the run has a length.
+    /// Then the next pass begins one mean gap after the last request.
     Recorded {
         /// The file.
         path: PathBuf,
@@ -66,7 +68,8 @@ pub(crate) enum DriverLoad {
 /// The pace of a recording.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum ReplayPace {
-    /// The recorded times, sped up by a factor. Times in whole seconds or minutes are spread evenly.
+    /// The recorded times, sped up by a factor. Times in whole seconds or minutes are spread
+    /// evenly.
     Speed(Speed),
     /// A steady rate, in the recorded order.
     Rate(Rate),
@@ -130,8 +133,9 @@ pub(crate) struct RunLimits {
 
 impl Default for RunLimits {
     fn default() -> Self {
-        // With 512 requests of 10 ms each, the rate is 50,000 requests/s, more than one machine sends. Values are at
-        // most 4 KiB, so a recording of large files does not measure memory copies.
+        // With 512 requests of 10 ms each, the rate is 50,000 requests/s, more than one machine
+        // sends. Values are at most 4 KiB, so a recording of large files does not measure memory
+        // copies.
         Self {
             length: None,
             in_flight: 512,
@@ -151,8 +155,8 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Opens the load and starts sending it to `target`. Ends with the load, at `limits.length`, or when `stop` is
-    /// cancelled.
+    /// Opens the load and starts sending it to `target`. Ends with the load, at `limits.length`, or
+    /// when `stop` is cancelled.
     pub(crate) async fn start(
         target: SocketAddr,
         load: DriverLoad,
@@ -190,8 +194,8 @@ impl Driver {
         self.ledger.take_window()
     }
 
-    /// Waits for the end and returns the totals, with an error if the recording could not be read to its end. Can be
-    /// cancelled and called again.
+    /// Waits for the end and returns the totals, with an error if the recording could not be read
+    /// to its end. Can be cancelled and called again.
     pub(crate) async fn finished(&mut self) -> (RunTotals, Option<&InputError>) {
         if let Some(run) = &mut self.run {
             self.error = run.await.expect("the run does not panic, and nobody aborts it");
@@ -341,7 +345,8 @@ impl RequestSender {
 /// Size of a fill if the recording names none: a small record.
 const FILL_BYTES: usize = 128;
 
-/// Returns the path of a key. Encodes each byte that is not unreserved (RFC 3986, 2.3) as `%` and two hex digits.
+/// Returns the path of a key. Encodes each byte that is not unreserved (RFC 3986, 2.3) as `%` and
+/// two hex digits.
 fn path_of(key: &str) -> String {
     let mut path = String::with_capacity("/kv/".len() + key.len());
     path.push_str("/kv/");

@@ -1,4 +1,5 @@
-//! Statistics of a run: totals for the whole run, and the load of the latest window, which shows the balance.
+//! Statistics of a run: totals for the whole run, and the load of the latest window, which shows
+//! the balance.
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
@@ -36,8 +37,8 @@ pub(crate) struct RunTotals {
     pub(crate) abandoned: u64,
     /// Requests without an answer so far.
     pub(crate) in_flight: u64,
-    /// Requests sent at least `LATE` after they were due. Either the driver or the machine was too slow, or too many
-    /// requests were running.
+    /// Requests sent at least `LATE` after they were due. Either the driver or the machine was too
+    /// slow, or too many requests were running.
     pub(crate) late: u64,
     /// The longest delay.
     pub(crate) late_max: Duration,
@@ -121,8 +122,8 @@ impl RunWindow {
         over_mean(self.by_task.values().copied().max().unwrap_or(0), total, tasks)
     }
 
-    /// Returns the imbalance of a good plan, made with knowledge of this window: the most expensive keys first, each to
-    /// the task with the least load. Every key stays whole.
+    /// Returns the imbalance of a good plan, made with knowledge of this window: the most expensive
+    /// keys first, each to the task with the least load. Every key stays whole.
     pub(crate) fn best_imbalance(&self, tasks: usize) -> f64 {
         let mut costs: Vec<u64> = self.by_key.values().copied().collect();
         costs.sort_unstable_by_key(|cost| Reverse(*cost));
@@ -175,7 +176,8 @@ pub(crate) struct DriverOutcome<'a> {
 #[derive(Debug)]
 pub(crate) struct RunStats {
     start: Instant,
-    // Held for a few lines without `.await`. That takes 0.2 us for a request, and sending one takes some 50.
+    // Held for a few lines without `.await`. That takes 0.2 us for a request, and sending one takes
+    // some 50.
     sums: Mutex<RunSums>,
 }
 
@@ -295,7 +297,8 @@ pub(crate) const LATE: Duration = Duration::from_millis(10);
 const ERRORS_MAX: usize = 8;
 /// Number of tasks with their own totals, as many as a job may have.
 const TASKS_MAX: usize = 10_000;
-/// Number of keys with their own load in a window (4 MiB). The load of further keys counts as freely divisible.
+/// Number of keys with their own load in a window (4 MiB). The load of further keys counts as
+/// freely divisible.
 const WINDOW_KEYS: usize = 1 << 17;
 
 #[cfg(test)]

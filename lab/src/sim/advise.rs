@@ -27,11 +27,12 @@ use crate::sim::{self, cpu_clock, failure};
 
 /// Reads your access log, and shows the effect of sharding it by a key
 ///
-/// Prints how even the load would be with our balancer and with others, how much load would move, the
-/// hottest keys, how many tasks are useful, the hit rate of caches, and a job spec to start with.
+/// Prints how even the load would be with our balancer and with others, how much load would move,
+/// the hottest keys, how many tasks are useful, the hit rate of caches, and a job spec to start
+/// with.
 ///
-/// Choose the key so that requests with the same key should go to the same task: a user, a tenant, a
-/// document. Try several, and compare.
+/// Choose the key so that requests with the same key should go to the same task: a user, a tenant,
+/// a document. Try several, and compare.
 ///
 /// The hit rate comes from the model of `sim changes`, with the default spec and the times of the
 /// log. It covers up to 200 tasks and the first two million requests, and ends after 480 hours
@@ -43,15 +44,16 @@ use crate::sim::{self, cpu_clock, failure};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct AdviseArgs {
-    /// Access log or trace (`seconds key [weight [bytes]]`), plain, gzip or zstd; - reads standard input
+    /// Access log or trace (`seconds key [weight [bytes]]`), plain, gzip or zstd; - reads standard
+    /// input
     #[arg(long, value_name = "FILE")]
     log: PathBuf,
-    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME, cookie:NAME, target,
-    /// host (the client), site, user, referer, agent [default: path]
+    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
+    /// cookie:NAME, target, host (the client), site, user, referer, agent [default: path]
     #[arg(long, value_name = "PART")]
     key: Option<KeyPart>,
-    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's access_log.format
-    /// [default: detected from the first lines]
+    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
+    /// access_log.format [default: detected from the first lines]
     #[arg(long, value_name = "FORMAT")]
     format: Option<AccessLogFormat>,
     /// Number of tasks
@@ -151,7 +153,8 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
     )
 }
 
-/// Runs the policies that a user might choose. Returns nothing if the log has no intervals after the warm-up.
+/// Runs the policies that a user might choose. Returns nothing if the log has no intervals after
+/// the warm-up.
 fn contest(scenario: &Scenario, with_one: bool) -> Vec<PolicyOutcome> {
     if scenario.count() <= scenario.warmup() {
         return vec![];

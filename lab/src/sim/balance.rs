@@ -22,8 +22,8 @@ use mandoline_terminal::progress::ProgressLine;
 
 /// Compares balancing policies on the same load
 ///
-/// In each interval, a policy sees the load of the previous one and assigns keys to tasks. It is judged
-/// on the next load: how even it is, and how much had to move.
+/// In each interval, a policy sees the load of the previous one and assigns keys to tasks. It is
+/// judged on the next load: how even it is, and how much had to move.
 ///
 /// The load is generated (--workload) or recorded (--trace). A generated load is a list of words:
 ///   zipf:ALPHA or uniform     first: the distribution of requests over keys
@@ -91,16 +91,16 @@ pub(crate) struct BalanceArgs {
 /// A recorded load, in place of a generated one.
 #[derive(Debug, Args)]
 struct RecordingArgs {
-    /// Recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip or zstd; - reads standard
-    /// input
+    /// Recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip or
+    /// zstd; - reads standard input
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME, cookie:NAME, target,
-    /// host (the client), site, user, referer, agent
+    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
+    /// cookie:NAME, target, host (the client), site, user, referer, agent
     #[arg(long, value_name = "PART", requires = "trace")]
     key: Option<KeyPart>,
-    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's access_log.format
-    /// [default: detected from the first lines]
+    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
+    /// access_log.format [default: detected from the first lines]
     #[arg(long, value_name = "FORMAT", requires = "trace")]
     format: Option<AccessLogFormat>,
     /// Skip malformed lines of a trace, and count them

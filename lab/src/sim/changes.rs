@@ -25,14 +25,14 @@ const TRACE_KEYS_MAX: usize = 1_200_000;
 
 /// Shows what growth, hot keys and rollouts cost a small cache, with Mandoline and with a ring
 ///
-/// Sends single requests to tasks with an LRU cache each. The real leader balances them by their load
-/// reports. A run lasts 20 simulated minutes, and its change comes after 5.
+/// Sends single requests to tasks with an LRU cache each. The real leader balances them by their
+/// load reports. A run lasts 20 simulated minutes, and its change comes after 5.
 ///
 /// BUSIEST, IDLEST:  a task's requests over the mean, in minutes 2 to 10 after the change
 /// HITS%:            cache hits in the first 10 minutes
-/// KEYS:             the least and the most key space of a task over the even share, after 5 minutes
-/// MOVED%:           the key space that moved in the first 5 minutes, and in each later one
-/// SETTLED:          the last minute that moved over 3 % of the key space
+/// KEYS: the least and the most key space of a task over the even share, after 5 minutes MOVED%:
+/// the key space that moved in the first 5 minutes, and in each later one SETTLED: the last minute
+/// that moved over 3 % of the key space
 ///
 /// There are 3,000 keys. With uniform load the caches have room for all of them and a fifth more.
 /// With Zipf load (0.99) a task caches 250. The ring has 160 points a task, and the bounded ring
@@ -62,7 +62,8 @@ const TRACE_KEYS_MAX: usize = 1_200_000;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ChangesArgs {
-    /// Case to run, such as grow-zipf, spike or rollout-same; may be given several times [default: all]
+    /// Case to run, such as grow-zipf, spike or rollout-same; may be given several times [default:
+    /// all]
     #[arg(long = "case", value_name = "NAME")]
     cases: Vec<String>,
     /// Requests in a second, for the whole job
@@ -71,7 +72,8 @@ pub(crate) struct ChangesArgs {
     /// Runs of each case; the figures are their means
     #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_000))]
     seeds: u16,
-    /// Trace or access log whose keys are asked for, in their order; its cases are trace and grow-trace
+    /// Trace or access log whose keys are asked for, in their order; its cases are trace and
+    /// grow-trace
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// The part of an access log's line that is the key, as for `sim advise` [default: path]

@@ -1,5 +1,5 @@
-//! `mandoline sim cluster`: simulates whole clusters with a bad network on a virtual clock, and checks invariants for
-//! each seed.
+//! `mandoline sim cluster`: simulates whole clusters with a bad network on a virtual clock, and
+//! checks invariants for each seed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -32,12 +32,12 @@ static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Simulates whole clusters with a bad network on a virtual clock, and checks invariants
 ///
-/// Each seed is one cluster: three or five assigners, two to seven tasks and some clerks. They run the
-/// product's own state machines for the given number of simulated minutes. Scenarios: calm, crashes,
-/// partitions, pauses, drift (clocks are further off than the protocol allows, so there will be two
-/// owners, and fencing must hold), restore, mixed (crashes, partitions and pauses together), links
-/// (single links break for minutes, and the job must be served meanwhile). The last 75 s have no
-/// faults, to see that everything recovers.
+/// Each seed is one cluster: three or five assigners, two to seven tasks and some clerks. They run
+/// the product's own state machines for the given number of simulated minutes. Scenarios: calm,
+/// crashes, partitions, pauses, drift (clocks are further off than the protocol allows, so there
+/// will be two owners, and fencing must hold), restore, mixed (crashes, partitions and pauses
+/// together), links (single links break for minutes, and the job must be served meanwhile). The
+/// last 75 s have no faults, to see that everything recovers.
 ///
 /// A violation names its check:
 ///   single_owner  two tasks never both believe that they own a key, each by its own clock

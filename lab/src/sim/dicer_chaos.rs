@@ -15,9 +15,9 @@ use mandoline_terminal::progress::ProgressLine;
 
 /// Compares our planner with Dicer on the recorded rounds of Dicer's chaos test
 ///
-/// Each line of the file is a round: a load map, the live tasks, the job's settings, and the results of
-/// Dicer's own algorithm. The rounds follow each other, and everything changes in each. The file is
-/// plain or zstd.
+/// Each line of the file is a round: a load map, the live tasks, the job's settings, and the
+/// results of Dicer's own algorithm. The rounds follow each other, and everything changes in each.
+/// The file is plain or zstd.
 ///
 /// over, under: the hottest task above and the coldest below the mean load, in relation to
 ///              max_load_hint

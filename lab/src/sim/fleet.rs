@@ -20,11 +20,11 @@ use serde::Serialize;
 
 use crate::sim;
 
-/// Simulates jobs in several regions that are deployed all the time, and lose one region for a while
+/// Simulates jobs in several regions, with constant deploys and the loss of one region
 ///
-/// Each minute, one task in a hundred drains and restarts. In the middle of the run, the tasks of one
-/// region fall silent for five minutes, or for a quarter of a shorter run. Each job has a leader of
-/// its own.
+/// Each minute, one task in a hundred drains and restarts. In the middle of the run, the tasks of
+/// one region fall silent for five minutes, or for a quarter of a shorter run. Each job has a
+/// leader of its own.
 ///
 /// The table has a row for each size of job and each phase, with the mean of these jobs:
 ///   MOVED       the load that went to another task, in percent of the job's load

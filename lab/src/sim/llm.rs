@@ -1,4 +1,5 @@
-//! `mandoline sim llm`: compares ways to route LLM requests, on a user's trace and simulated model servers.
+//! `mandoline sim llm`: compares ways to route LLM requests, on a user's trace and simulated model
+//! servers.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,8 +21,8 @@ use crate::sim::{self, failure};
 
 /// Reads a trace of LLM requests, and shows the effect of routing them by session
 ///
-/// Replays the trace on simulated model servers, once for each policy and number of routers. Prints the
-/// cache hits, the time to the first token, and the balance.
+/// Replays the trace on simulated model servers, once for each policy and number of routers. Prints
+/// the cache hits, the time to the first token, and the balance.
 ///
 /// HITS%:                 the cached tokens over the tokens of all prompts
 /// FIRST-TOKEN-P50, P99:  the seconds from a request to its first token
@@ -55,7 +56,8 @@ use crate::sim::{self, failure};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct LlmArgs {
-    /// Trace in the format of Mooncake, Qwen-Bailian or BurstGPT; plain, gzip or zstd; - reads standard input
+    /// Trace in the format of Mooncake, Qwen-Bailian or BurstGPT; plain, gzip or zstd; - reads
+    /// standard input
     trace: PathBuf,
     /// Number of model servers
     #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
@@ -72,7 +74,8 @@ pub(crate) struct LlmArgs {
     /// Let one session in a hundred send 50 times as many requests
     #[arg(long)]
     heavy: bool,
-    /// Policy to compare: round-robin, ring, cache-aware or mandoline; may be given several times [default: all]
+    /// Policy to compare: round-robin, ring, cache-aware or mandoline; may be given several times
+    /// [default: all]
     #[arg(long = "policy", value_name = "NAME", value_parser = policy)]
     policies: Vec<LlmPolicy>,
     /// Job spec for the policy mandoline [default: that of examples/llm/job.yaml]

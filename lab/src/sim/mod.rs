@@ -1,8 +1,8 @@
-//! `mandoline sim`: runs the product's decisions on a virtual clock, with recorded or generated load, and compares them
-//! with other algorithms.
+//! `mandoline sim`: runs the product's decisions on a virtual clock, with recorded or generated
+//! load, and compares them with other algorithms.
 //!
-//! The simulator only computes, so it runs on a blocking thread. Ctrl-C can end it at any point, because there is
-//! nothing to clean up.
+//! The simulator only computes, so it runs on a blocking thread. Ctrl-C can end it at any point,
+//! because there is nothing to clean up.
 
 mod cpu_clock;
 mod recorded_load;

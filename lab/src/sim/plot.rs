@@ -1,8 +1,8 @@
 //! Draws the results of a contest: imbalance against churn, and imbalance over time.
 //!
-//! The SVG is written by hand, since two panels of points and lines need no library. Colours follow the viewer's
-//! scheme. Each policy also has a number at its points and a dash pattern in its line, so that colour is not necessary
-//! to tell them apart.
+//! The SVG is written by hand, since two panels of points and lines need no library. Colours follow
+//! the viewer's scheme. Each policy also has a number at its points and a dash pattern in its line,
+//! so that colour is not necessary to tell them apart.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,8 @@ use mandoline_sim::contest::PolicyOutcome;
 
 const WIDTH: f64 = 960.0;
 const HEIGHT: f64 = 900.0;
-/// Distinct for the colour-blind, on white and on black (after Paul Tol's bright and vibrant schemes).
+/// Distinct for the colour-blind, on white and on black (after Paul Tol's bright and vibrant
+/// schemes).
 const COLOURS: [&str; 10] = [
     "#0077bb", "#ee7733", "#228833", "#cc3311", "#33bbee", "#aa3377", "#999933", "#ee3377",
     "#009988", "#888888",

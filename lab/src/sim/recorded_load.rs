@@ -52,7 +52,8 @@ impl RecordedLoadFile<'_> {
         Ok(remarks(&replay))
     }
 
-    /// Reads the file into at most `count` intervals of this length, and calls `each` for every request.
+    /// Reads the file into at most `count` intervals of this length, and calls `each` for every
+    /// request.
     pub(crate) fn intervals(
         self,
         length: Duration,

@@ -1,4 +1,5 @@
-//! `mandoline sim sensitivity`: studies the constants of balancers, and prints a page of the documentation.
+//! `mandoline sim sensitivity`: studies the constants of balancers, and prints a page of the
+//! documentation.
 
 use std::process::ExitCode;
 
@@ -11,10 +12,10 @@ use mandoline_terminal::progress::ProgressLine;
 
 /// Studies how much the constants of Slicer's algorithm and of ours matter
 ///
-/// Combines Slicer's number of slices for a task, its budgets, split factor and suppression of moves at
-/// low load. Tries each of our constants at half and at twice its value. All of it runs on six
-/// generated loads. Prints Markdown, and the same page each time. Takes some minutes, or some seconds
-/// with --quick.
+/// Combines Slicer's number of slices for a task, its budgets, split factor and suppression of
+/// moves at low load. Tries each of our constants at half and at twice its value. All of it runs on
+/// six generated loads. Prints Markdown, and the same page each time. Takes some minutes, or some
+/// seconds with --quick.
 ///
 /// Of Slicer's constants, the suppression of moves at low load matters most, beside a band in which
 /// moves stop, which is not in the paper. Its budgets for moves and merges hardly matter. Of ours,

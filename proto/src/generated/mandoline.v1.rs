@@ -118,7 +118,8 @@ pub struct Assignment {
     pub tasks: ::prost::alloc::vec::Vec<Task>,
     #[prost(message, repeated, tag = "4")]
     pub slices: ::prost::alloc::vec::Vec<Run>,
-    /// The spill cap, in millionths of the mean task load. Callers may pass over a task with more load; 0: they may not.
+    /// The spill cap, in millionths of the mean task load. Callers may pass over a task with more
+    /// load; 0: they may not.
     #[prost(uint32, tag = "5")]
     pub spill_cap: u32,
 }
@@ -170,7 +171,8 @@ pub struct Update {
 pub mod update {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Update {
-        /// A part of an encoded `Assignment`, at most 1 MiB. The watcher installs the assignment after the part with `last`.
+        /// A part of an encoded `Assignment`, at most 1 MiB. The watcher installs the assignment after
+        /// the part with `last`.
         #[prost(message, tag = "1")]
         Full(super::Part),
         #[prost(message, tag = "2")]
@@ -586,14 +588,15 @@ pub struct Report {
     /// The application's own measurements, sorted, without overlap.
     #[prost(message, repeated, tag = "5")]
     pub sizes: ::prost::alloc::vec::Vec<Size>,
-    /// The heaviest groups of keys, each by the first key of its range, and without the load of its keys in `hot`. The
-    /// limit of `hot` holds for both lists together.
+    /// The heaviest groups of keys, each by the first key of its range, and without the load of its
+    /// keys in `hot`. The limit of `hot` holds for both lists together.
     #[prost(message, repeated, tag = "6")]
     pub hot_groups: ::prost::alloc::vec::Vec<HotKey>,
     /// The task's open sockets, at most 4096 counts.
     #[prost(message, repeated, tag = "7")]
     pub sockets: ::prost::alloc::vec::Vec<SocketCount>,
-    /// The IP addresses of callers that keep sending keys of other tasks. The leader reads the first 8.
+    /// The IP addresses of callers that keep sending keys of other tasks. The leader reads the
+    /// first 8.
     #[prost(string, repeated, tag = "8")]
     pub misrouting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -618,7 +621,8 @@ pub struct HotKey {
     /// In units per second.
     #[prost(double, tag = "2")]
     pub load: f64,
-    /// The first 64 bytes of the key, as the application writes it, for `mandoline hot`. Empty: unknown.
+    /// The first 64 bytes of the key, as the application writes it, for `mandoline hot`. Empty:
+    /// unknown.
     #[prost(bytes = "bytes", tag = "3")]
     pub text: ::prost::bytes::Bytes,
 }
@@ -664,8 +668,8 @@ pub struct Attach {
     pub session: u64,
     #[prost(message, optional, tag = "3")]
     pub known: ::core::option::Option<Generation>,
-    /// The random id of the process. A new cluster counts sessions from the start again, so the session alone does not
-    /// identify the task.
+    /// The random id of the process. A new cluster counts sessions from the start again, so the
+    /// session alone does not identify the task.
     #[prost(fixed64, tag = "4")]
     pub incarnation: u64,
     /// The secret of the process, as in `Register`. Only it proves that the session is the sender's.
@@ -721,8 +725,8 @@ pub mod session_request {
         /// The task has released a slice.
         #[prost(message, tag = "9")]
         Acknowledge(super::HandOffId),
-        /// Only from a node that relays the session: the task's connection has ended. If a relayed stream ends without this,
-        /// the relay was lost.
+        /// Only from a node that relays the session: the task's connection has ended. If a relayed
+        /// stream ends without this, the relay was lost.
         #[prost(message, tag = "10")]
         Disconnected(super::Disconnected),
     }
@@ -818,7 +822,8 @@ pub struct JobCallers {
 pub struct JobCaller {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The SHA-256 digest in 64 hexadecimal digits, and the last day if there is one: `9f86.. until 2027-03-01`.
+    /// The SHA-256 digest in 64 hexadecimal digits, and the last day if there is one:
+    /// `9f86.. until 2027-03-01`.
     #[prost(string, repeated, tag = "2")]
     pub tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "3")]
@@ -860,10 +865,12 @@ pub struct Offer {
     /// The heaviest keys, sorted, at most 256.
     #[prost(message, repeated, tag = "5")]
     pub hot: ::prost::alloc::vec::Vec<HotKey>,
-    /// The sessions that the caller avoids: their requests fail, though they send heartbeats. Sorted, at most 256.
+    /// The sessions that the caller avoids: their requests fail, though they send heartbeats. Sorted,
+    /// at most 256.
     #[prost(uint64, repeated, tag = "6")]
     pub avoided: ::prost::alloc::vec::Vec<u64>,
-    /// The caller does not know which of its requests failed. So its report does not show that a task serves.
+    /// The caller does not know which of its requests failed. So its report does not show that a task
+    /// serves.
     #[prost(bool, tag = "7")]
     pub lacks_outcomes: bool,
     /// The heaviest groups of keys, as in `Report`.
@@ -947,8 +954,8 @@ pub mod tasks_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a call has the id of that
-    /// leader, the node relays the call to the leader's peer port instead.
+    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a
+    /// call has the id of that leader, the node relays the call to the leader's peer port instead.
     #[derive(Debug, Clone)]
     pub struct TasksClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1105,8 +1112,8 @@ pub mod tasks_server {
             request: tonic::Request<super::Offer>,
         ) -> std::result::Result<tonic::Response<super::OfferReply>, tonic::Status>;
     }
-    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a call has the id of that
-    /// leader, the node relays the call to the leader's peer port instead.
+    /// A node that does not lead names the leader. If the metadata `mandoline-unreached-leader` of a
+    /// call has the id of that leader, the node relays the call to the leader's peer port instead.
     #[derive(Debug)]
     pub struct TasksServer<T> {
         inner: Arc<T>,
@@ -1435,7 +1442,8 @@ pub mod standing_reply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heard {
-    /// The leader's newest version. If a proxy's source stays behind it, the proxy should use another source.
+    /// The leader's newest version. If a proxy's source stays behind it, the proxy should use another
+    /// source.
     #[prost(message, optional, tag = "1")]
     pub version: ::core::option::Option<Generation>,
     /// The interval between reports, if nothing changes.
@@ -1566,8 +1574,8 @@ pub mod flags_watch_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Sends all flags at the start, and again after each change. Every server of assignments has this service, and
-        /// answers once it knows the flags.
+        /// Sends all flags at the start, and again after each change. Every server of assignments has this
+        /// service, and answers once it knows the flags.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchFlagsRequest>,
@@ -1613,8 +1621,8 @@ pub mod flags_watch_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends all flags at the start, and again after each change. Every server of assignments has this service, and
-        /// answers once it knows the flags.
+        /// Sends all flags at the start, and again after each change. Every server of assignments has this
+        /// service, and answers once it knows the flags.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchFlagsRequest>,
@@ -2100,17 +2108,19 @@ pub struct WatchDocumentsRequest {
     /// The name of the watcher, for the server's logs.
     #[prost(string, tag = "1")]
     pub watcher: ::prost::alloc::string::String,
-    /// The documents that the watcher has, and their version. A source with an older version sends nothing yet.
+    /// The documents that the watcher has, and their version. A source with an older version sends
+    /// nothing yet.
     #[prost(message, repeated, tag = "2")]
     pub known: ::prost::alloc::vec::Vec<DocumentRevision>,
     #[prost(message, optional, tag = "3")]
     pub version: ::core::option::Option<Generation>,
 }
-/// What changed since the watcher's last version. Large changes travel in parts, and take effect with the last one.
+/// What changed since the watcher's last version. Large changes travel in parts, and take effect
+/// with the last one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DocumentChanges {
-    /// The version to which the changes lead. Number 0: nobody has set a document yet, so watchers keep what
-    /// they have.
+    /// The version to which the changes lead. Number 0: nobody has set a document yet, so watchers
+    /// keep what they have.
     #[prost(message, optional, tag = "1")]
     pub version: ::core::option::Option<Generation>,
     #[prost(message, repeated, tag = "2")]
@@ -2221,8 +2231,8 @@ pub mod documents_watch_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Sends what the watcher lacks, and then each change. Every server of assignments has this service, and answers once
-        /// it knows the documents.
+        /// Sends what the watcher lacks, and then each change. Every server of assignments has this
+        /// service, and answers once it knows the documents.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchDocumentsRequest>,
@@ -2268,8 +2278,8 @@ pub mod documents_watch_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends what the watcher lacks, and then each change. Every server of assignments has this service, and answers once
-        /// it knows the documents.
+        /// Sends what the watcher lacks, and then each change. Every server of assignments has this
+        /// service, and answers once it knows the documents.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchDocumentsRequest>,
@@ -2446,7 +2456,8 @@ pub struct LendRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LimitQuestion {
-    /// The first 16 bytes of a SHA-256 digest: of the limit's name, and of what the limit counts the client by.
+    /// The first 16 bytes of a SHA-256 digest: of the limit's name, and of what the limit counts the
+    /// client by.
     #[prost(bytes = "bytes", tag = "1")]
     pub client: ::prost::bytes::Bytes,
     /// The limit: the time between two requests, and how many may come at once.
@@ -2457,14 +2468,16 @@ pub struct LimitQuestion {
     /// The number of requests to lend, at least one.
     #[prost(uint32, tag = "4")]
     pub wanted: u32,
-    /// The time until nothing of the limit is used, as far as the proxy knows. A new owner continues from it.
+    /// The time until nothing of the limit is used, as far as the proxy knows. A new owner continues
+    /// from it.
     #[prost(uint64, tag = "5")]
     pub full_in_ns: u64,
     /// The requests of the last loan that the proxy has not let pass.
     #[prost(uint32, tag = "6")]
     pub returned: u32,
 }
-/// For limits on requests in flight. A proxy says how many slots it has in use, and how many it wants.
+/// For limits on requests in flight. A proxy says how many slots it has in use, and how many it
+/// wants.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SlotQuestion {
     /// As above.
@@ -2476,7 +2489,8 @@ pub struct SlotQuestion {
     /// A random number for each process that asks.
     #[prost(fixed64, tag = "3")]
     pub proxy: u64,
-    /// Higher than in each earlier question of this proxy about the client. The owner ignores what comes late.
+    /// Higher than in each earlier question of this proxy about the client. The owner ignores what
+    /// comes late.
     #[prost(uint64, tag = "4")]
     pub number: u64,
     /// The requests in flight.
@@ -2491,8 +2505,8 @@ pub struct SlotQuestion {
 pub struct LendReply {
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<LimitAnswer>,
-    /// The slots that the proxy has from now on. They come back after 15 seconds without a question. Earlier versions leave
-    /// this out: then each proxy counts for itself.
+    /// The slots that the proxy has from now on. They come back after 15 seconds without a question.
+    /// Earlier versions leave this out: then each proxy counts for itself.
     #[prost(uint32, repeated, tag = "2")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
 }
@@ -2817,8 +2831,9 @@ pub struct Pull {
     pub server: ::core::option::Option<Party>,
     #[prost(enumeration = "Pass", tag = "5")]
     pub pass: i32,
-    /// The number of the attempt, from 1 on. Each start from the beginning is a new attempt. The same number continues at
-    /// `offset` after a broken connection. A higher number replaces the attempts before it.
+    /// The number of the attempt, from 1 on. Each start from the beginning is a new attempt. The same
+    /// number continues at `offset` after a broken connection. A higher number replaces the attempts
+    /// before it.
     #[prost(uint32, tag = "6")]
     pub attempt: u32,
     /// For the last pass: the attempt of the bulk pass that it extends. Otherwise 0.
@@ -2827,9 +2842,10 @@ pub struct Pull {
     /// The number of bytes of this attempt that the puller already has.
     #[prost(uint64, tag = "8")]
     pub offset: u64,
-    /// The Ed25519 signature of the puller, by the key in its label `mandoline-pull-key`. It covers the text
-    /// `mandoline pull`, the numbers of all fields above in their order, each in 8 bytes, big-endian, and the job's name.
-    /// Empty: the puller has no such label, and shows the token of the server.
+    /// The Ed25519 signature of the puller, by the key in its label `mandoline-pull-key`. It covers
+    /// the text `mandoline pull`, the numbers of all fields above in their order, each in 8 bytes,
+    /// big-endian, and the job's name. Empty: the puller has no such label, and shows the token of the
+    /// server.
     #[prost(bytes = "bytes", tag = "9")]
     pub signature: ::prost::bytes::Bytes,
 }
@@ -2847,11 +2863,12 @@ pub mod pull_request {
         /// The first message, sent once.
         #[prost(message, tag = "1")]
         Pull(super::Pull),
-        /// The number of bytes that the puller has processed. It does not ask for them again, and has room for more.
+        /// The number of bytes that the puller has processed. It does not ask for them again, and has
+        /// room for more.
         #[prost(uint64, tag = "2")]
         Taken(u64),
-        /// The puller has received the end, with the right length and checksum, and the application has imported everything.
-        /// The server then ends the stream.
+        /// The puller has received the end, with the right length and checksum, and the application has
+        /// imported everything. The server then ends the stream.
         #[prost(message, tag = "3")]
         Imported(super::Imported),
     }
@@ -3467,8 +3484,8 @@ pub struct JobStatus {
     /// In order, without overlap.
     #[prost(message, repeated, tag = "9")]
     pub pins: ::prost::alloc::vec::Vec<Pin>,
-    /// The callers that send load reports, the load that they sent, and the failed part of it. Loads are in thousandths of
-    /// a unit per second. All three are zero unless the leader answers.
+    /// The callers that send load reports, the load that they sent, and the failed part of it. Loads
+    /// are in thousandths of a unit per second. All three are zero unless the leader answers.
     #[prost(uint64, tag = "10")]
     pub callers: u64,
     #[prost(uint64, tag = "11")]
@@ -3500,8 +3517,8 @@ pub struct Hint {
     #[prost(string, tag = "3")]
     pub advice: ::prost::alloc::string::String,
 }
-/// The brake holds because too many tasks are missing at once. Nothing is reassigned until they return, their callers'
-/// requests fail, or an operator declares them lost.
+/// The brake holds because too many tasks are missing at once. Nothing is reassigned until they
+/// return, their callers' requests fail, or an operator declares them lost.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Brake {
     /// The time since the brake engaged.
@@ -3525,7 +3542,8 @@ pub struct Missing {
     #[prost(uint64, tag = "4")]
     pub word_ms: u64,
 }
-/// A quarantined key range: its keys crash tasks. It stays with one task, and that task serves nothing else.
+/// A quarantined key range: its keys crash tasks. It stays with one task, and that task serves
+/// nothing else.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Confined {
     #[prost(message, optional, tag = "1")]
@@ -3565,14 +3583,15 @@ pub struct TaskStatus {
     /// The number of slices that it serves.
     #[prost(uint64, tag = "2")]
     pub slices: u64,
-    /// In thousandths of a unit per second: the leader's latest measurement, or the stored loads if another node answers.
+    /// In thousandths of a unit per second: the leader's latest measurement, or the stored loads if
+    /// another node answers.
     #[prost(uint64, tag = "3")]
     pub load: u64,
     /// Whether the task has an open connection to the leader.
     #[prost(bool, tag = "4")]
     pub connected: bool,
-    /// Whether the task reports far more load than its callers sent. Then its report counts only as far as the callers
-    /// confirm it.
+    /// Whether the task reports far more load than its callers sent. Then its report counts only as
+    /// far as the callers confirm it.
     #[prost(bool, tag = "5")]
     pub suspect: bool,
     /// The number of callers that avoid the task: their requests fail, though it sends heartbeats.
@@ -3584,10 +3603,12 @@ pub struct TaskStatus {
     /// The share of all keys that it serves, from 0 to 1. Each replica counts in full.
     #[prost(double, optional, tag = "8")]
     pub key_share: ::core::option::Option<f64>,
-    /// One value for each metric of the job's spec, in thousandths of a unit. Empty unless the leader answers.
+    /// One value for each metric of the job's spec, in thousandths of a unit. Empty unless the leader
+    /// answers.
     #[prost(uint64, repeated, tag = "9")]
     pub metrics: ::prost::alloc::vec::Vec<u64>,
-    /// Its open sockets that are closed when their keys move, and those that stay. As of the newest reports.
+    /// Its open sockets that are closed when their keys move, and those that stay. As of the newest
+    /// reports.
     #[prost(uint64, tag = "10")]
     pub closing_sockets: u64,
     #[prost(uint64, tag = "11")]
@@ -3798,7 +3819,8 @@ pub struct ExplainKeyReply {
     pub load: u64,
     #[prost(uint64, tag = "8")]
     pub total: u64,
-    /// Newest first. The last move is there however old it is; others only if they are among the newest of the job.
+    /// Newest first. The last move is there however old it is; others only if they are among the
+    /// newest of the job.
     #[prost(message, repeated, tag = "9")]
     pub moves: ::prost::alloc::vec::Vec<MoveRecord>,
     /// Absent without a leader.
@@ -3812,7 +3834,8 @@ pub struct ExplainKeyReply {
 pub struct SliceMetric {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The value of the slice and of the job, in thousandths of a unit. Both are zero if no task reports the metric.
+    /// The value of the slice and of the job, in thousandths of a unit. Both are zero if no task
+    /// reports the metric.
     #[prost(uint64, tag = "2")]
     pub value: u64,
     #[prost(uint64, tag = "3")]
@@ -3895,7 +3918,8 @@ pub struct PlanChangeReply {
     /// Whether the job does not exist yet. Then the plan creates it.
     #[prost(bool, tag = "12")]
     pub creates: bool,
-    /// The time by the leader's clock, in milliseconds since 1970. Zero: an older version made the plan.
+    /// The time by the leader's clock, in milliseconds since 1970. Zero: an older version made the
+    /// plan.
     #[prost(uint64, tag = "13")]
     pub made_at_ms: u64,
 }
@@ -4036,7 +4060,8 @@ pub struct MoveRecord {
     pub from: u64,
     #[prost(uint64, tag = "4")]
     pub to: u64,
-    /// The names of these tasks, if they are known. For a slice whose task was lost, `from_task` is that task.
+    /// The names of these tasks, if they are known. For a slice whose task was lost, `from_task` is
+    /// that task.
     #[prost(string, tag = "5")]
     pub from_task: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
@@ -4044,7 +4069,8 @@ pub struct MoveRecord {
     /// A text, so that an older reader can show a newer reason.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
-    /// In thousandths of a unit per second: the load of the slice, and of the task that loses it, before and after.
+    /// In thousandths of a unit per second: the load of the slice, and of the task that loses it,
+    /// before and after.
     #[prost(uint64, tag = "8")]
     pub load: u64,
     #[prost(uint64, tag = "9")]
@@ -4738,7 +4764,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mandoline.v1.Admin", "ReleaseSlice"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the answering node's whole assignment, with the stored loads, as parts of an encoded `Assignment`.
+        /// Returns the answering node's whole assignment, with the stored loads, as parts of an encoded
+        /// `Assignment`.
         pub async fn get_assignment(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAssignmentRequest>,
@@ -4763,7 +4790,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mandoline.v1.Admin", "GetAssignment"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns what needs an operator's attention, as the answering node sees it. No node passes this on.
+        /// Returns what needs an operator's attention, as the answering node sees it. No node passes this
+        /// on.
         pub async fn check(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckRequest>,
@@ -5331,7 +5359,8 @@ pub mod admin_server {
             >
             + std::marker::Send
             + 'static;
-        /// Returns the answering node's whole assignment, with the stored loads, as parts of an encoded `Assignment`.
+        /// Returns the answering node's whole assignment, with the stored loads, as parts of an encoded
+        /// `Assignment`.
         async fn get_assignment(
             &self,
             request: tonic::Request<super::GetAssignmentRequest>,
@@ -5339,7 +5368,8 @@ pub mod admin_server {
             tonic::Response<Self::GetAssignmentStream>,
             tonic::Status,
         >;
-        /// Returns what needs an operator's attention, as the answering node sees it. No node passes this on.
+        /// Returns what needs an operator's attention, as the answering node sees it. No node passes this
+        /// on.
         async fn check(
             &self,
             request: tonic::Request<super::CheckRequest>,
@@ -7728,8 +7758,8 @@ pub struct RaftIdentity {
 /// The metadata of a snapshot, with its length and checksum.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftSnapshotHead {
-    /// The format of the bytes: 1 is a `State` without features, 2 is one with features. Older nodes would lose the
-    /// features.
+    /// The format of the bytes: 1 is a `State` without features, 2 is one with features. Older nodes
+    /// would lose the features.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     #[prost(message, optional, tag = "2")]
@@ -7767,7 +7797,8 @@ pub struct RaftHelloReply {
     /// The numbers of the features that the node supports. Nodes of the first release send none.
     #[prost(uint32, repeated, tag = "6")]
     pub features: ::prost::alloc::vec::Vec<u32>,
-    /// Only from the leader: the index of the newest committed entry that the caller has acknowledged; 0: none.
+    /// Only from the leader: the index of the newest committed entry that the caller has acknowledged;
+    /// 0: none.
     #[prost(uint64, tag = "7")]
     pub acknowledged: u64,
     /// The time by the node's clock, in milliseconds since 1970. Older nodes send none.
@@ -7776,7 +7807,8 @@ pub struct RaftHelloReply {
     /// The node's version of mandoline.
     #[prost(string, tag = "9")]
     pub version: ::prost::alloc::string::String,
-    /// How long the node's disk takes for a write with its syncs, in milliseconds, rounded up. Older nodes send none.
+    /// How long the node's disk takes for a write with its syncs, in milliseconds, rounded up. Older
+    /// nodes send none.
     #[prost(uint64, tag = "10")]
     pub write_ms: u64,
     /// The longest of its latest writes, in milliseconds.
@@ -7785,7 +7817,8 @@ pub struct RaftHelloReply {
     /// The same number as another node's if both have the same access file; 0: there is none.
     #[prost(fixed64, tag = "12")]
     pub access_file: u64,
-    /// The node acts as the leader, but no quorum answers it. Its heartbeats do not show that the cluster has a leader.
+    /// The node acts as the leader, but no quorum answers it. Its heartbeats do not show that the
+    /// cluster has a leader.
     #[prost(bool, tag = "13")]
     pub lacks_quorum: bool,
 }
@@ -8006,7 +8039,8 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Asks a node for its identity. It is the only call that a node without a cluster may make and answer.
+        /// Asks a node for its identity. It is the only call that a node without a cluster may make and
+        /// answer.
         pub async fn hello(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftHello>,
@@ -8025,7 +8059,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("mandoline.v1.Peer", "Hello"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks a node with an empty disk to become member `node` of a cluster that is about to be founded.
+        /// Asks a node with an empty disk to become member `node` of a cluster that is about to be
+        /// founded.
         pub async fn pledge(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftPledge>,
@@ -8066,7 +8101,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("mandoline.v1.Peer", "Join"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks the leader to replicate the log to a node that has its id, and to give it a vote once it has caught up.
+        /// Asks the leader to replicate the log to a node that has its id, and to give it a vote once it
+        /// has caught up.
         pub async fn admit(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftAdmit>,
@@ -8189,12 +8225,14 @@ pub mod peer_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
     #[async_trait]
     pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
-        /// Asks a node for its identity. It is the only call that a node without a cluster may make and answer.
+        /// Asks a node for its identity. It is the only call that a node without a cluster may make and
+        /// answer.
         async fn hello(
             &self,
             request: tonic::Request<super::RaftHello>,
         ) -> std::result::Result<tonic::Response<super::RaftHelloReply>, tonic::Status>;
-        /// Asks a node with an empty disk to become member `node` of a cluster that is about to be founded.
+        /// Asks a node with an empty disk to become member `node` of a cluster that is about to be
+        /// founded.
         async fn pledge(
             &self,
             request: tonic::Request<super::RaftPledge>,
@@ -8204,7 +8242,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RaftJoin>,
         ) -> std::result::Result<tonic::Response<super::RaftJoinReply>, tonic::Status>;
-        /// Asks the leader to replicate the log to a node that has its id, and to give it a vote once it has caught up.
+        /// Asks the leader to replicate the log to a node that has its id, and to give it a vote once it
+        /// has caught up.
         async fn admit(
             &self,
             request: tonic::Request<super::RaftAdmit>,

@@ -1,5 +1,5 @@
-//! Conditional requests: those that validate a stored response, and those that a stored response answers. Some ask for a part of it
-//! (RFC 9110, 14).
+//! Conditional requests: those that validate a stored response, and those that a stored response
+//! answers. Some ask for a part of it (RFC 9110, 14).
 
 use std::ops::Range;
 
@@ -63,7 +63,8 @@ pub enum RequestedPart {
     Unsatisfiable,
 }
 
-/// Returns the part of a stored response of `length` bytes that a request asks for. Several parts at once are not served.
+/// Returns the part of a stored response of `length` bytes that a request asks for. Several parts
+/// at once are not served.
 pub fn requested_part(request: &HeaderMap, stored: &HeaderMap, length: usize) -> RequestedPart {
     let Some(range) = request.get(RANGE).filter(|_| has_same_version(request, stored)) else {
         return RequestedPart::Whole;
@@ -87,7 +88,8 @@ pub fn requested_part(request: &HeaderMap, stored: &HeaderMap, length: usize) ->
     if part.is_empty() { RequestedPart::Unsatisfiable } else { RequestedPart::Part(part) }
 }
 
-/// Returns true if the client may add the part to what it has: `If-Range` names the stored response, or is absent.
+/// Returns true if the client may add the part to what it has: `If-Range` names the stored
+/// response, or is absent.
 fn has_same_version(request: &HeaderMap, stored: &HeaderMap) -> bool {
     let Some(condition) = request.get(IF_RANGE) else { return true };
     let is_strong = |tag: &&HeaderValue| !tag.as_bytes().starts_with(b"W/");

@@ -1,4 +1,5 @@
-//! What a response says to caches: `Cache-Control`, or the header for shared caches alone (RFC 9213).
+//! What a response says to caches: `Cache-Control`, or the header for shared caches alone (RFC
+//! 9213).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use http::HeaderMap;
 use http::header::{CACHE_CONTROL, HeaderName};
 use sfparse::{Parser, Value};
 
-/// The header for shared caches in front of servers. They use it in place of `Cache-Control` and `Expires`.
+/// The header for shared caches in front of servers. They use it in place of `Cache-Control` and
+/// `Expires`.
 pub const CDN_CACHE_CONTROL: HeaderName = HeaderName::from_static("cdn-cache-control");
 
 /// The directives of a response that matter to a shared cache.
@@ -21,7 +23,8 @@ pub struct Directives {
     pub private: bool,
     /// The response is for everyone, even if its request had credentials.
     pub public: bool,
-    /// A stale response must not be used without validation. A response to a request with credentials may be stored.
+    /// A stale response must not be used without validation. A response to a request with
+    /// credentials may be stored.
     pub must_revalidate: bool,
     /// A stale response must not be used without validation by a shared cache.
     pub proxy_revalidate: bool,
@@ -37,7 +40,8 @@ pub struct Directives {
     pub is_targeted: bool,
 }
 
-/// The longest duration that a header can give: 68 years. Greater numbers mean the same (RFC 9111, 1.2.2).
+/// The longest duration that a header can give: 68 years. Greater numbers mean the same (RFC 9111,
+/// 1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
 
 impl Directives {

@@ -32,8 +32,8 @@ pub enum Usability {
 }
 
 impl Freshness {
-    /// Reads the headers of a response that arrived `now`, `delay` after its request was sent. Returns `None` if the
-    /// response does not say how long it is fresh.
+    /// Reads the headers of a response that arrived `now`, `delay` after its request was sent.
+    /// Returns `None` if the response does not say how long it is fresh.
     pub fn of(headers: &HeaderMap, now: SystemTime, delay: Duration) -> Option<Self> {
         let directives = Directives::of(headers);
         let date = only_date(headers, DATE).unwrap_or(now);

@@ -24,7 +24,8 @@ pub fn groups(headers: &HeaderMap, field: &HeaderName) -> Vec<String> {
                 let text = String::from_utf8_lossy(&text[range]);
                 groups.push(if escape { unescaped(&text) } else { text.into_owned() });
             }
-            // Another type is no name of a group, and makes the whole field invalid (RFC 9651, 4.2).
+            // Another type is no name of a group, and makes the whole field invalid (RFC 9651,
+            // 4.2).
             Ok(Some(_)) | Err(_) => return vec![],
         }
     }

@@ -39,9 +39,9 @@ pub struct Arrival {
 }
 
 impl StoredHead {
-    /// Returns the head to store for a response to GET, or `None` if it must not be stored or would be of no use.
-    /// `has_credentials`: the request says who sends it, so the response may be for this client alone. `cookies`: those
-    /// that choose the response, if it names them.
+    /// Returns the head to store for a response to GET, or `None` if it must not be stored or would
+    /// be of no use. `has_credentials`: the request says who sends it, so the response may be for
+    /// this client alone. `cookies`: those that choose the response, if it names them.
     pub fn new(
         request: &HeaderMap,
         has_credentials: bool,
@@ -87,7 +87,8 @@ impl StoredHead {
         self.selection.matches(request)
     }
 
-    /// Returns the groups of the response. Most have none, so they are read only when a group becomes invalid.
+    /// Returns the groups of the response. Most have none, so they are read only when a group
+    /// becomes invalid.
     pub fn groups(&self) -> Vec<String> {
         groups(&self.headers, &CACHE_GROUPS)
     }
@@ -105,7 +106,8 @@ impl StoredHead {
         headers
     }
 
-    /// Returns the head after the server has confirmed it with 304. Returns `None` if it must not be stored any more.
+    /// Returns the head after the server has confirmed it with 304. Returns `None` if it must not
+    /// be stored any more.
     #[must_use]
     pub fn confirmed(&self, confirmation: &HeaderMap, arrival: Arrival) -> Option<Self> {
         let mut headers = self.headers.clone();
@@ -119,7 +121,8 @@ impl StoredHead {
         if let Some(date) =
             headers.get_mut(header::DATE).filter(|_| !new.contains_key(header::DATE))
         {
-            // The confirmation is from the time of its arrival (RFC 9110, 6.6.1), and not as old as the response.
+            // The confirmation is from the time of its arrival (RFC 9110, 6.6.1), and not as old as
+            // the response.
             let arrived = httpdate::fmt_http_date(arrival.wall);
             *date = HeaderValue::try_from(arrived).expect("a date is visible text");
         }
@@ -137,8 +140,8 @@ impl StoredHead {
     }
 }
 
-/// Returns true for headers that a 304 does not change: those of the body (RFC 9111, 3.2), and a cookie, which is for one
-/// client.
+/// Returns true for headers that a 304 does not change: those of the body (RFC 9111, 3.2), and a
+/// cookie, which is for one client.
 fn stays(name: &HeaderName) -> bool {
     [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, header::CONTENT_TYPE, SET_COOKIE]
         .contains(name)

@@ -1,7 +1,7 @@
 //! The header `Vary`: which requests a stored response answers.
 //!
-//! A response that depends on a few cookies can name them in the extension `vary-cookie` of `Cache-Control`. Caches that
-//! do not know it go by `Vary: Cookie`, and compare all cookies.
+//! A response that depends on a few cookies can name them in the extension `vary-cookie` of
+//! `Cache-Control`. Caches that do not know it go by `Vary: Cookie`, and compare all cookies.
 
 use http::HeaderMap;
 use http::header::{CACHE_CONTROL, COOKIE, HeaderName, HeaderValue, VARY};
@@ -85,8 +85,8 @@ fn extension(item: &[u8]) -> Option<&[u8]> {
 }
 
 impl Selection {
-    /// Notes the headers of `request` that the response names. Of the cookies, only the `cookies` count if they are given.
-    /// Returns `None` if the response answers no other request.
+    /// Notes the headers of `request` that the response names. Of the cookies, only the `cookies`
+    /// count if they are given. Returns `None` if the response answers no other request.
     pub fn of(
         response: &HeaderMap,
         request: &HeaderMap,
@@ -124,7 +124,8 @@ impl Selection {
     }
 }
 
-/// Copies a value for the cache. A clone would keep the whole buffer that its message was read into.
+/// Copies a value for the cache. A clone would keep the whole buffer that its message was read
+/// into.
 pub(crate) fn copy(value: &HeaderValue) -> HeaderValue {
     let mut copy = HeaderValue::from_bytes(value.as_bytes()).expect("a header's value is valid");
     copy.set_sensitive(value.is_sensitive());

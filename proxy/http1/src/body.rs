@@ -93,7 +93,8 @@ impl BodyReader {
         left.clamp(READ_MIN_BYTES, READ_MAX_BYTES)
     }
 
-    /// Takes the next data or the trailers off the buffer. Returns `None` if more bytes are needed, or the body is over.
+    /// Takes the next data or the trailers off the buffer. Returns `None` if more bytes are needed,
+    /// or the body is over.
     pub fn read(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame<Bytes>>, BodyError> {
         while !buffer.is_empty() {
             match self.place {
@@ -124,7 +125,8 @@ impl BodyReader {
         Ok(None)
     }
 
-    /// Returns the data in the next bytes, and takes nothing. Returns `None` if the body ends in them, or is malformed.
+    /// Returns the data in the next bytes, and takes nothing. Returns `None` if the body ends in
+    /// them, or is malformed.
     pub fn peek(&self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut reader = self.clone();
         let mut buffer = BytesMut::from(bytes);

@@ -50,7 +50,8 @@ pub fn chunk_size(length: usize, to: &mut BytesMut) {
     write!(to, "{length:X}\r\n").expect("a buffer grows");
 }
 
-/// Writes a text whose bytes are percent-encoded (RFC 3986, 2.1), except those that are plain. Only ASCII can be plain.
+/// Writes a text whose bytes are percent-encoded (RFC 3986, 2.1), except those that are plain. Only
+/// ASCII can be plain.
 pub fn percent_encode(text: &[u8], mut is_plain: impl FnMut(&u8) -> bool, to: &mut String) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     for byte in text {

@@ -96,7 +96,8 @@ pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     digits.parse().ok().filter(|_| !digits.starts_with('+'))
 }
 
-/// Returns true if the connection stays open after this message, by its version and its `Connection` headers.
+/// Returns true if the connection stays open after this message, by its version and its
+/// `Connection` headers.
 pub fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
     let lines = headers.get_all(header::CONNECTION);
     let has = |option: &[u8]| lines.iter().any(|line| lists(line.as_bytes(), option));

@@ -62,8 +62,8 @@ pub struct RequestHead {
     pub length: BodyLength,
     /// False if the client closes the connection after this request.
     pub keeps_alive: bool,
-    /// Set if another parser may read the request differently: the reason, with what to change. Such a request must not be
-    /// forwarded.
+    /// Set if another parser may read the request differently: the reason, with what to change.
+    /// Such a request must not be forwarded.
     pub ambiguity: Option<&'static str>,
 }
 
@@ -77,7 +77,8 @@ pub struct HeadReader {
 }
 
 impl HeadReader {
-    /// Takes the head of a response off the front of the buffer. Returns `None` if its end has not come.
+    /// Takes the head of a response off the front of the buffer. Returns `None` if its end has not
+    /// come.
     pub fn response(
         &mut self,
         buffer: &mut BytesMut,
@@ -102,8 +103,8 @@ impl HeadReader {
         })
     }
 
-    /// Takes the head of a request off the front of the buffer. Returns `None` if its end has not come. The head
-    /// is boxed, since each caller on its way would copy it.
+    /// Takes the head of a request off the front of the buffer. Returns `None` if its end has not
+    /// come. The head is boxed, since each caller on its way would copy it.
     pub fn request(
         &mut self,
         buffer: &mut BytesMut,
@@ -219,8 +220,8 @@ fn has_bare_line_feed(head: &[u8], lines: &[Header<'_>]) -> bool {
 /// The longest target that `Uri` takes.
 const TARGET_MAX_BYTES: usize = u16::MAX as usize - 1;
 
-/// Percent-encodes the characters of a target that belong encoded, though browsers and people send them as they are. Returns
-/// `None` if there are none.
+/// Percent-encodes the characters of a target that belong encoded, though browsers and people send
+/// them as they are. Returns `None` if there are none.
 fn encode_target(head: &[u8]) -> Option<Bytes> {
     let begin = memchr(b' ', head)? + 1;
     let end = begin + memchr(b' ', &head[begin..])?;
@@ -247,7 +248,8 @@ struct Framing {
     has_two_lengths: bool,
 }
 
-/// Reads the framing from the lines, since they are few and most names differ in length (RFC 9112, 6.3).
+/// Reads the framing from the lines, since they are few and most names differ in length (RFC 9112,
+/// 6.3).
 fn framing(version: Version, lines: &[Header<'_>]) -> Result<Framing, HeadError> {
     let is_old = version == Version::HTTP_10;
     let mut length = None;

@@ -81,7 +81,8 @@ pub(crate) const CALM: ConnectionError = ConnectionError(ErrorCode::ENHANCE_YOUR
 
 /// Who asks for so many answers, and reads none, wants more memory than an answer.
 const ANSWERS_MAX: usize = 10_000;
-/// Resets that are forgiven beside one for each two requests: who leaves a page resets all that it had asked for.
+/// Resets that are forgiven beside one for each two requests: who leaves a page resets all that it
+/// had asked for.
 const RESETS_MAX: u32 = 200;
 /// What to assume before the server's settings (RFC 9113, 6.5.2 recommends at least this).
 const STREAMS: usize = 100;
@@ -150,7 +151,8 @@ impl Connection {
         }
     }
 
-    /// Returns true if the other side owes the rest of a head, or its settings. `buffer` has what was not read yet.
+    /// Returns true if the other side owes the rest of a head, or its settings. `buffer` has what
+    /// was not read yet.
     pub fn is_in_head(&self, buffer: &[u8]) -> bool {
         let is_cut = FrameHead::read(buffer)
             .is_some_and(|head| matches!(head.kind, frame::HEADERS | frame::CONTINUATION));
@@ -172,8 +174,8 @@ impl Connection {
         &mut self.flood.empty
     }
 
-    /// Takes frames off the front of a buffer, up to the first that means something to the caller. Returns `None` if more
-    /// has to be read.
+    /// Takes frames off the front of a buffer, up to the first that means something to the caller.
+    /// Returns `None` if more has to be read.
     pub fn read(&mut self, buffer: &mut BytesMut) -> Result<Option<Event>, ConnectionError> {
         loop {
             if let Some(event) = self.events.pop_front() {

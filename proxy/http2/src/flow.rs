@@ -19,7 +19,8 @@ pub struct ReceiveWindow {
 }
 
 impl ReceiveWindow {
-    /// A window that the other side knows of. `step` bytes are given back at once, so that few frames do.
+    /// A window that the other side knows of. `step` bytes are given back at once, so that few
+    /// frames do.
     pub const fn new(size: u32, step: u32) -> Self {
         Self { step, left: size, taken: 0 }
     }

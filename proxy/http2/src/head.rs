@@ -50,7 +50,8 @@ pub(crate) struct Block {
     pub(crate) frames: usize,
 }
 
-/// The fields of one block. It takes fields to the end, whatever they are, since later blocks refer to them.
+/// The fields of one block. It takes fields to the end, whatever they are, since later blocks refer
+/// to them.
 #[derive(Debug)]
 pub(crate) struct Fields {
     // By the order of `Pseudo`.

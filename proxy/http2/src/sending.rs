@@ -29,8 +29,8 @@ impl Connection {
         if self.is_leaving() { 0 } else { self.most.saturating_sub(self.open) }
     }
 
-    /// Sends the head of a request, and returns its stream. There must be [room](Self::room) for it. If the target is a path,
-    /// `Host` names the host (RFC 9113, 8.3.1).
+    /// Sends the head of a request, and returns its stream. There must be [room](Self::room) for
+    /// it. If the target is a path, `Host` names the host (RFC 9113, 8.3.1).
     pub fn open(
         &mut self,
         token: usize,
@@ -106,7 +106,8 @@ impl Connection {
         window.min(self.send.left())
     }
 
-    /// Sends as much of a piece of a body as the other side allows, and takes that off. `is_end` is true for the last piece.
+    /// Sends as much of a piece of a body as the other side allows, and takes that off. `is_end` is
+    /// true for the last piece.
     pub fn send(&mut self, id: u32, data: &mut Bytes, is_end: bool) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
             // The other side wants no more of it.
@@ -157,8 +158,8 @@ impl Connection {
         }
     }
 
-    /// Forgets a stream. If it is not over, the other side hears `reason`, or else that nobody wants the rest. `untaken` bytes
-    /// of its body were not taken.
+    /// Forgets a stream. If it is not over, the other side hears `reason`, or else that nobody
+    /// wants the rest. `untaken` bytes of its body were not taken.
     pub fn close(&mut self, id: u32, untaken: usize, reason: Option<ErrorCode>) {
         self.receive.take(u32::try_from(untaken).unwrap_or(u32::MAX), 0, &mut self.output);
         let Some(stream) = self.streams.remove(&id) else { return };
@@ -176,7 +177,8 @@ impl Connection {
         frame::frame(frame::PING, 0, 0, b"are you?", &mut self.output);
     }
 
-    /// Asks a client to open no more streams. Those on their way still count, until it has heard of it.
+    /// Asks a client to open no more streams. Those on their way still count, until it has heard of
+    /// it.
     pub fn leave_gently(&mut self) {
         if !self.is_leaving {
             self.write_goaway(WINDOW_MAX, ErrorCode::NO_ERROR);

@@ -22,7 +22,8 @@ pub enum ApiKeysError {
 }
 
 impl ApiKeys {
-    /// Reads lines of a name and a digest. A name may have several keys. Empty lines and those with `#` do not count.
+    /// Reads lines of a name and a digest. A name may have several keys. Empty lines and those with
+    /// `#` do not count.
     pub fn parse(text: &str) -> Result<Self, ApiKeysError> {
         let mut keys = HashMap::new();
         for (number, line) in (1..).zip(text.lines()) {

@@ -36,8 +36,8 @@ impl SignatureCheck {
     }
 }
 
-/// Returns the algorithm of this name, if this module can check it. `Ed25519` is the new name of `EdDSA` with this curve
-/// (RFC 9864).
+/// Returns the algorithm of this name, if this module can check it. `Ed25519` is the new name of
+/// `EdDSA` with this curve (RFC 9864).
 pub(crate) fn algorithm(name: &str) -> Option<Algorithm> {
     let name = if name == "Ed25519" { "EdDSA" } else { name };
     name.parse().ok().filter(|algorithm| SignatureCheck::of(*algorithm).is_some())

@@ -194,7 +194,8 @@ fn verifying_key(jwk: &Jwk, origin: KeySetOrigin) -> Result<DecodingKey, KeyFaul
     }
 }
 
-/// Returns a number without zeros in front. Java writes one more than RFC 7518 allows, and others leave some out.
+/// Returns a number without zeros in front. Java writes one more than RFC 7518 allows, and others
+/// leave some out.
 fn number(text: &str) -> Result<Vec<u8>, KeyFault> {
     let mut number = decoded(text)?;
     let zeros = number.iter().take_while(|byte| **byte == 0).count();

@@ -1,7 +1,7 @@
 //! JSON web tokens (RFC 7519): checks those of callers, and signs assertions.
 //!
-//! By an assertion the proxy tells a service who sends a request. The service checks it with the proxy's public key, so a request that
-//! did not pass the proxy cannot pretend to have one.
+//! By an assertion the proxy tells a service who sends a request. The service checks it with the
+//! proxy's public key, so a request that did not pass the proxy cannot pretend to have one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub type Claims = Map<String, Value>;
 pub struct TokenRules {
     /// The issuers. Empty for any that has one of the keys.
     pub issuers: Vec<String>,
-    /// The names of the service. If this is empty, a token must be for nobody in particular (RFC 7519, 4.1.3).
+    /// The names of the service. If this is empty, a token must be for nobody in particular (RFC
+    /// 7519, 4.1.3).
     pub audiences: Vec<String>,
     /// The claim that names the caller, in place of `sub`. Tokens of machines often have no `sub`.
     pub subject: Option<String>,
@@ -180,7 +181,8 @@ pub struct AssertionSigner {
 #[error("it has no Ed25519 key in PEM format: make one with `openssl genpkey -algorithm ed25519`")]
 pub struct AssertionKeyError;
 
-/// How long an assertion is valid: longer than a request takes to its service, with some difference between clocks.
+/// How long an assertion is valid: longer than a request takes to its service, with some difference
+/// between clocks.
 pub const LIFETIME: Duration = Duration::from_secs(120);
 
 impl AssertionSigner {

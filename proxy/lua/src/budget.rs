@@ -59,8 +59,8 @@ enum CallClock {
     Unread,
     /// The time of the first reading.
     Since(Duration),
-    /// The processor time of this thread when the call had already run for `WALL_MIN`. A busy machine may have stopped
-    /// the thread for that long.
+    /// The processor time of this thread when the call had already run for `WALL_MIN`. A busy
+    /// machine may have stopped the thread for that long.
     Cpu(Duration),
 }
 
@@ -146,7 +146,8 @@ impl Budget {
     }
 }
 
-/// The time after which the processor time is measured. The coarse clock is cheap, but jumps by up to 4 ms.
+/// The time after which the processor time is measured. The coarse clock is cheap, but jumps by up
+/// to 4 ms.
 const WALL_MIN: Duration = Duration::from_millis(2);
 
 /// The processor time of a call from then on.

@@ -13,8 +13,8 @@ impl ScriptError {
         Self(text.into())
     }
 
-    /// Finds the line of the script in an error of Lua. `function` is the first line of the function that was called, for
-    /// errors in its last call: Lua forgets the caller of those.
+    /// Finds the line of the script in an error of Lua. `function` is the first line of the
+    /// function that was called, for errors in its last call: Lua forgets the caller of those.
     pub(crate) fn of(script: &str, function: Option<u32>, error: &Error) -> Self {
         let text = message(error);
         let text = text.lines().next().unwrap_or_default();
@@ -43,7 +43,8 @@ fn message(error: &Error) -> String {
     }
 }
 
-/// Finds the innermost line of the script among the calls that led to an error, such as `carts.lua:3`.
+/// Finds the innermost line of the script among the calls that led to an error, such as
+/// `carts.lua:3`.
 fn place(script: &str, error: &Error) -> Option<String> {
     let Error::CallbackError { traceback, cause } = error else { return None };
     let here = || {

@@ -1,7 +1,8 @@
 //! Lua's patterns, with a limit on steps.
 //!
-//! Clients choose much of the text that scripts search, and a pattern such as `(.-)=(.-);` can take time that grows with
-//! a power of its length. Lua's own functions run to the end of it, whatever the limit on instructions.
+//! Clients choose much of the text that scripts search, and a pattern such as `(.-)=(.-);` can take
+//! time that grows with a power of its length. Lua's own functions run to the end of it, whatever
+//! the limit on instructions.
 
 use std::ops::Range;
 
@@ -115,7 +116,8 @@ impl Pattern {
         pattern
     }
 
-    /// Reads an item, and returns the text after it. `open` has the captures whose bracket is still open.
+    /// Reads an item, and returns the text after it. `open` has the captures whose bracket is still
+    /// open.
     fn next_item<'t>(
         &mut self,
         text: &'t [u8],
@@ -164,7 +166,8 @@ impl Pattern {
         !matches!(self.items.last(), Some(Item::Malformed(_)))
     }
 
-    /// Finds the first match that begins at `from` or later, and does not end at `last`. This uses up some of the `steps`.
+    /// Finds the first match that begins at `from` or later, and does not end at `last`. This uses
+    /// up some of the `steps`.
     pub fn find(
         &self,
         text: &[u8],
@@ -479,7 +482,8 @@ mod tests {
             };
             let text = some(&mut prng, 12, &[b"a", b"b", b"c", b"(", b")", b"1", b"\0", b"-"]);
             let pattern = some(&mut prng, 8, &pieces);
-            // Lua searches for a plain text if it sees no special byte, and a closing bracket is none.
+            // Lua searches for a plain text if it sees no special byte, and a closing bracket is
+            // none.
             if !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
                 continue;
             }

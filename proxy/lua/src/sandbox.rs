@@ -49,12 +49,13 @@ pub struct ScriptCall {
 pub enum Progress {
     /// The function has returned these values.
     Returned(MultiValue),
-    /// The script has called a host function that suspends it: its name, and the arguments. Continue the call with the
-    /// result.
+    /// The script has called a host function that suspends it: its name, and the arguments.
+    /// Continue the call with the result.
     Suspended(String, MultiValue),
 }
 
-/// How many instructions run between two checks of the limits. Even if each copies a string of 1 MiB, that takes 10 ms.
+/// How many instructions run between two checks of the limits. Even if each copies a string of 1
+/// MiB, that takes 10 ms.
 const TICK: u32 = 100;
 
 /// What loading a script may cost more than a call: it may build tables.
@@ -63,12 +64,13 @@ const LOAD_FACTOR: u32 = 100;
 /// The most idle coroutines. Each takes about a kilobyte.
 const IDLE_MAX: usize = 64;
 
-/// The memory of a script beyond which calls fail, however little they use themselves. Many suspended calls may add up.
+/// The memory of a script beyond which calls fail, however little they use themselves. Many
+/// suspended calls may add up.
 const STATE_BYTES: usize = 64 << 20;
 
 impl Sandbox {
-    /// Loads a script. `name` appears in errors. Functions named in `waits` suspend the script when it calls them, and
-    /// `add` may add others to its globals.
+    /// Loads a script. `name` appears in errors. Functions named in `waits` suspend the script when
+    /// it calls them, and `add` may add others to its globals.
     pub fn load(
         name: &str,
         text: &str,
@@ -222,7 +224,8 @@ impl ScriptCall {
         self.run(results)
     }
 
-    /// Continues the call with an error of a host function. It names the line that called the function.
+    /// Continues the call with an error of a host function. It names the line that called the
+    /// function.
     pub fn fail(&mut self, why: &str) -> Result<Progress, ScriptError> {
         self.run(why)
     }

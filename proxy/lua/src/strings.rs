@@ -1,4 +1,5 @@
-//! `string.find`, `match`, `gmatch` and `gsub`, with patterns that count against the budget of the call.
+//! `string.find`, `match`, `gmatch` and `gsub`, with patterns that count against the budget of the
+//! call.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -79,8 +80,8 @@ impl Matcher {
         pattern
     }
 
-    /// Returns true for a pattern that is too long to remember, since it may come from a client. To read it costs a step
-    /// for each byte.
+    /// Returns true for a pattern that is too long to remember, since it may come from a client. To
+    /// read it costs a step for each byte.
     fn is_long(&self, pattern: &[u8]) -> bool {
         let is_long = pattern.len() > PATTERN_MAX_BYTES;
         if is_long {
@@ -107,8 +108,8 @@ impl Matcher {
 type FindArguments = (LuaString, LuaString, Option<i64>, Option<bool>);
 type GsubArguments = (LuaString, LuaString, Value, Option<i64>);
 
-/// Returns the longest text in which Lua's own functions find a pattern within `QUICK_STEPS`. Each repetition may begin
-/// and end anywhere, and so may the match.
+/// Returns the longest text in which Lua's own functions find a pattern within `QUICK_STEPS`. Each
+/// repetition may begin and end anywhere, and so may the match.
 pub(crate) fn quick_length(pattern: &[u8]) -> usize {
     let repetitions = pattern.iter().filter(|byte| b"*+-?".contains(byte)).count();
     let balanced = memchr::memmem::find_iter(pattern, b"%b").count();
@@ -159,7 +160,8 @@ fn none() -> MultiValue {
     MultiValue::from_vec(vec![Value::Nil])
 }
 
-/// Returns the byte at which a search begins. Negative positions count from the end. `None` is behind the end.
+/// Returns the byte at which a search begins. Negative positions count from the end. `None` is
+/// behind the end.
 fn start(init: Option<i64>, length: usize) -> Option<usize> {
     let init = init.unwrap_or(1);
     let back = usize::try_from(init.unsigned_abs()).unwrap_or(usize::MAX);

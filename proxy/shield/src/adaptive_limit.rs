@@ -1,13 +1,16 @@
 //! How many requests a task gets at a time, found out from how quickly it answers.
 //!
-//! A task that has too much to do answers slowly, since requests wait inside it. But it may also answer slowly for other reasons, and
-//! then fewer requests would only harm. To tell these apart, the task gets few requests for a moment. If it then answers quickly, it
-//! was overloaded, and gets as many as it answers quickly. That is how BBR finds the capacity of a network
+//! A task that has too much to do answers slowly, since requests wait inside it. But it may also
+//! answer slowly for other reasons, and then fewer requests would only harm. To tell these apart,
+//! the task gets few requests for a moment. If it then answers quickly, it was overloaded, and gets
+//! as many as it answers quickly. That is how BBR finds the capacity of a network
 //! (draft-ietf-ccwg-bbr, 5.3.4).
 //!
-//! All proxies try this at the same time, by the clock. One alone would see the requests of the others wait.
+//! All proxies try this at the same time, by the clock. One alone would see the requests of the
+//! others wait.
 //!
-//! Before that, a task gets several times as many requests as it has had at a time. So a flood cannot fill it for long.
+//! Before that, a task gets several times as many requests as it has had at a time. So a flood
+//! cannot fill it for long.
 
 use std::time::Duration;
 
@@ -28,10 +31,11 @@ pub struct AdaptiveLimit {
 enum Phase {
     /// The task answers well, or slowly since this tick. The limit is far away.
     Open { slow: Option<(u64, SlowTask)> },
-    /// The task gets few requests since this tick, to see how quickly it answers them. Before that it answers others, until this time at
-    /// the latest.
+    /// The task gets few requests since this tick, to see how quickly it answers them. Before that
+    /// it answers others, until this time at the latest.
     Draining { since: u64, before: Option<SlowTask>, until: Option<Duration> },
-    /// The limit follows the latency. It was last reached at this time, and last checked in this tick.
+    /// The limit follows the latency. It was last reached at this time, and last checked in this
+    /// tick.
     Limited { reached: Duration, checked: u64 },
 }
 
@@ -88,7 +92,8 @@ const CHECK_EVERY: u64 = 100;
 /// The limit of a task that answers well: so many times what it has at a time, and at least this.
 const SPARE_FACTOR: f64 = 4.0;
 const SPARE_MIN: u32 = 16;
-/// The least grows by one for each of these. A task that takes seconds usually works on many requests at a time.
+/// The least grows by one for each of these. A task that takes seconds usually works on many
+/// requests at a time.
 const SPARE_STEP: Duration = Duration::from_millis(4);
 /// A task is slow for other reasons if few requests hardly help, so many times.
 const FALSE_ALARMS: u32 = 3;
@@ -270,7 +275,8 @@ impl Window {
         }
     }
 
-    /// Returns the mean latency. Each counts as twice the median at most, since a few requests that take long say nothing of a queue.
+    /// Returns the mean latency. Each counts as twice the median at most, since a few requests that
+    /// take long say nothing of a queue.
     fn latency(&mut self) -> Duration {
         let count = self.latencies.len();
         let most = *self.latencies.select_nth_unstable(count / 2).1 * 2;

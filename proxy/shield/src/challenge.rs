@@ -1,7 +1,8 @@
 //! Challenges for suspicious clients: a proof of work, and the pass that a client gets for it.
 //!
-//! Nothing is stored. A challenge is a time and a random number, signed for one client. Its pass is the same, with another
-//! signature. So a proof that is sent again gives the same pass, which ends at the same time.
+//! Nothing is stored. A challenge is a time and a random number, signed for one client. Its pass is
+//! the same, with another signature. So a proof that is sent again gives the same pass, which ends
+//! at the same time.
 
 use std::fmt;
 use std::time::Duration;
@@ -56,11 +57,12 @@ pub enum ProofError {
     Wrong,
 }
 
-/// The number of answers that a challenge needs. With many small ones nobody is unlucky: one client in a thousand computes more than
-/// twice the average.
+/// The number of answers that a challenge needs. With many small ones nobody is unlucky: one client
+/// in a thousand computes more than twice the average.
 pub const ANSWERS: u32 = 16;
 
-/// The time to answer a challenge. A slow phone needs some seconds, and a tab in the background more.
+/// The time to answer a challenge. A slow phone needs some seconds, and a tab in the background
+/// more.
 const ANSWER_WAIT: u64 = 600;
 
 /// How far the clocks of two proxies may be apart, in seconds.
@@ -98,8 +100,8 @@ impl Challenge {
         self.keys.sign(Purpose::Challenge, stamp, client)
     }
 
-    /// Checks a proof, and returns the pass for it. The proof is the challenge with its answers after it: `CHALLENGE.N.N`, each
-    /// greater than the one before.
+    /// Checks a proof, and returns the pass for it. The proof is the challenge with its answers
+    /// after it: `CHALLENGE.N.N`, each greater than the one before.
     pub fn pass(&self, proof: &str, client: &[u8], now: u64) -> Result<String, ProofError> {
         let (challenge, answers) = proof.split_once('.').ok_or(ProofError::Wrong)?;
         let stamp =
@@ -190,7 +192,8 @@ impl PassKeys {
     }
 }
 
-/// The length of a challenge and of a pass: 8 bytes of time and random number, and 32 of a signature.
+/// The length of a challenge and of a pass: 8 bytes of time and random number, and 32 of a
+/// signature.
 const TEXT_BYTES: usize = 80;
 
 fn message(purpose: Purpose, stamp: u64, client: &[u8]) -> Vec<u8> {

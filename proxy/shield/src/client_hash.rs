@@ -39,7 +39,8 @@ impl ClientParts for Vec<u8> {
     }
 }
 
-/// Makes a number of what a limit counts by. Without the secret, nobody can find values that give another client's number.
+/// Makes a number of what a limit counts by. Without the secret, nobody can find values that give
+/// another client's number.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientHash(u64);
 

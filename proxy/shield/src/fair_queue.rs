@@ -1,9 +1,10 @@
 //! A queue in which nobody can take the others' share, however much it asks for.
 //!
-//! Each request belongs to flows: its client and its key. The request of the flows that have had least goes first. This is start-time fair
-//! queueing (Goyal, Vin and Cheng, SIGCOMM '96): a request gets a number, and the lowest one is next. Each request of a flow raises
-//! the number of its next one. A flow that has had little begins below the number that is served at this moment, so others with a long
-//! queue cannot delay it.
+//! Each request belongs to flows: its client and its key. The request of the flows that have had
+//! least goes first. This is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM '96): a
+//! request gets a number, and the lowest one is next. Each request of a flow raises the number of
+//! its next one. A flow that has had little begins below the number that is served at this moment,
+//! so others with a long queue cannot delay it.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +38,8 @@ pub type Flows = [u64; 2];
 
 /// The most requests that wait. More would wait for too long.
 const WAITING_MAX: usize = 1024;
-/// How many requests a flow is ahead if it has had little. So it waits for none of those that have a long queue.
+/// How many requests a flow is ahead if it has had little. So it waits for none of those that have
+/// a long queue.
 const LEAD: u64 = 2;
 /// The same for a flow with a session. That is enough for a page with its images.
 const SESSION_LEAD: u64 = 16;
@@ -69,8 +71,8 @@ impl<T> FairQueue<T> {
         self.waiting.len()
     }
 
-    /// Adds a request. If the queue is full, the request of the flow that has had most leaves it, which may be the new one: it is
-    /// dropped.
+    /// Adds a request. If the queue is full, the request of the flow that has had most leaves it,
+    /// which may be the new one: it is dropped.
     pub fn join(&mut self, flows: Flows, has_session: bool, request: T) -> Place {
         let begin = self.served - if has_session { SESSION_LEAD } else { LEAD };
         if self.next.len() >= FLOWS_MAX {
@@ -78,7 +80,8 @@ impl<T> FairQueue<T> {
         }
         let mut number = begin;
         for flow in distinct(flows) {
-            // Each flow counts for itself. A key does not get the number of a busy client that asks for it once.
+            // Each flow counts for itself. A key does not get the number of a busy client that asks
+            // for it once.
             let next = self.next.entry(flow).or_default();
             let own = begin.max(*next);
             *next = own + 1;
@@ -113,7 +116,8 @@ impl<T> FairQueue<T> {
         let ((number, _), Waiting { request, .. }) = self.waiting.pop_first()?;
         self.early += 1;
         if number > self.served || self.early > self.waiting.len() {
-            // Also after a round of requests with low numbers. Otherwise new clients could keep known ones out for ever.
+            // Also after a round of requests with low numbers. Otherwise new clients could keep
+            // known ones out for ever.
             self.served = number.max(self.served + 1);
             self.early = 0;
         }

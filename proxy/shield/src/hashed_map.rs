@@ -7,7 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// A map by hashes.
 pub(crate) type HashedMap<V> = HashMap<u64, V, BuildHasherDefault<HashIsKey>>;
 
-/// A map by hashes for several cores. Each part has a lock of its own, so that they rarely wait for each other.
+/// A map by hashes for several cores. Each part has a lock of its own, so that they rarely wait for
+/// each other.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMap<V>([Mutex<HashedMap<V>>; PARTS]);
 

@@ -1,4 +1,5 @@
-//! Decides which requests may pass. It does no I/O and reads no clock: the proxy gives it requests and times.
+//! Decides which requests may pass. It does no I/O and reads no clock: the proxy gives it requests
+//! and times.
 
 pub mod networks;
 pub mod spelling;

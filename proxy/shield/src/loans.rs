@@ -1,7 +1,9 @@
-//! The requests that a proxy may let pass without a question, because the owner of the client's limit has lent them.
+//! The requests that a proxy may let pass without a question, because the owner of the client's
+//! limit has lent them.
 //!
-//! Each client of a limit has an owner among the proxies. It lends the others as many requests at a time as they need for a
-//! few milliseconds, and one at a time if the limit is low. If the owner does not answer, a proxy goes on with its fair share.
+//! Each client of a limit has an owner among the proxies. It lends the others as many requests at a
+//! time as they need for a few milliseconds, and one at a time if the limit is low. If the owner
+//! does not answer, a proxy goes on with its fair share.
 
 use crate::hashed_map::{HashedMap, SharedMap};
 use crate::rate::{RateExceeded, RateLeft, RateLimit, RateTaken};
@@ -43,7 +45,8 @@ pub struct LoanQuestion {
     pub wanted: u32,
     /// The requests of the last loan that did not pass.
     pub returned: u32,
-    /// The time until nothing of the limit is used, as far as the proxy knows. A new owner continues from it.
+    /// The time until nothing of the limit is used, as far as the proxy knows. A new owner
+    /// continues from it.
     pub full_in: u64,
 }
 
@@ -58,13 +61,15 @@ pub struct LoanAnswer {
     pub full_in: u64,
 }
 
-/// The time for which a loan should last. What a client has not used by the end is lost to the others.
+/// The time for which a loan should last. What a client has not used by the end is lost to the
+/// others.
 const LASTS: u64 = 50_000_000;
 /// A loan ends this long after the answer.
 const ENDS: u64 = 250_000_000;
 
 impl LoanTable {
-    /// Takes a request from the loan for a client. Returns a question if only the owner knows whether it may pass.
+    /// Takes a request from the loan for a client. Returns a question if only the owner knows
+    /// whether it may pass.
     pub fn take(
         &self,
         limit: &RateLimit,
@@ -122,8 +127,8 @@ impl LoanTable {
         Ok(limit.peek(loan.full_at, now))
     }
 
-    /// Takes a request from the proxy's fair share of a limit, since the owner does not answer. `proxies` is the number of all
-    /// proxies. What was used before the owner was lost counts.
+    /// Takes a request from the proxy's fair share of a limit, since the owner does not answer.
+    /// `proxies` is the number of all proxies. What was used before the owner was lost counts.
     pub fn take_share(&self, limit: &RateLimit, client: u64, proxies: u32, now: u64) -> RateTaken {
         let mut part = self.0.part(client);
         make_room(&mut part, client, now);
@@ -148,8 +153,8 @@ impl LoanTable {
     }
 }
 
-/// Forgets clients that have used nothing lately, if there is no room for a new one. If that is not enough, it forgets the half
-/// that has used least.
+/// Forgets clients that have used nothing lately, if there is no room for a new one. If that is not
+/// enough, it forgets the half that has used least.
 fn make_room(part: &mut HashedMap<Loan>, client: u64, now: u64) {
     if part.len() < CLIENTS_MAX || part.contains_key(&client) {
         return;
@@ -223,7 +228,8 @@ mod tests {
             }
         }
 
-        /// Sends `per_second` requests through the proxies in turn, from one time to another, in seconds.
+        /// Sends `per_second` requests through the proxies in turn, from one time to another, in
+        /// seconds.
         fn run(&mut self, per_second: u64, seconds: std::ops::Range<u64>, is_owner_there: bool) {
             for nth in seconds.start * per_second..seconds.end * per_second {
                 let now = (nth + per_second) * 1_000 * MS / per_second;

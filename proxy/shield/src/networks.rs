@@ -29,8 +29,8 @@ pub enum NetworkListError {
 }
 
 impl NetworkSet {
-    /// Reads a list, as JSON or as plain text. In text, spaces, commas and line ends separate networks. A comment begins with
-    /// `#` or `;`.
+    /// Reads a list, as JSON or as plain text. In text, spaces, commas and line ends separate
+    /// networks. A comment begins with `#` or `;`.
     pub fn parse(text: &str) -> Result<Self, NetworkListError> {
         if text.trim().is_empty() {
             return Err(NetworkListError::Empty);
@@ -73,7 +73,8 @@ impl NetworkSet {
         Ok(Self { v4: Ipv4Ranges::new(&v4), v6: v6.into() })
     }
 
-    /// Returns true if a network of the set has the address. IPv4 addresses in IPv6 notation count as IPv4.
+    /// Returns true if a network of the set has the address. IPv4 addresses in IPv6 notation count
+    /// as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match address.to_canonical() {
             IpAddr::V4(address) => self.v4.contains(address.to_bits()),
@@ -122,8 +123,9 @@ fn address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
 /// The fields that have a network.
 const JSON_FIELDS: [&str; 5] = ["cidr", "ip_prefix", "ipv6_prefix", "ipv4Prefix", "ipv6Prefix"];
 
-/// Finds the networks in a list as JSON, as Spamhaus, AWS, Google and Bing publish theirs. Returns each with its line, from 1. Several objects may follow each other. Returns `None` if the text is not
-/// complete.
+/// Finds the networks in a list as JSON, as Spamhaus, AWS, Google and Bing publish theirs. Returns
+/// each with its line, from 1. Several objects may follow each other. Returns `None` if the text is
+/// not complete.
 fn json_networks(text: &str) -> Option<Vec<(usize, String)>> {
     let mut found = Vec::new();
     let mut line = 1;
@@ -180,8 +182,8 @@ fn join_ranges<T: Copy + Ord>(ranges: &mut Vec<(T, T)>, next: impl Fn(T) -> Opti
 struct Ipv4Ranges {
     firsts: Box<[u32]>,
     lasts: Box<[u32]>,
-    /// The number of ranges that begin before each 65,536th of all addresses. It leaves a few ranges to search, which are
-    /// near each other in memory. Empty for a short list.
+    /// The number of ranges that begin before each 65,536th of all addresses. It leaves a few
+    /// ranges to search, which are near each other in memory. Empty for a short list.
     index: Box<[u32]>,
 }
 

@@ -70,7 +70,8 @@ impl TextPatterns {
             && self.floating.iter().any(|pattern| pattern.matches(text, self.case))
     }
 
-    /// Returns a piece of each pattern: a text without any of them matches none. Returns `None` if there is no such piece.
+    /// Returns a piece of each pattern: a text without any of them matches none. Returns `None` if
+    /// there is no such piece.
     pub fn pieces(&self) -> Option<Vec<&[u8]>> {
         let all = self.anchored.iter().chain(&self.floating).map(TextPattern::longest);
         let all: Vec<&[u8]> = all.collect();
@@ -102,7 +103,8 @@ impl PartialEq for TextPatterns {
 /// Looks for several pieces of text in one pass.
 #[derive(Clone, Debug)]
 pub struct PieceSearch {
-    /// Each piece has one of these bytes, and most texts have none of them. Empty if the pieces have only usual bytes.
+    /// Each piece has one of these bytes, and most texts have none of them. Empty if the pieces
+    /// have only usual bytes.
     rare: Box<[u8]>,
     search: AhoCorasick,
 }
@@ -130,13 +132,15 @@ impl PieceSearch {
     }
 }
 
-/// Returns bytes of which each piece has one. Returns `None` if a piece has only bytes that are common in requests.
+/// Returns bytes of which each piece has one. Returns `None` if a piece has only bytes that are
+/// common in requests.
 fn rare_bytes(pieces: &[&[u8]]) -> Option<Box<[u8]>> {
     let is_rare = |byte: &&u8| !byte.is_ascii_alphanumeric() && !b"/=&-_ ".contains(byte);
     let mut rare = Vec::new();
     for piece in pieces {
         if !piece.iter().any(|byte| rare.contains(byte)) {
-            // Brackets and control characters are rarer than a dot, and one byte for many pieces is best.
+            // Brackets and control characters are rarer than a dot, and one byte for many pieces is
+            // best.
             let rarity = |byte: &&u8| {
                 let pieces = pieces.iter().filter(|piece| piece.contains(byte)).count();
                 (!b".,:;".contains(byte), pieces)

@@ -1,5 +1,5 @@
-//! Limits on a rate, by the generic cell rate algorithm (GCRA, ITU-T I.371). It needs one number for each client: the time
-//! at which nothing of the limit is used.
+//! Limits on a rate, by the generic cell rate algorithm (GCRA, ITU-T I.371). It needs one number
+//! for each client: the time at which nothing of the limit is used.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +19,8 @@ pub struct RequestRate {
 )]
 pub struct RequestRateError(String);
 
-/// The most requests in a second. Beyond it, the time between two requests is too short to count in nanoseconds.
+/// The most requests in a second. Beyond it, the time between two requests is too short to count in
+/// nanoseconds.
 const RATE_MAX: u32 = 1_000_000;
 /// The time between two requests at this rate, in nanoseconds.
 const INTERVAL_MIN: u64 = 1_000_000_000 / RATE_MAX as u64;
@@ -80,8 +81,8 @@ impl RequestRate {
     }
 }
 
-/// A limit: a rate, and the number of requests that may come at once after a break. Times are nanoseconds on any clock that
-/// does not go back.
+/// A limit: a rate, and the number of requests that may come at once after a break. Times are
+/// nanoseconds on any clock that does not go back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLimit {
     /// The time until another request may come.
@@ -113,7 +114,8 @@ impl RateLimit {
         Self { interval: period / u64::from(rate.requests), burst: burst.max(1) }
     }
 
-    /// Makes a limit from the nanoseconds between two requests. Returns `None` if they are out of range.
+    /// Makes a limit from the nanoseconds between two requests. Returns `None` if they are out of
+    /// range.
     pub fn of_interval(interval: u64, burst: u32) -> Option<Self> {
         let most = PERIOD_MAX.as_nanos();
         let is_good = interval >= INTERVAL_MIN && u128::from(interval) <= most;
@@ -131,7 +133,8 @@ impl RateLimit {
         self.burst
     }
 
-    /// Takes a request from the limit. `full_at` is the time at which nothing of it is used; 0 for a new client.
+    /// Takes a request from the limit. `full_at` is the time at which nothing of it is used; 0 for
+    /// a new client.
     #[inline]
     pub fn take(&self, full_at: &mut u64, now: u64) -> RateTaken {
         let most = self.most();
@@ -152,7 +155,8 @@ impl RateLimit {
         Ok(more + 1)
     }
 
-    /// Returns the limit of one proxy, if this one is for so many. Both are full again at the same time.
+    /// Returns the limit of one proxy, if this one is for so many. Both are full again at the same
+    /// time.
     #[must_use]
     pub fn share(&self, proxies: u32) -> Self {
         let proxies = proxies.max(1);

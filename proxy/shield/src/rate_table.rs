@@ -8,9 +8,10 @@ use crate::rate::{RateExceeded, RateLeft, RateLimit, RateTaken};
 
 /// What clients have used of limits, by the number of the client mixed with that of the limit.
 ///
-/// A client that has used nothing lately needs no entry. The table grows with the number of the others, so that it stays in the
-/// processor's cache as long as they are few. Once it has its full size, a new client replaces one that has used little. So a
-/// flood of addresses cannot free a client that has used up its limit.
+/// A client that has used nothing lately needs no entry. The table grows with the number of the
+/// others, so that it stays in the processor's cache as long as they are few. Once it has its full
+/// size, a new client replaces one that has used little. So a flood of addresses cannot free a
+/// client that has used up its limit.
 #[derive(Debug)]
 pub struct RateTable {
     /// The first part, and then the parts that each doubled the table.
@@ -23,8 +24,9 @@ pub struct RateTable {
 const PARTS: usize = 32;
 const FIRST_GROUPS: usize = 64;
 
-/// A few entries in one line of the processor's cache, with a lock of their own. Two cores rarely want the same one. The limits
-/// of a client are spread over all groups, so that they do not replace each other.
+/// A few entries in one line of the processor's cache, with a lock of their own. Two cores rarely
+/// want the same one. The limits of a client are spread over all groups, so that they do not
+/// replace each other.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Group(Mutex<GroupEntries>);
@@ -43,7 +45,8 @@ struct UsedLimit {
     full_at: u64,
 }
 
-/// What a question says is older than its way here. Without this, each would add that time to what is used.
+/// What a question says is older than its way here. Without this, each would add that time to what
+/// is used.
 const SLACK: u64 = 20_000_000;
 
 impl RateTable {
@@ -64,8 +67,8 @@ impl RateTable {
         limit.take(&mut group.entries[nth].full_at, now)
     }
 
-    /// Lends requests to another proxy. If the client is new here, its limit may have had another owner: then this one goes
-    /// on from what the question says.
+    /// Lends requests to another proxy. If the client is new here, its limit may have had another
+    /// owner: then this one goes on from what the question says.
     pub fn lend(&self, limit: &RateLimit, id: u64, question: LoanQuestion, now: u64) -> LoanAnswer {
         let (mut group, nth) = self.entry(id, now);
         let full_at = &mut group.entries[nth].full_at;
@@ -135,7 +138,8 @@ impl RateTable {
                 drop(group);
                 self.fill(place);
             } else if self.groups.load(Ordering::Relaxed) == groups {
-                // While this waited for the lock, the table may have grown, and the entry may have moved.
+                // While this waited for the lock, the table may have grown, and the entry may have
+                // moved.
                 return (group, groups);
             }
         }

@@ -1,10 +1,12 @@
 //! The requests that clients have in flight, for limits on concurrency.
 //!
-//! A proxy alone counts them. With others, each client has an owner among the proxies, which lends them slots for a while. A low
-//! limit has no slots to spare: then a proxy asks for each request, and gives the slot back after it. If the owner does not answer,
-//! a proxy goes on with its fair share.
+//! A proxy alone counts them. With others, each client has an owner among the proxies, which lends
+//! them slots for a while. A low limit has no slots to spare: then a proxy asks for each request,
+//! and gives the slot back after it. If the owner does not answer, a proxy goes on with its fair
+//! share.
 //!
-//! Each question says all that the proxy uses and wants. So a later question makes up for one that was lost.
+//! Each question says all that the proxy uses and wants. So a later question makes up for one that
+//! was lost.
 
 use std::collections::hash_map::Entry;
 
@@ -14,11 +16,12 @@ use crate::hashed_map::SharedMap;
 #[derive(Debug, Default)]
 pub struct SlotLeases(SharedMap<Vec<Lease>>);
 
-/// The most clients in a part. For those beyond it, each proxy counts for itself. It does not remember those whose owner has to
-/// hear that they need no slot.
+/// The most clients in a part. For those beyond it, each proxy counts for itself. It does not
+/// remember those whose owner has to hear that they need no slot.
 const CLIENTS_MAX: usize = 16_384;
 
-/// A lease ends after 15 seconds, unless the proxy renews it. So the slots of a proxy that was killed come back.
+/// A lease ends after 15 seconds, unless the proxy renews it. So the slots of a proxy that was
+/// killed come back.
 pub(crate) const LEASE: u64 = 15_000_000_000;
 
 /// After a change of owners, leases end after 7 seconds.
@@ -37,7 +40,8 @@ struct Lease {
 /// What a proxy says and asks about a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotQuestion {
-    /// Higher than in each earlier question of the proxy about the client. The owner ignores what comes late.
+    /// Higher than in each earlier question of the proxy about the client. The owner ignores what
+    /// comes late.
     pub number: u64,
     /// The requests in flight.
     pub used: u32,
@@ -46,7 +50,8 @@ pub struct SlotQuestion {
 }
 
 impl SlotLeases {
-    /// Returns the slots that a proxy has from now on, in answer to its question. `most` is the limit of the client.
+    /// Returns the slots that a proxy has from now on, in answer to its question. `most` is the
+    /// limit of the client.
     pub fn lend(
         &self,
         client: u64,
@@ -77,8 +82,9 @@ impl SlotLeases {
         slots
     }
 
-    /// Forgets leases that have ended. `is_changed` is true if clients have new owners. Then all proxies renew their leases soon, and
-    /// others may be from a time when this proxy owned the client before.
+    /// Forgets leases that have ended. `is_changed` is true if clients have new owners. Then all
+    /// proxies renew their leases soon, and others may be from a time when this proxy owned the
+    /// client before.
     pub fn forget_ended(&self, now: u64, is_changed: bool) {
         for mut part in self.0.parts() {
             part.retain(|_, leases| {
@@ -91,7 +97,8 @@ impl SlotLeases {
     }
 }
 
-/// What a proxy knows of its clients, by a hash of the limit and the client. Clients without a request or a slot take no memory.
+/// What a proxy knows of its clients, by a hash of the limit and the client. Clients without a
+/// request or a slot take no memory.
 #[derive(Debug, Default)]
 pub struct SlotTable(SharedMap<ClientSlots>);
 
@@ -110,7 +117,8 @@ struct ClientSlots {
     claimed: u32,
     /// The number of the latest question, which is also its time.
     asked: u64,
-    /// The number of the latest question that wanted less than the one before. Older answers lend nothing any more.
+    /// The number of the latest question that wanted less than the one before. Older answers lend
+    /// nothing any more.
     reduced: u64,
     /// The number of the latest question that the owner has answered.
     answered: u64,
@@ -134,7 +142,8 @@ pub struct SharedClient {
 }
 
 impl SharedClient {
-    /// The slots that a proxy keeps for the next requests. All proxies together keep at most 4 % of the limit.
+    /// The slots that a proxy keeps for the next requests. All proxies together keep at most 4 % of
+    /// the limit.
     fn spare(&self) -> u32 {
         self.most / self.proxies.max(1).saturating_mul(50)
     }
@@ -166,7 +175,8 @@ pub struct SlotAsk {
     is_refused: bool,
 }
 
-/// After the owner has refused a request, only a few ask for this long, and others are refused at once.
+/// After the owner has refused a request, only a few ask for this long, and others are refused at
+/// once.
 const REFUSED: u64 = 20_000_000;
 const PENDING_MAX: u32 = 8;
 /// A proxy tells the owner this often which slots it still uses.
@@ -238,7 +248,8 @@ impl SlotTable {
             slots.used += 1;
             return SlotState::Taken;
         }
-        // The owner has no more than the limit. It may not know of requests from before it was asked.
+        // The owner has no more than the limit. It may not know of requests from before it was
+        // asked.
         let is_full = slots.used.saturating_add(slots.pending) >= most && slots.shared.is_some();
         if is_full || (now < slots.refused_until && slots.pending >= PENDING_MAX) {
             SlotState::Refused
@@ -264,7 +275,8 @@ impl SlotTable {
         slots.question(&ask.client, ask.client.spare(), now)
     }
 
-    /// Counts the request if a slot is free, once the answer is [noted](Self::note). If there is none, the proxy's fair share decides.
+    /// Counts the request if a slot is free, once the answer is [noted](Self::note). If there is
+    /// none, the proxy's fair share decides.
     pub fn take_asked(&self, ask: &mut SlotAsk, is_answered: bool, now: u64) -> bool {
         let mut part = self.0.part(ask.id);
         let slots = part.entry(ask.id).or_default();
@@ -276,7 +288,8 @@ impl SlotTable {
         is_free
     }
 
-    /// Ends the question, also if the client has left. Returns what to tell the owner, if a slot is free for other proxies.
+    /// Ends the question, also if the client has left. Returns what to tell the owner, if a slot is
+    /// free for other proxies.
     pub fn end_ask(&self, ask: &SlotAsk, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         self.end(ask.id, now, |slots| {
             slots.asking -= u32::from(ask.is_asking);
@@ -287,7 +300,8 @@ impl SlotTable {
         })
     }
 
-    /// Notes what the owner has answered: the slots that the proxy has. Returns what to tell it next, if these are too many.
+    /// Notes what the owner has answered: the slots that the proxy has. Returns what to tell it
+    /// next, if these are too many.
     pub fn note(
         &self,
         id: u64,
@@ -345,8 +359,8 @@ impl SlotTable {
         told
     }
 
-    /// Returns the clients whose owners should hear which slots are still in use. `is_all` is true if some may have new owners, which
-    /// know nothing.
+    /// Returns the clients whose owners should hear which slots are still in use. `is_all` is true
+    /// if some may have new owners, which know nothing.
     pub fn due(&self, now: u64, is_all: bool) -> Vec<u64> {
         let mut due = Vec::new();
         for mut part in self.0.parts() {

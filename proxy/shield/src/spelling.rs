@@ -1,5 +1,5 @@
-//! The plain form of a path or a query. Servers and applications decode more than they should, so that a request can hide
-//! what it asks for: `/%2e%2e/` and `/%252e%252e/` may both become `/../`.
+//! The plain form of a path or a query. Servers and applications decode more than they should, so
+//! that a request can hide what it asks for: `/%2e%2e/` and `/%252e%252e/` may both become `/../`.
 
 use std::borrow::Cow;
 
@@ -28,8 +28,9 @@ impl<'a> PathForms<'a> {
     }
 }
 
-/// Decodes a path as far as a careless server might. A backslash becomes a slash, and several slashes become one. `.` between
-/// slashes is dropped, and so are parameters, as in `/admin;x=1/`. `..` stays.
+/// Decodes a path as far as a careless server might. A backslash becomes a slash, and several
+/// slashes become one. `.` between slashes is dropped, and so are parameters, as in `/admin;x=1/`.
+/// `..` stays.
 pub fn plain_path(path: &str) -> Cow<'_, [u8]> {
     if is_plain_path(path.as_bytes()) {
         return path.as_bytes().into();
@@ -80,7 +81,8 @@ fn is_plain_path(path: &[u8]) -> bool {
     }
 }
 
-/// Returns where a path with `..` leads, and a path without its final slash. Returns `None` if that is the same path.
+/// Returns where a path with `..` leads, and a path without its final slash. Returns `None` if that
+/// is the same path.
 fn resolved_path(plain: &[u8]) -> Option<Vec<u8>> {
     let has_dots = memmem::find(plain, b"/..").is_some();
     if !has_dots && (plain.len() < 2 || !plain.ends_with(b"/")) {
@@ -103,7 +105,8 @@ pub fn percent_decoded(text: &str) -> Vec<u8> {
     decode_once(text.as_bytes())
 }
 
-/// Decodes a query as far as a careless application might. `+` is a space, and a backslash becomes a slash.
+/// Decodes a query as far as a careless application might. `+` is a space, and a backslash becomes
+/// a slash.
 pub fn plain_query(query: &str) -> Cow<'_, [u8]> {
     if !query.contains('+') {
         return decoded(query.as_bytes());
@@ -148,8 +151,8 @@ pub fn encoded_byte(text: &[u8]) -> Option<u8> {
     u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()
 }
 
-/// Adds a byte. If it completes a longer form of an ASCII character than UTF-8 allows, such as `C0 AE` for a dot, the
-/// character takes its place.
+/// Adds a byte. If it completes a longer form of an ASCII character than UTF-8 allows, such as
+/// `C0 AE` for a dot, the character takes its place.
 fn push(mut text: Vec<u8>, byte: u8) -> Vec<u8> {
     text.push(byte);
     let (length, code) = match text[..] {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::adaptive_limit::{AdaptiveLimit, TaskAnswer};
 use crate::fair_queue::{FairQueue, Flows, Place};
 
-/// The requests of one task. `T` tells a waiting request that its turn has come. Times are on any clock that never goes back.
+/// The requests of one task. `T` tells a waiting request that its turn has come. Times are on any
+/// clock that never goes back.
 #[derive(Debug)]
 pub struct TaskTurns<T> {
     /// Set by the operator; otherwise the limit follows the latency.
@@ -14,7 +15,8 @@ pub struct TaskTurns<T> {
     adaptive: AdaptiveLimit,
     /// The requests that count.
     in_flight: u32,
-    /// When each of them was sent, in order; `None` for those that have ended. The first one has the number `first`.
+    /// When each of them was sent, in order; `None` for those that have ended. The first one has
+    /// the number `first`.
     sent: VecDeque<Option<Duration>>,
     first: TurnNumber,
     /// When the task is done with requests whose clients have left.
@@ -47,8 +49,8 @@ pub struct TurnCounts {
     pub waiting: usize,
 }
 
-/// A request that lasts longer than so many times the usual latency counts no longer, unless the limit is fixed. Long polls and exports
-/// would keep all others out.
+/// A request that lasts longer than so many times the usual latency counts no longer, unless the
+/// limit is fixed. Long polls and exports would keep all others out.
 const LONG_FACTOR: u32 = 8;
 const LONG_MIN: Duration = Duration::from_secs(1);
 
@@ -102,7 +104,8 @@ impl<T> TaskTurns<T> {
         self.queue.leave(place);
     }
 
-    /// Returns how long a request may wait, if the operator has not said so. A slow task needs longer for each.
+    /// Returns how long a request may wait, if the operator has not said so. A slow task needs
+    /// longer for each.
     pub fn patience(&self, least: Duration) -> Duration {
         self.adaptive.usual_latency().map_or(least, |usual| least.max(usual * 2))
     }
@@ -126,7 +129,8 @@ impl<T> TaskTurns<T> {
         }
     }
 
-    /// Calls `go` for each request whose turn has come, with its number. It returns false if that request has gone.
+    /// Calls `go` for each request whose turn has come, with its number. It returns false if that
+    /// request has gone.
     pub fn release(&mut self, now: Duration, mut go: impl FnMut(T, TurnNumber) -> bool) {
         self.expire(now);
         while self.in_flight < self.limit()

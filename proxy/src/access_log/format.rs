@@ -1,8 +1,8 @@
 //! The format of an access log line: JSON, or a template with field names in braces.
 //!
-//! Clients control much of the content. A template line has `\xHH` in place of quotes, backslashes and everything
-//! except printable ASCII; JSON uses its own escapes. So nobody can forge a line or a field. Headers and the query may
-//! hold secrets, so only a format that names them includes them.
+//! Clients control much of the content. A template line has `\xHH` in place of quotes, backslashes
+//! and everything except printable ASCII; JSON uses its own escapes. So nobody can forge a line or
+//! a field. Headers and the query may hold secrets, so only a format that names them includes them.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -128,8 +128,8 @@ fn cut(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(VALUE_BYTES_MAX)]
 }
 
-/// The longest logged part of one value, in bytes. It fits paths and browser names, and keeps one request from filling
-/// a disk.
+/// The longest logged part of one value, in bytes. It fits paths and browser names, and keeps one
+/// request from filling a disk.
 const VALUE_BYTES_MAX: usize = 2048;
 
 /// A field of an access log line.

@@ -1,7 +1,8 @@
-//! The access log: one line for every request, or for a share of them plus all failed and slow ones.
+//! The access log: one line for every request, or for a share of them plus all failed and slow
+//! ones.
 //!
-//! The worker formats the line when the request ends and hands it to a writer thread (`writer`). If that thread falls
-//! behind, the worker drops the line. No request waits for a disk or a pipe.
+//! The worker formats the line when the request ends and hands it to a writer thread (`writer`). If
+//! that thread falls behind, the worker drops the line. No request waits for a disk or a pipe.
 
 pub mod timestamp;
 pub mod format;

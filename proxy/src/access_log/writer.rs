@@ -1,8 +1,8 @@
-//! The thread that writes an access log to standard output, standard error or a file. It reopens the file on request,
-//! so logrotate can move the old one away.
+//! The thread that writes an access log to standard output, standard error or a file. It reopens
+//! the file on request, so logrotate can move the old one away.
 //!
-//! The queue in front of the thread is bounded in lines and bytes. If it is full, the line is dropped and a metric
-//! counts it, so no request waits.
+//! The queue in front of the thread is bounded in lines and bytes. If it is full, the line is
+//! dropped and a metric counts it, so no request waits.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -104,7 +104,8 @@ impl LogWriter {
         let _: Result<(), _> = is_done.recv_timeout(most);
     }
 
-    /// Queues a control message. If the queue is full, a helper thread waits for space instead of the caller.
+    /// Queues a control message. If the queue is full, a helper thread waits for space instead of
+    /// the caller.
     fn tell(&self, message: LogWriterMessage) {
         let queue = &self.0.queue;
         if let Err(TrySendError::Full(message)) = queue.try_send(message) {

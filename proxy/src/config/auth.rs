@@ -62,8 +62,8 @@ impl fmt::Display for CredentialSource {
 /// The auth methods that a route accepts: their names, or what runs for them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedAuth<M = Arc<str>> {
-    /// The methods. The first that accepts a request counts. A service is the last one, because it decides about every
-    /// request.
+    /// The methods. The first that accepts a request counts. A service is the last one, because it
+    /// decides about every request.
     pub methods: Vec<M>,
     /// True if a request without any proof passes, too. A wrong proof never does.
     pub allows_anonymous: bool,

@@ -19,7 +19,8 @@ pub struct ResponseCoding {
 }
 
 named_enum! {
-    /// A content coding that the proxy can write, with its name in `Accept-Encoding` and `Content-Encoding`.
+    /// A content coding that the proxy can write, with its name in `Accept-Encoding` and
+    /// `Content-Encoding`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum ContentCoding {
         Zstd = "zstd",

@@ -1,4 +1,5 @@
-//! Finds out which conditions a request may meet, without a look at each. Most requests meet none but those for everyone.
+//! Finds out which conditions a request may meet, without a look at each. Most requests meet none
+//! but those for everyone.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ pub(crate) struct ConditionSet(u128);
 const LAST_BIT: usize = 127;
 
 impl ConditionSet {
-    /// Returns those of some conditions, given with their places, for which a function returns true.
+    /// Returns those of some conditions, given with their places, for which a function returns
+    /// true.
     pub(super) fn of<T>(conditions: &[(usize, T)], is_in: impl Fn(&T) -> bool) -> Self {
         let mut set = Self::default();
         let found = conditions.iter().filter(|(_, condition)| is_in(condition));
@@ -87,8 +89,8 @@ impl Iterator for Places {
 pub(crate) struct ConditionIndex {
     /// Tells the findings of this index from those of another.
     id: u64,
-    /// By the byte after the first slash of a path, in lower case, and 0 for the path `/`: the conditions without a path,
-    /// and those with a pattern that begins like this.
+    /// By the byte after the first slash of a path, in lower case, and 0 for the path `/`: the
+    /// conditions without a path, and those with a pattern that begins like this.
     by_path: Box<[ConditionSet; 256]>,
     /// For patterns of paths that begin with `*`.
     path_pieces: PieceFinder,
@@ -129,8 +131,8 @@ pub(crate) struct ClientFindings {
     networks: LatestText,
 }
 
-/// The latest text of a client, such as its `User-Agent`. Most clients send the same one each time. It is boxed, so that
-/// a proxy without such conditions has no room for it in each connection.
+/// The latest text of a client, such as its `User-Agent`. Most clients send the same one each time.
+/// It is boxed, so that a proxy without such conditions has no room for it in each connection.
 #[derive(Debug, Default)]
 struct LatestText(RefCell<Option<Box<KnownText>>>);
 
@@ -169,7 +171,8 @@ impl LatestText {
 }
 
 impl ConditionIndex {
-    /// Arranges conditions. Those from `LAST_BIT` on share a bit, so they are candidates for each request.
+    /// Arranges conditions. Those from `LAST_BIT` on share a bit, so they are candidates for each
+    /// request.
     pub(crate) fn new<'a>(all: impl IntoIterator<Item = &'a RequestConditions>) -> Self {
         static IDS: AtomicU64 = AtomicU64::new(1);
         let all: Vec<&RequestConditions> = all.into_iter().collect();

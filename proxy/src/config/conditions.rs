@@ -14,7 +14,8 @@ use mandoline_shield::spelling::{PathForms, plain_query};
 
 use crate::config::pattern::{RouteHostPattern, any_takes_host, normalize_path};
 
-/// The conditions of a rule or a limit. A request has to meet all of them; of a list, one entry is enough.
+/// The conditions of a rule or a limit. A request has to meet all of them; of a list, one entry is
+/// enough.
 #[derive(Clone, Debug, Default)]
 pub struct RequestConditions {
     /// The requested hosts; empty for all.
@@ -31,7 +32,8 @@ pub struct RequestConditions {
     pub networks: Box<[Arc<NetworkSet>]>,
     /// The body is longer than this. It counts only if the client announces its length.
     pub body_over: Option<u64>,
-    /// True for a rule that lets requests pass. Then a path has to be spelled plainly, so that nothing else hides in it.
+    /// True for a rule that lets requests pass. Then a path has to be spelled plainly, so that
+    /// nothing else hides in it.
     pub needs_plain_path: bool,
 }
 

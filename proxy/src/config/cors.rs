@@ -16,8 +16,8 @@ use crate::config::headers::FieldName;
 use crate::config::invalid_text::InvalidText;
 use crate::own_responses::refusals::ReadyAnswer;
 
-/// The pages of other origins that may read responses. Browsers ask before they send most requests of such pages, and the
-/// proxy answers them itself.
+/// The pages of other origins that may read responses. Browsers ask before they send most requests
+/// of such pages, and the proxy answers them itself.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "cors")]
@@ -36,8 +36,8 @@ pub struct CorsConfig {
     pub max_age: Option<HumanDuration>,
 }
 
-/// The origin of a page, such as `https://app.example`. `https://*.app.example` stands for all hosts below that one, and
-/// `*` for all origins.
+/// The origin of a page, such as `https://app.example`. `https://*.app.example` stands for all
+/// hosts below that one, and `*` for all origins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorsOrigin(HeaderValue);
 
@@ -99,7 +99,8 @@ impl CorsConfig {
         self.origins.iter().any(|CorsOrigin(origin)| origin == "*")
     }
 
-    /// Sets the headers that let the page of this origin read a response. Those of the task do not count.
+    /// Sets the headers that let the page of this origin read a response. Those of the task do not
+    /// count.
     pub(crate) fn apply(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
         for name in [
             header::ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -126,7 +127,8 @@ impl CorsConfig {
         }
     }
 
-    /// Answers a browser that asks what a page may send. The route takes the method, and its task judges the headers.
+    /// Answers a browser that asks what a page may send. The route takes the method, and its task
+    /// judges the headers.
     pub(crate) fn answer(&self, asked: &HeaderMap) -> ReadyAnswer {
         let mut headers = HeaderMap::new();
         for (allowed, requested) in [

@@ -15,7 +15,8 @@ use serde_json::json;
 use crate::config::invalid_text::InvalidText;
 use crate::preferences::weighted;
 
-/// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the text (RFC 9457).
+/// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the
+/// text (RFC 9457).
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(transparent)]
 #[schemars(inline)]

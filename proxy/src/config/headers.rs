@@ -59,10 +59,11 @@ pub enum TemplateValue {
     RequestId,
     /// The client's address.
     Client,
-    /// The subject of the client's certificate, such as `CN=shop, O=Example`. Empty without a certificate.
-    ClientSubject,
-    /// The names in the client's certificate, such as `URI:spiffe://example.org/shop, DNS:shop`. Empty without a
+    /// The subject of the client's certificate, such as `CN=shop, O=Example`. Empty without a
     /// certificate.
+    ClientSubject,
+    /// The names in the client's certificate, such as `URI:spiffe://example.org/shop, DNS:shop`.
+    /// Empty without a certificate.
     ClientNames,
     /// The requested host.
     Host,
@@ -70,8 +71,8 @@ pub enum TemplateValue {
     Route,
     /// The slice key, in 16 hex digits.
     Key,
-    /// The translation of the key by the route's lookup. A byte that no header can hold is written as `%` and two hex
-    /// digits. Empty without a lookup.
+    /// The translation of the key by the route's lookup. A byte that no header can hold is written
+    /// as `%` and two hex digits. Empty without a lookup.
     Translation,
     /// The name of the task that gets the request.
     Task,

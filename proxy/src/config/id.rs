@@ -13,7 +13,8 @@ use crate::config::invalid_text::InvalidText;
 pub struct ProxyId(Box<str>);
 
 impl ProxyId {
-    /// Creates a random name. Two proxies in a row need different names, or they would detect a loop.
+    /// Creates a random name. Two proxies in a row need different names, or they would detect a
+    /// loop.
     pub fn random() -> Self {
         // The standard library's hasher is the one source of randomness that needs no dependency.
         Self(format!("{:016x}", RandomState::new().hash_one(std::process::id())).into())

@@ -8,7 +8,8 @@ use std::fmt;
 pub struct InvalidText(pub(crate) String);
 
 impl InvalidText {
-    /// Quotes the text, and says what is wrong with it: `"h2" is not a known protocol: use auto, http1 or http2`.
+    /// Quotes the text, and says what is wrong with it: `"h2" is not a known protocol: use auto,
+    /// http1 or http2`.
     pub(crate) fn new(text: &str, why: impl fmt::Display) -> Self {
         Self(format!("{:?} {why}", shown(text)))
     }

@@ -28,14 +28,15 @@ pub struct ProxyLimits {
     pub headers: usize,
     /// How many idle connections each worker keeps to a task, up to 100,000.
     pub idle_per_task: usize,
-    /// Requests held at a time, by pauses and during slice moves. One more gets a 503 at once. With 0 no request is
-    /// held.
+    /// Requests held at a time, by pauses and during slice moves. One more gets a 503 at once. With
+    /// 0 no request is held.
     #[serde(skip)]
     pub held_requests: usize,
     /// The bytes of held requests: their heads, and the parts of their bodies read so far.
     #[serde(skip)]
     pub held_bytes: usize,
-    /// Requests held by one pause. This is below `held_requests`, so a pause for one service leaves room for others.
+    /// Requests held by one pause. This is below `held_requests`, so a pause for one service leaves
+    /// room for others.
     #[serde(skip)]
     pub paused_requests: usize,
     /// The bytes of requests held by one pause.
@@ -99,10 +100,11 @@ impl Default for ProxyLimits {
             llm_body_bytes: 32 << 20,
             // The default upload limit of large content delivery networks.
             body_bytes: 100 << 20,
-            // Half of the minimum of Apache's mod_reqtimeout. No network in use is slower, and a trickling body ends
-            // within a minute.
+            // Half of the minimum of Apache's mod_reqtimeout. No network in use is slower, and a
+            // trickling body ends within a minute.
             body_rate: 256,
-            // Each tunnel needs another connection to its task. HTTP/2 streams alone could ask for many more.
+            // Each tunnel needs another connection to its task. HTTP/2 streams alone could ask for
+            // many more.
             tunnels: 10_000,
             script_instructions: CallLimits::default().instructions,
             script_bytes: CallLimits::default().bytes,

@@ -19,18 +19,20 @@ pub struct ListenerConfig {
     pub address: ListenAddress,
     /// The TLS settings; without them the connection is unencrypted.
     pub tls: Option<ListenerTls>,
-    /// The networks of load balancers that send a PROXY header. For them the header is mandatory; from all others it is
-    /// a bad request. On a Unix socket, which has no addresses, any network means everyone.
+    /// The networks of load balancers that send a PROXY header. For them the header is mandatory;
+    /// from all others it is a bad request. On a Unix socket, which has no addresses, any network
+    /// means everyone.
     pub proxy_protocol: Vec<IpNetwork>,
-    /// The HTTP/2 settings. HTTP/2 shares the port with HTTP/1.1: ALPN selects it with TLS, and the first bytes without
-    /// TLS. With `None` only HTTP/1.1 is available.
+    /// The HTTP/2 settings. HTTP/2 shares the port with HTTP/1.1: ALPN selects it with TLS, and the
+    /// first bytes without TLS. With `None` only HTTP/1.1 is available.
     pub http2: Option<Http2Limits>,
-    /// The most TLS handshakes at a time. Further clients are disconnected at once, because their handshakes would
-    /// finish too late.
+    /// The most TLS handshakes at a time. Further clients are disconnected at once, because their
+    /// handshakes would finish too late.
     pub handshakes: usize,
 }
 
-/// A handshake takes about 30 KB and a few hundred microseconds, so this is one second of work for one core.
+/// A handshake takes about 30 KB and a few hundred microseconds, so this is one second of work for
+/// one core.
 const HANDSHAKES: usize = 2048;
 
 impl ListenerConfig {
@@ -128,7 +130,8 @@ impl fmt::Display for ListenAddress {
 /// The TLS settings of a listener, for TLS 1.2 and 1.3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenerTls {
-    /// At least one certificate. A client gets the first that matches its server name, or else the first of all.
+    /// At least one certificate. A client gets the first that matches its server name, or else the
+    /// first of all.
     pub certificates: Vec<CertificateFiles>,
     /// The rules for client certificates.
     pub clients: ClientCertificates,
@@ -148,7 +151,8 @@ pub struct CertificateFiles {
 pub enum ClientCertificates {
     /// The proxy requests no certificate.
     Off,
-    /// A certificate is optional, but an invalid one ends the connection. This file has the trusted authorities, in PEM.
+    /// A certificate is optional, but an invalid one ends the connection. This file has the trusted
+    /// authorities, in PEM.
     Optional(PathBuf),
     /// A valid certificate is mandatory. This file has the trusted authorities, in PEM.
     Required(PathBuf),
@@ -178,9 +182,11 @@ pub struct Http2Limits {
 impl Default for Http2Limits {
     fn default() -> Self {
         Self {
-            // RFC 9113 recommends at least 100. Browsers and gRPC clients open another connection beyond the limit.
+            // RFC 9113 recommends at least 100. Browsers and gRPC clients open another connection
+            // beyond the limit.
             streams: 128,
-            // Enough for 10 MB/s to a client 25 ms away. A connection with unread bodies holds at most 1 MiB.
+            // Enough for 10 MB/s to a client 25 ms away. A connection with unread bodies holds at
+            // most 1 MiB.
             stream_window: 256 << 10,
             connection_window: 1 << 20,
         }

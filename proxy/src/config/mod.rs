@@ -1,5 +1,5 @@
-//! The configuration of a proxy, for its start and for reloads. The caller reads it from flags, the environment or a
-//! file.
+//! The configuration of a proxy, for its start and for reloads. The caller reads it from flags, the
+//! environment or a file.
 
 pub mod invalid_text;
 pub mod id;
@@ -63,14 +63,15 @@ pub struct ProxyConfig {
     pub listeners: Vec<ListenerConfig>,
     /// The admin address for `/metrics`, `/livez` and `/readyz`, if there is one.
     pub admin: Option<SocketAddr>,
-    /// Further host names for the admin address. The machine's own name and names of private networks are always
-    /// allowed.
+    /// Further host names for the admin address. The machine's own name and names of private
+    /// networks are always allowed.
     pub admin_hosts: Vec<String>,
     /// The jobs and pools of the routes, with the transport to their tasks and servers.
     pub jobs: BTreeMap<JobName, UpstreamTransport>,
     /// The routes. The most specific match wins, regardless of the order here.
     pub routes: Vec<RouteConfig>,
-    /// The number of workers. Each has its own thread, runtime, listening socket and connection pool.
+    /// The number of workers. Each has its own thread, runtime, listening socket and connection
+    /// pool.
     pub workers: NonZeroUsize,
     /// The proxy's name in `Via`. Two proxies in a row need different names.
     pub id: ProxyId,
@@ -78,9 +79,11 @@ pub struct ProxyConfig {
     pub timeouts: Timeouts,
     /// The limits.
     pub limits: ProxyLimits,
-    /// The oldest assignment that may still route requests; any age by default. See [`mandoline::Clerk::check_age`].
+    /// The oldest assignment that may still route requests; any age by default. See
+    /// [`mandoline::Clerk::check_age`].
     pub max_staleness: Option<Duration>,
-    /// Whether this proxy gets all turns of its LLM sessions. By default it guesses, by the reports of the servers.
+    /// Whether this proxy gets all turns of its LLM sessions. By default it guesses, by the reports
+    /// of the servers.
     pub llm_alone: Option<bool>,
     /// The requests that no pause holds.
     pub exempt: PauseExemptions,
@@ -196,7 +199,8 @@ impl Deref for CheckedConfig {
     }
 }
 
-/// A request header that asks for debug information. Clients in the trusted networks get it in the response.
+/// A request header that asks for debug information. Clients in the trusted networks get it in the
+/// response.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "debug")]
@@ -220,7 +224,8 @@ impl DebugHeader {
     }
 }
 
-/// Requests that no pause holds, such as health checks and those of operators during maintenance. Empty by default.
+/// Requests that no pause holds, such as health checks and those of operators during maintenance.
+/// Empty by default.
 #[derive(Clone, Debug, Default)]
 pub struct PauseExemptions {
     /// Exact paths, such as `/healthz`.

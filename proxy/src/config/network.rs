@@ -17,7 +17,8 @@ pub struct IpNetwork {
 }
 
 impl IpNetwork {
-    /// Returns true if the network contains the address. IPv4 addresses in IPv6 notation count as IPv4.
+    /// Returns true if the network contains the address. IPv4 addresses in IPv6 notation count as
+    /// IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let own = self.address;
         let other = address.to_canonical();

@@ -13,7 +13,8 @@ use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 
-/// Another beginning for the path of requests on their way to a task. Keys and conditions see the path of the client.
+/// Another beginning for the path of requests on their way to a task. Keys and conditions see the
+/// path of the client.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schemars(rename = "rewrite")]
@@ -62,7 +63,8 @@ impl PathRewrite {
         let rest = without_prefix(path, strip).unwrap_or(path);
         let mut rewritten =
             format!("{add}{}", if rest.is_empty() && add.is_empty() { "/" } else { rest });
-        // Two slashes at the beginning could pass for a host. With one, the path might be that of another route, with other rules.
+        // Two slashes at the beginning could pass for a host. With one, the path might be that of
+        // another route, with other rules.
         if rewritten.starts_with("//") && !path.starts_with("//") {
             return Err(TWO_SLASHES);
         }
@@ -79,8 +81,8 @@ impl PathRewrite {
 const TWO_SLASHES: &str = "the path has two slashes in a row: send it with one";
 const TOO_LONG: &str = "the path is too long for this route: send less than 64 KiB";
 
-/// Removes whole segments at the beginning, in any spelling. An encoded slash belongs to its segment, as in the conditions
-/// of routes.
+/// Removes whole segments at the beginning, in any spelling. An encoded slash belongs to its
+/// segment, as in the conditions of routes.
 fn without_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let mut rest = path.as_bytes();
     for wanted in prefix.bytes() {

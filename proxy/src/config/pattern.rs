@@ -1,4 +1,5 @@
-//! Patterns of hosts and paths, and the normal form of a request's host and path. This module does no I/O.
+//! Patterns of hosts and paths, and the normal form of a request's host and path. This module does
+//! no I/O.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -18,8 +19,8 @@ pub enum RouteHostPattern {
     Below(Box<str>),
 }
 
-/// A path pattern: `/carts` for exactly this path, or `/carts/*` for it and everything below. Plain text (`/café menu`)
-/// and percent-encoding (`/caf%C3%A9%20menu`) are equivalent.
+/// A path pattern: `/carts` for exactly this path, or `/carts/*` for it and everything below. Plain
+/// text (`/café menu`) and percent-encoding (`/caf%C3%A9%20menu`) are equivalent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RoutePathPattern {
     /// Exactly this path, in the form that `normalize_path` returns.
@@ -167,9 +168,9 @@ pub(crate) fn without_port(host: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)
 }
 
-/// Decodes needless percent-encoding, so each path has one form. Returns `None` if the path has a `.` or `..` segment.
-/// An encoded slash is part of a name and stays encoded. The percent sign also stays encoded, or `%252F` would turn
-/// into `%2F`.
+/// Decodes needless percent-encoding, so each path has one form. Returns `None` if the path has a
+/// `.` or `..` segment. An encoded slash is part of a name and stays encoded. The percent sign also
+/// stays encoded, or `%252F` would turn into `%2F`.
 pub(crate) fn normalize_path(path: &str) -> Option<Cow<'_, [u8]>> {
     let bytes = path.as_bytes();
     let decoded: Cow<'_, [u8]> = if bytes.contains(&b'%') {

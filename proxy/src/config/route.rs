@@ -44,8 +44,8 @@ pub struct RouteConfig {
     pub options: RouteOptions,
 }
 
-/// What happens to the requests of a route, and to their responses. In a configuration file these fields stand beside the
-/// conditions and the destination.
+/// What happens to the requests of a route, and to their responses. In a configuration file these
+/// fields stand beside the conditions and the destination.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
@@ -192,8 +192,8 @@ pub enum RouteDestination {
         /// The place of the key in a request.
         key: KeyFrom,
     },
-    /// Any server of a fixed pool. A pool is a job whose tasks are listed in the configuration, and each task serves
-    /// every key. The configuration defines the name.
+    /// Any server of a fixed pool. A pool is a job whose tasks are listed in the configuration, and
+    /// each task serves every key. The configuration defines the name.
     Pool(JobName),
 }
 

@@ -1,8 +1,8 @@
-//! Finds the route of a request: the most specific match by host, then path, then method, then headers. This module
-//! does no I/O.
+//! Finds the route of a request: the most specific match by host, then path, then method, then
+//! headers. This module does no I/O.
 //!
-//! Two routes that match the same request, neither more specific, are rejected when the table is built. So the order of
-//! lines in a file never matters.
+//! Two routes that match the same request, neither more specific, are rejected when the table is
+//! built. So the order of lines in a file never matters.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -15,7 +15,8 @@ use http::{HeaderMap, Method};
 use crate::config::headers::HeaderKey;
 use crate::config::pattern::{RouteHostPattern, RoutePathPattern, normalize_path, without_port};
 
-/// The conditions of a route. A request has to meet all of them; without conditions every request matches.
+/// The conditions of a route. A request has to meet all of them; without conditions every request
+/// matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Match {
     /// The host, without its port.
@@ -214,8 +215,8 @@ impl RouteTable {
         })?
     }
 
-    /// Returns the unmet conditions of each route, the most specific route first. The first route without any gets the
-    /// request.
+    /// Returns the unmet conditions of each route, the most specific route first. The first route
+    /// without any gets the request.
     pub fn mismatches(
         &self,
         head: &Parts,
@@ -259,8 +260,9 @@ impl RouteTable {
 
 /// Finds the first route that conflicts with a later one, and the first of those.
 ///
-/// Only routes for one host and path that read as many headers can conflict. Of those that read the same headers, only routes with the
-/// same values can. So a table with thousands of routes compares few of them.
+/// Only routes for one host and path that read as many headers can conflict. Of those that read the
+/// same headers, only routes with the same values can. So a table with thousands of routes compares
+/// few of them.
 fn first_conflict(entries: &[(Match, usize)]) -> Option<(usize, usize)> {
     type ByValues<'a> = HashMap<Vec<&'a HeaderValue>, Vec<usize>>;
     let mut places: HashMap<_, BTreeMap<Vec<&HeaderKey>, ByValues<'_>>> = HashMap::new();

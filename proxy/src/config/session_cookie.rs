@@ -16,7 +16,8 @@ pub struct SessionCookie {
     text: Box<str>,
     name: Box<str>,
     key: KeyFrom,
-    // The attributes, each after `; `. `Secure` is left out if only the client's connection decides about it.
+    // The attributes, each after `; `. `Secure` is left out if only the client's connection decides
+    // about it.
     attributes: Box<str>,
     is_secure: bool,
 }
@@ -104,7 +105,8 @@ impl FromStr for SessionCookie {
                 "browsers accept a cookie named __Host-.. only with Path=/ and without Domain";
             return Err(InvalidText(why.to_owned()));
         }
-        // Browsers accept these only with `Secure`, also behind a proxy that ends TLS and does not say so.
+        // Browsers accept these only with `Secure`, also behind a proxy that ends TLS and does not
+        // say so.
         let needs_secure = same_site == "None" || name.starts_with("__");
         Ok(Self {
             text: text.into(),

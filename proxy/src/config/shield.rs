@@ -26,8 +26,8 @@ use crate::config::invalid_text::InvalidText;
 pub struct ShieldConfig {
     /// The first rule that matches a request decides.
     pub(crate) rules: Box<[ShieldRule]>,
-    /// A request counts against each limit that matches it. Those for all requests come first, and those that count by the
-    /// same parts stand together.
+    /// A request counts against each limit that matches it. Those for all requests come first, and
+    /// those that count by the same parts stand together.
     pub(crate) limits: Box<[ShieldLimit]>,
     /// The number of limits for all requests.
     for_all: usize,
@@ -95,8 +95,8 @@ impl ShieldConfig {
         self.limits[..self.for_all].iter().enumerate()
     }
 
-    /// Returns the rules that a request matches, in order, and then its limits with their places, apart from those for all
-    /// requests.
+    /// Returns the rules that a request matches, in order, and then its limits with their places,
+    /// apart from those for all requests.
     pub(crate) fn matching<'a>(
         &'a self,
         asked: &'a ConditionInput<'a>,
@@ -165,7 +165,8 @@ pub enum RuleAction {
     Allow,
     /// The request gets a 403.
     Refuse,
-    /// The client needs a pass, which it gets for a proof of work. With one, further rules and limits decide.
+    /// The client needs a pass, which it gets for a proof of work. With one, further rules and
+    /// limits decide.
     Challenge,
 }
 
@@ -251,7 +252,8 @@ pub enum LimitBy {
     Network {
         /// The bits of an IPv4 address.
         v4: u8,
-        /// The bits of an IPv6 address. A client has at least 64 bits for itself, and may change the rest at will.
+        /// The bits of an IPv6 address. A client has at least 64 bits for itself, and may change
+        /// the rest at will.
         v6: u8,
     },
     /// The verified identity.
@@ -278,7 +280,8 @@ impl LimitAmount {
     pub fn rate(name: &str, rate: RequestRate, burst: Option<u32>) -> Self {
         let burst = burst.unwrap_or_else(|| rate.requests());
         let limit = RateLimit::new(rate, burst);
-        // A client compares the quota with what is left, so it is never less than what may come at once.
+        // A client compares the quota with what is left, so it is never less than what may come at
+        // once.
         let (quota, window) = match burst > rate.requests() {
             true => (burst, Duration::from_nanos(limit.interval()) * burst),
             false => (rate.requests(), rate.period()),
@@ -342,7 +345,8 @@ impl fmt::Display for ShieldLimit {
 }
 
 impl LimitBy {
-    /// The client itself: a whole IPv4 address, or the smallest network that a site gets for IPv6 (RFC 6177).
+    /// The client itself: a whole IPv4 address, or the smallest network that a site gets for IPv6
+    /// (RFC 6177).
     pub const CLIENT: Self = Self::Network { v4: 32, v6: 64 };
 }
 

@@ -42,12 +42,14 @@ pub struct Timeouts {
     /// first, so it never sends a request into a closing one.
     #[serde(with = "AsDuration")]
     pub idle: Duration,
-    /// For all the time that a request is held while its slice moves. This is several times the default lease (5 s),
-    /// after which the slice has an owner again, and about as long as callers wait.
+    /// For all the time that a request is held while its slice moves. This is several times the
+    /// default lease (5 s), after which the slice has an owner again, and about as long as callers
+    /// wait.
     #[serde(skip)]
     pub hold: Duration,
-    /// For all the time that pauses hold a request. Longer than a pause for maintenance, because the proxy notices
-    /// clients that give up. Without this limit a patient client would wait as long as a pause can last, an hour.
+    /// For all the time that pauses hold a request. Longer than a pause for maintenance, because
+    /// the proxy notices clients that give up. Without this limit a patient client would wait as
+    /// long as a pause can last, an hour.
     #[serde(skip)]
     pub pause: Duration,
     /// How long a tunnel, such as a WebSocket, stays open without data.

@@ -1,8 +1,8 @@
-//! TLS for connections to tasks and servers: trusted authorities, the proxy's own certificate, and the expected server
-//! name.
+//! TLS for connections to tasks and servers: trusted authorities, the proxy's own certificate, and
+//! the expected server name.
 //!
-//! The files are read together with the configuration, also on a reload. If one is invalid or incomplete, the
-//! configuration is rejected and the previous one stays in force.
+//! The files are read together with the configuration, also on a reload. If one is invalid or
+//! incomplete, the configuration is rejected and the previous one stays in force.
 
 use std::fmt;
 use std::fs;
@@ -21,10 +21,12 @@ use crate::log_throttle::LogThrottle;
 /// The paths of the TLS files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamTlsFiles {
-    /// The authorities that may sign the other side's certificate (PEM). There is no default: services have their own
-    /// authorities, and the public ones of the Web must not decide about tasks.
+    /// The authorities that may sign the other side's certificate (PEM). There is no default:
+    /// services have their own authorities, and the public ones of the Web must not decide about
+    /// tasks.
     pub authorities: PathBuf,
-    /// The proxy's own certificate chain and key (PEM), for servers that require client certificates.
+    /// The proxy's own certificate chain and key (PEM), for servers that require client
+    /// certificates.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The name that the server's certificate must have. The default is the host of its address.
     pub name: Option<String>,
@@ -90,7 +92,8 @@ impl UpstreamTls {
     }
 }
 
-/// Settings are equal if they were loaded from the same files with the same content. Then connections can be shared.
+/// Settings are equal if they were loaded from the same files with the same content. Then
+/// connections can be shared.
 impl PartialEq for UpstreamTls {
     fn eq(&self, other: &Self) -> bool {
         self.files == other.files && self.fingerprint == other.fingerprint

@@ -24,12 +24,14 @@ pub struct UpstreamTransport {
 /// The HTTP version for tasks and servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum UpstreamProtocol {
-    /// HTTP/2 for gRPC, which requires it. Otherwise HTTP/1.1, or the server's choice (ALPN) with TLS.
+    /// HTTP/2 for gRPC, which requires it. Otherwise HTTP/1.1, or the server's choice (ALPN) with
+    /// TLS.
     #[default]
     Auto,
     /// HTTP/1.1 for everything.
     Http1,
-    /// HTTP/2 for everything. With TLS the server has to agree; without TLS the proxy assumes it ("prior knowledge").
+    /// HTTP/2 for everything. With TLS the server has to agree; without TLS the proxy assumes it
+    /// ("prior knowledge").
     Http2,
 }
 

@@ -42,8 +42,8 @@ impl TrustedProxies {
 
 impl Default for TrustedProxies {
     fn default() -> Self {
-        // Nearly all proxies set these two. Many pass X-Forwarded-Host on from the client, and applications build links
-        // from it.
+        // Nearly all proxies set these two. Many pass X-Forwarded-Host on from the client, and
+        // applications build links from it.
         let headers = vec![ForwardingHeader(X_FORWARDED_FOR), ForwardingHeader(X_FORWARDED_PROTO)];
         Self { trusted: Vec::new(), headers, x_forwarded: true }
     }
@@ -61,8 +61,8 @@ pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-ho
 pub struct ForwardingHeader(HeaderName);
 
 impl ForwardingHeader {
-    /// Returns true if the name is a forwarding header. Underscores count as hyphens, because gateway interfaces (CGI,
-    /// WSGI) treat them alike.
+    /// Returns true if the name is a forwarding header. Underscores count as hyphens, because
+    /// gateway interfaces (CGI, WSGI) treat them alike.
     pub fn is(name: &HeaderName) -> bool {
         let name = name.as_str().as_bytes();
         let begins = |start: &[u8]| {

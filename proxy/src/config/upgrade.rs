@@ -26,7 +26,8 @@ pub enum OnMove {
 #[derive(Clone, Debug)]
 pub struct Upgrade(HeaderValue);
 
-/// Protocols that carry or hide further requests. Upgrades to h2c are a known way to bypass a proxy.
+/// Protocols that carry or hide further requests. Upgrades to h2c are a known way to bypass a
+/// proxy.
 const UNSEEN: [&str; 6] = ["h2", "h2c", "h3", "http", "tls", "connect-udp"];
 
 impl Upgrade {

@@ -1,5 +1,5 @@
-//! The documents that a running proxy uses: the newest that its configuration accepts. They are kept on disk, so the
-//! next process starts with the same ones, even without assigners.
+//! The documents that a running proxy uses: the newest that its configuration accepts. They are
+//! kept on disk, so the next process starts with the same ones, even without assigners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::file::settings::{ProxyFile, ProxySettings};
 use crate::file::watched_files::{self, NamedFiles, WatchedFiles};
 use crate::services::ProxyServices;
 
-/// The time for the first documents to arrive, if none are cached. They come with the first answer, in milliseconds.
+/// The time for the first documents to arrive, if none are cached. They come with the first answer,
+/// in milliseconds.
 const FIRST_WITHIN: Duration = Duration::from_secs(5);
 
 /// The documents of a running proxy.
@@ -49,7 +50,8 @@ struct DocumentSource {
 }
 
 impl DocumentsInForce {
-    /// Begins with the cached documents, and follows the newest. If none are cached, waits for the first.
+    /// Begins with the cached documents, and follows the newest. If none are cached, waits for the
+    /// first.
     pub(crate) async fn start(
         settings: &ProxySettings,
         services: &mut ProxyServices,
@@ -84,8 +86,9 @@ impl DocumentsInForce {
         std::future::pending::<()>().await;
     }
 
-    /// Builds the configuration from a file and the newest documents that it accepts. Waits for a moment for the texts
-    /// that they name by URL. From then on, `watched` follows the files that they name.
+    /// Builds the configuration from a file and the newest documents that it accepts. Waits for a
+    /// moment for the texts that they name by URL. From then on, `watched` follows the files that
+    /// they name.
     pub(crate) async fn build(
         &mut self,
         file: &ProxyFile,

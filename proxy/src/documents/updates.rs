@@ -1,4 +1,5 @@
-//! Chooses the documents that a proxy uses. A document with a mistake keeps its former version, and all others change.
+//! Chooses the documents that a proxy uses. A document with a mistake keeps its former version, and
+//! all others change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +17,8 @@ pub(crate) struct ChosenDocuments<T> {
     pub(crate) rejected: BTreeMap<DocumentName, UserError>,
 }
 
-/// Builds a configuration from the newest documents, or from as many of them as `build` accepts together with the first
-/// of the `bases` that it accepts.
+/// Builds a configuration from the newest documents, or from as many of them as `build` accepts
+/// together with the first of the `bases` that it accepts.
 ///
 /// Fails if it accepts no base either: then the configuration's own file is at fault.
 pub(crate) fn choose<T>(
@@ -40,7 +41,8 @@ pub(crate) fn choose<T>(
     let changed: BTreeSet<DocumentName> = names.filter(has_changed).cloned().collect();
     let mut left: Vec<DocumentName> = changed.into_iter().collect();
     let mut chosen = ChosenDocuments { documents, built, rejected };
-    // A document may need another one that comes later, so the rest is tried until nothing more fits.
+    // A document may need another one that comes later, so the rest is tried until nothing more
+    // fits.
     loop {
         let before = left.len();
         chosen.rejected.clear();
@@ -52,8 +54,9 @@ pub(crate) fn choose<T>(
     }
 }
 
-/// Takes over the newest version of the documents with these `names`, and returns the names of those that do not fit. One
-/// mistake among many changes takes few attempts, since each halves the suspects.
+/// Takes over the newest version of the documents with these `names`, and returns the names of
+/// those that do not fit. One mistake among many changes takes few attempts, since each halves the
+/// suspects.
 fn update<T>(
     chosen: &mut ChosenDocuments<T>,
     newest: &Documents,

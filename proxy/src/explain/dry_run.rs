@@ -1,5 +1,6 @@
-//! Explains a request without sending it. It passes the same stages as a real one, up to the point of sending. Operators use
-//! it (`mandoline proxy explain`), and so do tests that compare all routing components.
+//! Explains a request without sending it. It passes the same stages as a real one, up to the point
+//! of sending. Operators use it (`mandoline proxy explain`), and so do tests that compare all
+//! routing components.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
@@ -58,8 +59,8 @@ impl DryRun {
         Self(Rc::new(worker))
     }
 
-    /// Returns the task that would get a request and the generation of the assignment, or the status of the error
-    /// response.
+    /// Returns the task that would get a request and the generation of the assignment, or the
+    /// status of the error response.
     pub fn first(&self, head: Parts) -> Result<(SessionId, Generation), u16> {
         let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut request = begin(&self.0, head, client, ExplanationDraft::default());
@@ -77,7 +78,8 @@ impl DryRun {
         at_once(explain(&self.0, head, client, false))
     }
 
-    /// Says what the proxy would do with a request. Scripts count, so a second request may have another outcome.
+    /// Says what the proxy would do with a request. Scripts count, so a second request may have
+    /// another outcome.
     pub fn outcome(&self, request: DryRequest) -> DryOutcome {
         let DryRequest { head, client, body, response } = request;
         let draft = ExplanationDraft { body, ..ExplanationDraft::default() };

@@ -21,7 +21,8 @@ pub struct ExplainRequest {
 const NO_URL: &str = "url is missing: add one, such as url=http://shop.example.com/carts/1";
 
 impl ExplainRequest {
-    /// Parses the query: `url`, and optionally `method`, `client` and any number of `header`, each as `NAME: VALUE`.
+    /// Parses the query: `url`, and optionally `method`, `client` and any number of `header`, each
+    /// as `NAME: VALUE`.
     pub fn of(query: &str) -> Result<Self, InvalidText> {
         let mut url = None;
         let mut method = Method::GET;

@@ -52,8 +52,8 @@ impl ShieldTrial {
         Self { shield, tables: LimitTables::default() }
     }
 
-    /// Returns the rules and limits that a log cannot test. It does not tell who sends a request, its key, its headers, and
-    /// when it ends.
+    /// Returns the rules and limits that a log cannot test. It does not tell who sends a request,
+    /// its key, its headers, and when it ends.
     pub fn untested(&self) -> impl Iterator<Item = &str> {
         let rules = self.shield.rules.iter();
         let rules = rules.filter(|rule| !is_known(&rule.conditions, true)).map(|rule| &*rule.name);
@@ -62,7 +62,8 @@ impl ShieldTrial {
         rules.chain(limits)
     }
 
-    /// Returns the decisions about a request. The last one tells whether it passes. Returns `None` if no proxy takes it.
+    /// Returns the decisions about a request. The last one tells whether it passes. Returns `None`
+    /// if no proxy takes it.
     pub fn decide(&self, request: &TrialRequest<'_>) -> Option<Vec<TrialDecision>> {
         let head = head(request)?;
         let client = request.client;

@@ -252,8 +252,8 @@ fn known_lookup(name: &Spanned<String>, plan: &ServicePlan) -> Result<Box<str>, 
     Err(suggest(failure, &name.value, known, None).at(name.place()))
 }
 
-/// Finds functions of scripts that are most likely meant for a stage, such as `repsond`. The proxy never calls them. A function may
-/// have such a name on purpose, so this is no error.
+/// Finds functions of scripts that are most likely meant for a stage, such as `repsond`. The proxy
+/// never calls them. A function may have such a name on purpose, so this is no error.
 pub fn misspelt_stages(config: &CheckedConfig) -> Vec<UserError> {
     let mut scripts: Vec<_> =
         config.routes.iter().filter_map(|route| route.script.as_ref()).collect();

@@ -1,4 +1,5 @@
-//! The texts that a configuration names, such as scripts and keys: files, documents, or what a URL gives.
+//! The texts that a configuration names, such as scripts and keys: files, documents, or what a URL
+//! gives.
 
 use std::io;
 use std::path::{Path, PathBuf};

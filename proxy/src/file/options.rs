@@ -1,4 +1,5 @@
-//! The options of a proxy. Most of them are a flag, an environment variable and a field of its file.
+//! The options of a proxy. Most of them are a flag, an environment variable and a field of its
+//! file.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -43,8 +44,8 @@ pub struct ProxyArgs {
     #[schemars(extend("default" = "127.0.0.1:8080"))]
     #[schemars(with = "Option<Text<SocketAddr>>")]
     pub listen: Option<SocketAddr>,
-    /// Address for operators: status page (/), /metrics, /livez, /readyz, /explain and /reload. Anyone who can reach it
-    /// can reload the configuration [default: 127.0.0.1:7480]
+    /// Address for operators: status page (/), /metrics, /livez, /readyz, /explain and /reload.
+    /// Anyone who can reach it can reload the configuration [default: 127.0.0.1:7480]
     #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
     #[schemars(
         description = "The address of the status page, `/metrics`, `/livez`, `/readyz` and `/reload`. It \
@@ -53,7 +54,8 @@ pub struct ProxyArgs {
     #[schemars(extend("default" = "127.0.0.1:7480"))]
     #[schemars(with = "Option<Text<SocketAddr>>")]
     pub admin: Option<SocketAddr>,
-    /// Name of this proxy in the header Via; proxies that forward to each other need different names [default: random]
+    /// Name of this proxy in the header Via; proxies that forward to each other need different
+    /// names [default: random]
     #[arg(long, env = "MANDOLINE_PROXY_ID", value_name = "NAME")]
     #[schemars(
         description = "The proxy's name in `Via`, by default a random one. Proxies in a row need different \
@@ -65,10 +67,11 @@ pub struct ProxyArgs {
     #[schemars(description = "The job of all requests, if there are no `routes`.")]
     #[schemars(extend("default" = "kv"))]
     pub job: Option<Text<JobName>>,
-    /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME, metadata:NAME,
-    /// cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or 'text'; lower(..), hash(..),
-    /// prefix(.., 2KiB), first(.., ..), any(.., ..) and join(.., ..) of these; GROUP/KEY keeps a group together, such as
-    /// header:tenant/header:user [default: path:1]
+    /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME,
+    /// metadata:NAME, cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or
+    /// 'text'; lower(..), hash(..), prefix(.., 2KiB), first(.., ..), any(.., ..) and join(.., ..)
+    /// of these; GROUP/KEY keeps a group together, such as header:tenant/header:user [default:
+    /// path:1]
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE")]
     #[schemars(description = "Where requests have their key, if there are no `routes`.")]
     #[schemars(with = "Option<Text<KeyForm>>")]
@@ -79,7 +82,8 @@ pub struct ProxyArgs {
     #[schemars(description = "The addresses of the assigners, or of distributors.")]
     #[schemars(extend("default" = ["127.0.0.1:7400"]))]
     pub assigners: Option<Vec<Text<Address>>>,
-    /// Other proxies and tasks to ask for the assignment while no assigner answers: their --watch-listen addresses
+    /// Other proxies and tasks to ask for the assignment while no assigner answers: their
+    /// --watch-listen addresses
     #[arg(long, env = "MANDOLINE_WATCH_PEERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[schemars(
         description = "Other proxies and tasks to ask for the assignment while no assigner answers."
@@ -98,8 +102,9 @@ pub struct ProxyArgs {
         description = "The proxy's region, as in the tasks' label `region`. `gateways` needs it."
     )]
     pub region: Option<Text<Region>>,
-    /// A gateway of another region, such as one of its proxies. It gets the requests for keys of that region. Repeat
-    /// the option for more gateways. If a region has no gateway, requests go straight to its tasks
+    /// A gateway of another region, such as one of its proxies. It gets the requests for keys of
+    /// that region. Repeat the option for more gateways. If a region has no gateway, requests go
+    /// straight to its tasks
     #[arg(
         long = "gateway",
         env = "MANDOLINE_GATEWAYS",
@@ -109,23 +114,23 @@ pub struct ProxyArgs {
     #[serde(rename = "gateways")]
     #[schemars(description = "The gateways of other regions, each as `REGION=HOST:PORT`.")]
     pub gateways: Option<Vec<Text<Gateway>>>,
-    /// Zone of this proxy, as in the tasks' label zone: replicas in this zone come first, unless they are overloaded
-    /// [default: none]
+    /// Zone of this proxy, as in the tasks' label zone: replicas in this zone come first, unless
+    /// they are overloaded [default: none]
     #[arg(long, env = "MANDOLINE_ZONE")]
     #[schemars(
         description = "The proxy's zone. It prefers replicas there, unless they are overloaded."
     )]
     pub zone: Option<String>,
-    /// Maximum age of the assignment: requests get a 503 if no source has sent updates for this long [default: no
-    /// limit]
+    /// Maximum age of the assignment: requests get a 503 if no source has sent updates for this
+    /// long [default: no limit]
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
     #[schemars(
         description = "Requests get a 503 if no source has confirmed the assignment for this long. \
             Unlimited by default."
     )]
     pub max_staleness: Option<HumanDuration>,
-    /// Whether all turns of an LLM session pass this proxy, which may then place sessions away from their owners
-    /// [default: a guess, by the servers' metrics]
+    /// Whether all turns of an LLM session pass this proxy, which may then place sessions away from
+    /// their owners [default: a guess, by the servers' metrics]
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[schemars(
         description = "Whether all turns of an LLM session pass this proxy. By default the proxy guesses."
@@ -138,8 +143,8 @@ pub struct ProxyArgs {
             it under `jobs` instead."
     )]
     pub cache: Option<PathBuf>,
-    /// Socket file for upgrades without downtime: a new process with the same file takes over the listening sockets,
-    /// and the old one finishes its requests [default: none]
+    /// Socket file for upgrades without downtime: a new process with the same file takes over the
+    /// listening sockets, and the old one finishes its requests [default: none]
     #[arg(long, env = "MANDOLINE_HANDOVER", value_name = "FILE")]
     #[schemars(
         description = "A socket file through which a new process takes over the listening sockets."

@@ -1,5 +1,5 @@
-//! Texts that a configuration names by URL and checksum, such as long lists of keys. A text with a checksum never changes,
-//! so it is fetched once and kept.
+//! Texts that a configuration names by URL and checksum, such as long lists of keys. A text with a
+//! checksum never changes, so it is fetched once and kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -123,7 +123,8 @@ impl RemoteTexts {
         Arc::new(Self { kept, ..Self::default() })
     }
 
-    /// Returns a text. If it is missing, begins to fetch it, and fails. Call this within a Tokio runtime.
+    /// Returns a text. If it is missing, begins to fetch it, and fails. Call this within a Tokio
+    /// runtime.
     pub(crate) fn read(self: &Arc<Self>, text: &RemoteText) -> Result<String, UserError> {
         let RemoteText { url, sha256 } = text;
         self.state().asked.insert(sha256.clone());
@@ -201,8 +202,8 @@ impl RemoteTexts {
         }
     }
 
-    /// Waits until each missing text has come or failed, but no longer than `within`. Returns true if one has come that
-    /// this function and `arrived` have not reported yet.
+    /// Waits until each missing text has come or failed, but no longer than `within`. Returns true
+    /// if one has come that this function and `arrived` have not reported yet.
     pub(crate) async fn wait(&self, within: Duration) -> bool {
         let mut ended = self.ended.subscribe();
         let is_under_way = || self.state().fetches.values().any(|fetch| fetch.why.is_none());
@@ -217,8 +218,8 @@ impl RemoteTexts {
         while !std::mem::take(&mut self.state().has_new) && ended.changed().await.is_ok() {}
     }
 
-    /// Notes that a configuration has come into force. Fetches nothing that it did not ask for, and removes texts that were
-    /// not used for some days.
+    /// Notes that a configuration has come into force. Fetches nothing that it did not ask for, and
+    /// removes texts that were not used for some days.
     pub(crate) fn adopt(&self) {
         let mut state = self.state();
         state.read.clear();

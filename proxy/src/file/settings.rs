@@ -41,7 +41,8 @@ pub struct ProxyFile {
     folder: PathBuf,
     /// The texts that the configuration names by URL.
     pub(crate) remote: Arc<RemoteTexts>,
-    /// Likely mistakes in the file. Older versions accepted them, so the proxy starts with them and only warns.
+    /// Likely mistakes in the file. Older versions accepted them, so the proxy starts with them and
+    /// only warns.
     warnings: Vec<UserError>,
     /// True if there is a file and it has nothing but comments.
     pub(crate) is_empty: bool,
@@ -102,7 +103,8 @@ impl ProxySettings {
         Ok(Self { args, texts, warnings, is_file_empty: is_empty })
     }
 
-    /// Reads a file for a look at it. Its documents are the files in a folder. Call this within a Tokio runtime.
+    /// Reads a file for a look at it. Its documents are the files in a folder. Call this within a
+    /// Tokio runtime.
     pub fn of_file(file: PathBuf, documents: Option<&Path>) -> Result<Self, UserError> {
         let mut file = ProxyFile::read(ProxyArgs { config: Some(file), ..ProxyArgs::default() })?;
         // This process may not write where a proxy may.
@@ -221,7 +223,8 @@ impl ProxySettings {
         Some(DocumentCache::new(self.texts.folder.join(&section.cache)))
     }
 
-    /// Returns the files that the configuration names and that may change: scripts, keys and certificates.
+    /// Returns the files that the configuration names and that may change: scripts, keys and
+    /// certificates.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let named = self.named_texts().filter_map(|named| self.texts.path(named));
         let headers = self.args.sections.verified_headers.iter();
@@ -230,7 +233,8 @@ impl ProxySettings {
         named.chain(others.map(|file| self.texts.folder.join(file))).collect()
     }
 
-    /// Returns the settings for TLS to tasks, servers and services. Listeners follow their files themselves.
+    /// Returns the settings for TLS to tasks, servers and services. Listeners follow their files
+    /// themselves.
     fn upstream_tls(&self) -> impl Iterator<Item = &TaskTlsSection> {
         let FileSections { jobs, pools, lookups, auth, .. } = &self.args.sections;
         let jobs = jobs.values().flat_map(|job| &job.value.transport.tls);

@@ -1,4 +1,5 @@
-//! The HTTP version and TLS for connections to tasks, to servers, and to services that a configuration names by URL.
+//! The HTTP version and TLS for connections to tasks, to servers, and to services that a
+//! configuration names by URL.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The files that a configuration consists of: its own, and those that it names, such as scripts and keys.
+//! The files that a configuration consists of: its own, and those that it names, such as scripts
+//! and keys.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,7 +33,8 @@ impl WatchedFiles {
         files
     }
 
-    /// Follows these files beside the configuration's own, and no others. Their stamps are from before they were read.
+    /// Follows these files beside the configuration's own, and no others. Their stamps are from
+    /// before they were read.
     pub(crate) fn follow(&mut self, named: NamedFiles) {
         self.seen.retain(|path, _| named.contains_key(path) || Some(path) == self.config.as_ref());
         for (file, stamp) in named {
@@ -47,7 +49,8 @@ impl WatchedFiles {
         self.changing = None;
     }
 
-    /// Returns true if a file has changed since it was read, and is complete: it did not change between two calls.
+    /// Returns true if a file has changed since it was read, and is complete: it did not change
+    /// between two calls.
     pub(crate) fn have_changed(&mut self) -> bool {
         // A missing file is being replaced.
         let stamp = |(path, seen): (&PathBuf, &Option<FileStamp>)| {

@@ -1,8 +1,8 @@
 //! The pauses of one worker, and the loop to end them.
 //!
-//! A pause holds requests from the moment the worker learns of it. After its end it releases them, and it is removed
-//! with the last one. The loop does not poll: it wakes for new flags, for the end of a pause, and for the next step of
-//! a release.
+//! A pause holds requests from the moment the worker learns of it. After its end it releases them,
+//! and it is removed with the last one. The loop does not poll: it wakes for new flags, for the end
+//! of a pause, and for the next step of a release.
 //!
 //! During a release, a new request joins the end of the queue and lets one more go from its front.
 //! So the queue shrinks at the set rate under any load, and the tasks see their usual load plus
@@ -126,7 +126,8 @@ impl ActivePauses {
             match pauses.iter().find(|active| active.state.id == pause.id) {
                 Some(active) => active.update_phase(pause.phase, flags.version),
                 None => match state.release_at(Instant::now()) {
-                    // A pause that has ended here does not restart, even if the flags still list it.
+                    // A pause that has ended here does not restart, even if the flags still list
+                    // it.
                     Some(release) => {
                         self.ended.note(pause.id, &pause.order.scope, release.began);
                     }
@@ -134,8 +135,8 @@ impl ActivePauses {
                 },
             }
         }
-        // After a reload the flags come from another source, which may be empty or behind. So a pause counts as removed
-        // only if the flags are newer than the ones that last listed it.
+        // After a reload the flags come from another source, which may be empty or behind. So a
+        // pause counts as removed only if the flags are newer than the ones that last listed it.
         let is_missing = |active: &&Rc<ActivePause>| {
             !flags.pauses.contains_key(&active.state.id)
                 && flags.version > active.flags_version.get()
@@ -180,7 +181,8 @@ impl ActivePauses {
         }
     }
 
-    /// Ends due pauses, and releases the next requests. Returns the time of the next step, if there is one.
+    /// Ends due pauses, and releases the next requests. Returns the time of the next step, if there
+    /// is one.
     fn release_due(&self, now: Instant) -> Option<Instant> {
         let mut pauses = self.pauses.borrow_mut();
         let stops_at = self.stops_at.get();
@@ -234,7 +236,8 @@ impl ActivePause {
         self.release.get().map(|release| release.began)
     }
 
-    /// Returns true if the pause has ended and rejects the requests that it held. It holds no new ones.
+    /// Returns true if the pause has ended and rejects the requests that it held. It holds no new
+    /// ones.
     pub(crate) fn refuses_held(&self) -> bool {
         self.release.get().is_some_and(|release| release.at_end == AtEnd::Fail)
     }
@@ -250,7 +253,8 @@ impl ActivePause {
         self.queue.release(now, ReleaseSignal::Fail, |_, ()| true)
     }
 
-    /// Ends the pause if it is due, and releases the next requests. Returns the time of the next step, if there is one.
+    /// Ends the pause if it is due, and releases the next requests. Returns the time of the next
+    /// step, if there is one.
     fn release_due(&self, now: Instant, pauses: &ActivePauses) -> Option<Instant> {
         let Some(release) = self.state.release_at(now) else { return Some(self.state.until) };
         let (turn, over) = match release.at_end {
@@ -258,7 +262,8 @@ impl ActivePause {
             AtEnd::Fail => (ReleaseSignal::Fail, Duration::ZERO),
         };
         if self.release.replace(Some(release)) != Some(release) {
-            // The standard library's hasher is the one source of randomness that needs no dependency.
+            // The standard library's hasher is the one source of randomness that needs no
+            // dependency.
             let waiting = self.queue.waiting.borrow().len();
             let seed = RandomState::new().hash_one(now);
             debug!(pause = %self.state.id, waiting, ?over, ?turn, seed, "Pause ends");

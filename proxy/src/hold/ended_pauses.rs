@@ -1,5 +1,6 @@
-//! The times at which pauses ended, with their scopes. The translation of a key may have changed during a pause,
-//! perhaps that was its purpose. So a lookup from before the end of a pause is repeated.
+//! The times at which pauses ended, with their scopes. The translation of a key may have changed
+//! during a pause, perhaps that was its purpose. So a lookup from before the end of a pause is
+//! repeated.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::hold::in_flight::RequestFacts;
 
-/// The number of finished pauses to remember with their scopes. Each request with a lookup is compared with all of
-/// them.
+/// The number of finished pauses to remember with their scopes. Each request with a lookup is
+/// compared with all of them.
 const REMEMBERED: usize = 64;
 
 /// The times at which pauses ended.
@@ -21,7 +22,8 @@ pub(crate) struct EndedPauses(RefCell<EndedPauseList>);
 struct EndedPauseList {
     // In the order in which this worker learned of them.
     ended: VecDeque<EndedPause>,
-    // The latest end among the forgotten pauses. Their scopes are unknown, so they may have covered any request.
+    // The latest end among the forgotten pauses. Their scopes are unknown, so they may have covered
+    // any request.
     others: Option<Instant>,
 }
 

@@ -1,4 +1,5 @@
-//! The timeout that a gRPC client sends: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+//! The timeout that a gRPC client sends:
+//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub(crate) fn client_timeout(headers: &HeaderMap) -> Option<Duration> {
 
 /// Tells the task how much time is left.
 pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
-    // The value has at most eight digits. It is rounded down, so the task never waits longer than the client.
+    // The value has at most eight digits. It is rounded down, so the task never waits longer than
+    // the client.
     let text = match left.as_micros() {
         micros @ 0..=99_999_999 => format!("{micros}u"),
         _ => format!("{}m", left.as_millis().min(99_999_999)),

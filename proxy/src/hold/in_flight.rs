@@ -1,8 +1,8 @@
 //! The requests of one worker between the last pause and their end.
 //!
-//! A new pause must count the earlier requests in its scope. So the worker records each request with the facts that
-//! scopes test. Recording and removing a request costs 40 ns: a list slot and two reference counts. The list is read
-//! only when a pause begins.
+//! A new pause must count the earlier requests in its scope. So the worker records each request
+//! with the facts that scopes test. Recording and removing a request costs 40 ns: a list slot and
+//! two reference counts. The list is read only when a pause begins.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -45,8 +45,8 @@ pub(crate) struct RequestFacts {
 }
 
 impl RequestFacts {
-    /// Collects the facts of a request. A request to a pool has no job here, because pauses treat pools as part of no
-    /// job.
+    /// Collects the facts of a request. A request to a pool has no job here, because pauses treat
+    /// pools as part of no job.
     pub(crate) fn of(
         head: &Parts,
         host: &HeaderValue,

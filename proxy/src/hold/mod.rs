@@ -1,13 +1,15 @@
-//! Requests on hold: by an operator's pause, while the slice of their key moves, or while its owner is lost.
+//! Requests on hold: by an operator's pause, while the slice of their key moves, or while its owner
+//! is lost.
 //!
-//! They wait here instead of failing, in queues that all work the same way. A new assignment or the end of a pause
-//! wakes the queue. It releases the requests in order of arrival, at the pace of a ramp (`mandoline_core::ramp`), to
-//! protect the tasks from a burst. Each request then looks up its task again.
+//! They wait here instead of failing, in queues that all work the same way. A new assignment or the
+//! end of a pause wakes the queue. It releases the requests in order of arrival, at the pace of a
+//! ramp (`mandoline_core::ramp`), to protect the tasks from a burst. Each request then looks up its
+//! task again.
 //!
-//! The number and size of held requests are limited for each pause and in total, and so is the time of each one. Beyond
-//! a limit the client gets a 503. A request is dropped as soon as its client disconnects. The connection detects this
-//! only at the end of the request body, so the body is read as far as the capacity allows. `Presence` covers longer
-//! bodies.
+//! The number and size of held requests are limited for each pause and in total, and so is the time
+//! of each one. Beyond a limit the client gets a 503. A request is dropped as soon as its client
+//! disconnects. The connection detects this only at the end of the request body, so the body is
+//! read as far as the capacity allows. `Presence` covers longer bodies.
 
 pub(crate) mod service_holds;
 pub(crate) mod pause_registry;
@@ -42,7 +44,8 @@ pub(crate) struct HeldRequest<'a> {
     pub(crate) body: &'a ClientBody,
     pub(crate) presence: &'a Presence,
     pub(crate) totals: &'a mut WaitTotals,
-    /// True if the client waits for `100 Continue` before it sends the body. The task decides about that.
+    /// True if the client waits for `100 Continue` before it sends the body. The task decides about
+    /// that.
     pub(crate) waits_for_leave: bool,
 }
 
@@ -94,7 +97,8 @@ impl<'a> OwnerWait<'a> {
         self.waiter.totals.held
     }
 
-    /// Waits behind other requests for the same key, if there are any. Returns true if it had to wait.
+    /// Waits behind other requests for the same key, if there are any. Returns true if it had to
+    /// wait.
     pub(crate) async fn wait_behind_others(&mut self) -> Result<bool, ProxyError> {
         match self.settling.last_with_key(self.key) {
             Some(WaitCondition::Settled(told)) => self.until_settled(told).await.map(|()| true),
@@ -119,8 +123,8 @@ impl<'a> OwnerWait<'a> {
         })
     }
 
-    /// Waits until a task other than `lost` serves the key, or until `returns` completes because the lost task answers
-    /// again. Returns false on a timeout or without capacity.
+    /// Waits until a task other than `lost` serves the key, or until `returns` completes because
+    /// the lost task answers again. Returns false on a timeout or without capacity.
     pub(crate) async fn until_owned(
         &mut self,
         lost: Option<SessionId>,
@@ -139,7 +143,8 @@ impl<'a> OwnerWait<'a> {
 }
 
 impl HeldRequest<'_> {
-    /// Waits in a queue until the request is released or `or` completes. `awaited` has its key and its condition.
+    /// Waits in a queue until the request is released or `or` completes. `awaited` has its key and
+    /// its condition.
     pub(crate) async fn wait<F>(
         &mut self,
         queue: &BoundedQueue<F>,
@@ -195,7 +200,8 @@ impl HeldRequest<'_> {
         }
     }
 
-    /// Waits until the client disconnects or sends an invalid body, in the cases that the connection does not detect.
+    /// Waits until the client disconnects or sends an invalid body, in the cases that the
+    /// connection does not detect.
     async fn client_gone<F>(&self, ticket: &QueueTicket<'_, F>) -> ProxyError {
         if !self.body.is_coming() {
             self.presence.is_followed().await;
@@ -229,6 +235,7 @@ fn head_bytes(head: &Parts) -> usize {
 /// The size of an entry in `http`'s header map, with its index.
 const HEADER_ENTRY_BYTES: usize = 112;
 
-/// The most bytes to read of a held request's body. Its end must be reached, or the client's disconnect stays unnoticed
-/// behind unread bytes in the kernel. For longer bodies only a reset of the connection is noticed.
+/// The most bytes to read of a held request's body. Its end must be reached, or the client's
+/// disconnect stays unnoticed behind unread bytes in the kernel. For longer bodies only a reset of
+/// the connection is noticed.
 const GATHER_MAX: usize = 1 << 20;

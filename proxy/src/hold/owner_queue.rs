@@ -1,8 +1,9 @@
-//! The requests of one worker waiting for an owner of their key, because its slice is moving or its owner is lost.
+//! The requests of one worker waiting for an owner of their key, because its slice is moving or its
+//! owner is lost.
 //!
-//! During a hand-off an exclusive slice has no owner for some milliseconds. After a crash the slices of the task have
-//! none for a second or more. The requests here had no effect yet or may be repeated, so they wait for the next
-//! assignment instead of failing.
+//! During a hand-off an exclusive slice has no owner for some milliseconds. After a crash the
+//! slices of the task have none for a second or more. The requests here had no effect yet or may be
+//! repeated, so they wait for the next assignment instead of failing.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,9 +21,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::hold::worker_queues::{BoundedQueue, ReleaseSignal, WorkerQueues};
 
-/// The longest wait for a new owner after the old one could not be reached. The leader takes up to 3 s to declare a
-/// task lost. In an exclusive job the default lease (5 s) has to expire first. The assigners may also have to elect a
-/// leader.
+/// The longest wait for a new owner after the old one could not be reached. The leader takes up to
+/// 3 s to declare a task lost. In an exclusive job the default lease (5 s) has to expire first. The
+/// assigners may also have to elect a leader.
 pub(crate) const OWNER_WAIT: Duration = Duration::from_secs(10);
 
 /// The condition that a request waits for.
@@ -91,11 +92,11 @@ impl OwnerQueue {
         self.queue.waiting.borrow().last_with_key(key).copied()
     }
 
-    /// Waits until a task is no longer part of the job, because the leader declared it lost or it left. The assignment
-    /// `chosen_by` named the task.
+    /// Waits until a task is no longer part of the job, because the leader declared it lost or it
+    /// left. The assignment `chosen_by` named the task.
     ///
-    /// Call this as soon as the task is chosen. The task was in the worker's latest assignment then, so its removal
-    /// cannot be missed.
+    /// Call this as soon as the task is chosen. The task was in the worker's latest assignment
+    /// then, so its removal cannot be missed.
     pub(crate) async fn task_gone(&self, session: SessionId, chosen_by: Generation) {
         loop {
             self.departures.notified().await;
@@ -109,8 +110,8 @@ impl OwnerQueue {
         }
     }
 
-    /// Returns true if a key without an owner will probably get one soon: the job has tasks, or had one a moment ago
-    /// that may be restarting.
+    /// Returns true if a key without an owner will probably get one soon: the job has tasks, or had
+    /// one a moment ago that may be restarting.
     pub(crate) fn expects_owner(&self) -> bool {
         let has_tasks = |known: Arc<Assignment>| !known.tasks.is_empty();
         let was_lately = |since: Instant| since.elapsed() < OWNER_WAIT;
@@ -119,8 +120,8 @@ impl OwnerQueue {
             || self.all_tasks_lost_at.get().is_some_and(was_lately)
     }
 
-    /// Applies an assignment, and wakes requests in flight if a task has gone. Calls `ends` for tasks whose lease has
-    /// ended.
+    /// Applies an assignment, and wakes requests in flight if a task has gone. Calls `ends` for
+    /// tasks whose lease has ended.
     fn apply_assignment(&self, newest: &Arc<Assignment>, ends: &impl Fn(SessionId)) {
         let Some(before) = self.newest.replace(Some(Arc::clone(newest))) else { return };
         match (before.tasks.is_empty(), newest.tasks.is_empty()) {
@@ -138,8 +139,8 @@ impl OwnerQueue {
         }
     }
 
-    /// Releases requests once their key has an owner, until `retire` is called. Calls `ends` for each task that an
-    /// exclusive job has lost, because its lease has ended.
+    /// Releases requests once their key has an owner, until `retire` is called. Calls `ends` for
+    /// each task that an exclusive job has lost, because its lease has ended.
     pub(crate) async fn run(&self, ends: impl Fn(SessionId)) {
         let mut changes = self.clerk.changes();
         let mut has_news = true;

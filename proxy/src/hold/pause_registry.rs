@@ -1,8 +1,9 @@
-//! The state of each pause, shared by all workers: its end, the requests it holds and has held, and earlier requests
-//! still in flight. The capacity for held requests is also here.
+//! The state of each pause, shared by all workers: its end, the requests it holds and has held, and
+//! earlier requests still in flight. The capacity for held requests is also here.
 //!
-//! The first worker that learns of a pause starts its clock for all of them. The pause ends by that clock, even if no
-//! assigner can be reached to end it. Later news of the same pause do not restart it.
+//! The first worker that learns of a pause starts its clock for all of them. The pause ends by that
+//! clock, even if no assigner can be reached to end it. Later news of the same pause do not restart
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -173,7 +174,8 @@ impl PauseRegistry {
         least.copied().unwrap_or(Generation::ZERO)
     }
 
-    /// Returns a receiver for urgent changes: a new version, or a pause without earlier requests in flight.
+    /// Returns a receiver for urgent changes: a new version, or a pause without earlier requests in
+    /// flight.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
@@ -196,7 +198,8 @@ impl PauseRegistry {
         Arc::clone(state)
     }
 
-    /// Removes finished pauses that the flags do not list any more, except for the most recent ones.
+    /// Removes finished pauses that the flags do not list any more, except for the most recent
+    /// ones.
     pub(crate) fn remove_old(&self, flags: &Flags) {
         let mut pauses = lock(&self.pauses);
         let is_over = |pause: &PauseState| {
@@ -253,7 +256,8 @@ impl PauseState {
         })
     }
 
-    /// Returns the release once the pause has ended. Poll this, because the pause also ends by the clock.
+    /// Returns the release once the pause has ended. Poll this, because the pause also ends by the
+    /// clock.
     pub(crate) fn release_at(&self, now: Instant) -> Option<PauseRelease> {
         if now >= self.until { Some(self.expire()) } else { *lock(&self.release) }
     }

@@ -34,7 +34,8 @@ struct HeldKeys {
 }
 
 impl ServiceHolds {
-    /// Holds later requests for a key, in place of an earlier hold. Returns false if there are too many.
+    /// Holds later requests for a key, in place of an earlier hold. Returns false if there are too
+    /// many.
     pub(crate) fn set(&self, job: &JobName, key: Option<SliceKey>, length: Duration) -> bool {
         let now = Instant::now();
         let mut keys = lock(&self.keys);

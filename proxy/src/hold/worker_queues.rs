@@ -1,5 +1,6 @@
-//! The queues of one worker. Requests in a queue wait for the same kind of event: a settled slice or the end of a pause.
-//! They leave in order of arrival, at the pace of a ramp. Each has a ticket, and counts against the limits.
+//! The queues of one worker. Requests in a queue wait for the same kind of event: a settled slice
+//! or the end of a pause. They leave in order of arrival, at the pace of a ramp. Each has a ticket,
+//! and counts against the limits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,8 @@ use crate::own_responses::refusals::PauseRefusalReason;
 
 /// A queue of waiting requests. `F` is the condition that each one waits for.
 pub(crate) struct WaitQueue<F> {
-    // By arrival. A released request stays here until it has left, so no later request for its key can overtake it.
+    // By arrival. A released request stays here until it has left, so no later request for its key
+    // can overtake it.
     members: BTreeMap<u64, QueuedRequest<F>>,
     by_key: BTreeSet<(SliceKey, u64)>,
     ramp: Ramp,
@@ -86,7 +88,8 @@ impl<F> WaitQueue<F> {
         self.ramp = ramp;
     }
 
-    /// Releases the next requests whose condition is met. Returns the time of the next step if others remain.
+    /// Releases the next requests whose condition is met. Returns the time of the next step if
+    /// others remain.
     pub(crate) fn release(
         &mut self,
         now: Time,
@@ -171,8 +174,8 @@ impl<F> BoundedQueue<F> {
         Self { shared, pause, waiting, stirred }
     }
 
-    /// Adds a request if there is capacity. It keeps its earlier position if it has waited before; otherwise it joins
-    /// at the end. The receiver gets the signal to end the wait.
+    /// Adds a request if there is capacity. It keeps its earlier position if it has waited before;
+    /// otherwise it joins at the end. The receiver gets the signal to end the wait.
     pub(crate) fn enter(
         &self,
         place: &mut Option<u64>,
@@ -203,7 +206,8 @@ impl<F> BoundedQueue<F> {
         }
     }
 
-    /// Releases the next requests whose condition is met. Returns the time of the next step if others remain.
+    /// Releases the next requests whose condition is met. Returns the time of the next step if
+    /// others remain.
     pub(crate) fn release(
         &self,
         now: Instant,

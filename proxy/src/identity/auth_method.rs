@@ -1,5 +1,6 @@
-//! The auth methods that run. One of them is a service that decides who may send a request, such as oauth2-proxy. The workers ask
-//! it through a queue. The keys that sign an issuer's tokens change, so they are fetched again and again.
+//! The auth methods that run. One of them is a service that decides who may send a request, such as
+//! oauth2-proxy. The workers ask it through a queue. The keys that sign an issuer's tokens change,
+//! so they are fetched again and again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -184,8 +185,8 @@ pub struct KeyFetcher {
     shared: Arc<FetchRequests>,
 }
 
-/// The shortest time between two fetches. Anyone can send tokens that name unknown keys, and the issuer must not suffer
-/// from it.
+/// The shortest time between two fetches. Anyone can send tokens that name unknown keys, and the
+/// issuer must not suffer from it.
 pub const FETCH_PAUSE: Duration = Duration::from_secs(10);
 /// The longest time between two fetches, so that a withdrawn key does not count for longer.
 pub const FETCH_EVERY: Duration = Duration::from_secs(300);
@@ -217,7 +218,8 @@ impl TokenKeys {
         self.latest.mark_unchanged();
     }
 
-    /// Waits for keys that are newer than the marked ones. Returns false if there will be none for now.
+    /// Waits for keys that are newer than the marked ones. Returns false if there will be none for
+    /// now.
     pub async fn wait_for_newer(&mut self) -> bool {
         let tried = self.latest.borrow().tried;
         if self.latest.has_changed().unwrap_or(false) {

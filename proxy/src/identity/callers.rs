@@ -29,7 +29,8 @@ pub(crate) struct CheckError {
     pub(crate) keys: Vec<TokenKeys>,
 }
 
-/// Checks a request by the ways that its route accepts, without waiting. A service is asked elsewhere.
+/// Checks a request by the ways that its route accepts, without waiting. A service is asked
+/// elsewhere.
 pub(crate) fn check(
     auth: &RouteAuth,
     head: &Parts,
@@ -76,7 +77,8 @@ fn missing(auth: &RouteAuth) -> AuthError {
     AuthError::Missing { proofs, accepts_token: auth.methods.iter().any(is_token) }
 }
 
-/// Chooses between the reasons of two methods. One that knows the key of a token says more than one that does not.
+/// Chooses between the reasons of two methods. One that knows the key of a token says more than one
+/// that does not.
 fn better(known: Option<AuthError>, next: AuthError) -> AuthError {
     let is_vague = |error: &AuthError| {
         matches!(error, AuthError::Token(_, TokenError::UnknownKey) | AuthError::ApiKey(_))
@@ -103,7 +105,8 @@ impl Caller {
         Self { method, claims, assertion, cookies: Vec::new(), removed: Vec::new() }
     }
 
-    /// Creates the caller that an auth service has accepted. What its answer says in headers are the claims.
+    /// Creates the caller that an auth service has accepted. What its answer says in headers are
+    /// the claims.
     pub(crate) fn accepted(
         method: &Arc<AuthMethod>,
         subject: Option<&HeaderName>,
@@ -150,7 +153,8 @@ impl Caller {
         &self.method.name
     }
 
-    /// Writes the headers that a script, a key and the task may read, and removes those that an auth service keeps from them.
+    /// Writes the headers that a script, a key and the task may read, and removes those that an
+    /// auth service keeps from them.
     pub(crate) fn set_headers(
         &self,
         verified: &VerifiedHeaders,
@@ -239,17 +243,20 @@ fn claim_text(value: &Value) -> Option<HeaderValue> {
     }
 }
 
-/// The callers that have proved who they are a moment ago. Checking a signature costs more than forwarding a request.
+/// The callers that have proved who they are a moment ago. Checking a signature costs more than
+/// forwarding a request.
 #[derive(Default)]
 pub(crate) struct KnownCallers(RefCell<HashMap<Credential, (Rc<Caller>, Instant)>>);
 
 type Credential = (Arc<str>, Box<[u8]>);
 
-/// The most callers to remember. Each takes a few kilobytes, and all of them are forgotten when there are more.
+/// The most callers to remember. Each takes a few kilobytes, and all of them are forgotten when
+/// there are more.
 const CALLERS_MAX: usize = 8192;
 /// The longest credential to remember.
 const CREDENTIAL_MAX_BYTES: usize = 4096;
-/// How long a proof counts without a new look. A token may expire in the meantime, or its key may be withdrawn.
+/// How long a proof counts without a new look. A token may expire in the meantime, or its key may
+/// be withdrawn.
 const KNOWN_FOR: Duration = Duration::from_secs(10);
 
 impl KnownCallers {

@@ -156,8 +156,8 @@ fn node(address: IpAddr) -> String {
     }
 }
 
-/// Quotes a host that has a port or an IPv6 address, because those are not tokens. No host contains a quote itself: see
-/// `is_host`.
+/// Quotes a host that has a port or an IPv6 address, because those are not tokens. No host contains
+/// a quote itself: see `is_host`.
 fn quoted(host: &str) -> Cow<'_, str> {
     if host.contains([':', '[']) { format!("\"{host}\"").into() } else { host.into() }
 }

@@ -1,8 +1,10 @@
-//! Finds the client of a request in the forwarding headers of the proxies in front. Each proxy appends the address of
-//! its own peer, so the chain is read from right to left. The first address that is not a trusted proxy is the client.
-//! Everything left of it comes from the client itself and is ignored.
+//! Finds the client of a request in the forwarding headers of the proxies in front. Each proxy
+//! appends the address of its own peer, so the chain is read from right to left. The first address
+//! that is not a trusted proxy is the client. Everything left of it comes from the client itself
+//! and is ignored.
 //!
-//! The proxy then writes new headers for the tasks from these addresses. Nothing else of the old chain is forwarded.
+//! The proxy then writes new headers for the tasks from these addresses. Nothing else of the old
+//! chain is forwarded.
 //!
 //! If a trusted proxy sends none of these headers, as with a balancer's health checks, it is the
 //! client itself. These cases count in `mandoline_proxy_bad_chains`:
@@ -25,8 +27,8 @@ use crate::identity::client::{ClientInfo, ForwardedInfo, is_host};
 /// The most proxies to follow: more than any service has in a row.
 const HOPS_MAX: usize = 16;
 
-/// Returns the client of a request: the peer of the connection, or the client named by it if the peer is a trusted
-/// proxy. Returns false if what that says is invalid.
+/// Returns the client of a request: the peer of the connection, or the client named by it if the
+/// peer is a trusted proxy. Returns false if what that says is invalid.
 pub(crate) fn resolve_client(
     connected: Rc<ClientInfo>,
     headers: &HeaderMap,
@@ -39,7 +41,8 @@ pub(crate) fn resolve_client(
     (Rc::new(connected.with_forwarded(&told)), is_sound)
 }
 
-/// Removes forwarding headers that the proxy has evaluated or does not trust. Other headers of trusted proxies stay.
+/// Removes forwarding headers that the proxy has evaluated or does not trust. Other headers of
+/// trusted proxies stay.
 pub(crate) fn strip_forwarding_headers(
     headers: &mut HeaderMap,
     connected: IpAddr,
@@ -58,8 +61,8 @@ pub(crate) fn strip_forwarding_headers(
     }
 }
 
-/// Reads the forwarding headers of a trusted proxy. Returns false if a part is invalid; the parts before it still
-/// count.
+/// Reads the forwarding headers of a trusted proxy. Returns false if a part is invalid; the parts
+/// before it still count.
 fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, bool) {
     let believed = |name: &HeaderName| by.believes(name);
     let mut told = ForwardedInfo::default();
@@ -101,8 +104,8 @@ fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, b
     (told, is_sound)
 }
 
-/// Follows a chain from its end to the client. Returns false if an entry is invalid or the chain is too long. `hops`
-/// begins with the client.
+/// Follows a chain from its end to the client. Returns false if an entry is invalid or the chain is
+/// too long. `hops` begins with the client.
 fn follow(
     entries: impl Iterator<Item = Option<IpAddr>>,
     by: &TrustedProxies,
@@ -162,8 +165,8 @@ fn split(text: &[u8], at: u8) -> Vec<&[u8]> {
     parts.collect()
 }
 
-/// Returns the value of a pair in an element of `Forwarded`, without its quotes. Returns `None` if the pair occurs
-/// twice, because either could be the right one.
+/// Returns the value of a pair in an element of `Forwarded`, without its quotes. Returns `None` if
+/// the pair occurs twice, because either could be the right one.
 fn pair<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let pairs = split(element, b';').into_iter();
     let mut values = pairs.filter_map(|pair| {

@@ -50,7 +50,8 @@ impl HeaderRules {
         }
     }
 
-    /// Adds the headers that the rules set to an answer of the proxy itself. The answer keeps all of its own.
+    /// Adds the headers that the rules set to an answer of the proxy itself. The answer keeps all
+    /// of its own.
     pub(crate) fn add_to_own(&self, headers: &mut HeaderMap, values: &RequestValues<'_>) {
         for (FieldName(HeaderKey(name)), template) in &self.set {
             if !describes_content(name) && !headers.contains_key(name) {
@@ -60,7 +61,8 @@ impl HeaderRules {
     }
 }
 
-/// Returns true if a header is about the content of tasks. On an error it would make caches keep it, or clients misread it.
+/// Returns true if a header is about the content of tasks. On an error it would make caches keep
+/// it, or clients misread it.
 fn describes_content(name: &HeaderName) -> bool {
     let is_of_content = matches!(
         *name,

@@ -1,4 +1,5 @@
-//! Who sends a request: the address of the client, the proxies in between, and the proofs of callers.
+//! Who sends a request: the address of the client, the proxies in between, and the proofs of
+//! callers.
 
 pub mod auth_method;
 pub(crate) mod client;

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::limits::tables::{Asked, ClientDigest, LimitOwner, LimitPeers, LimitTables, SlotsAsked};
 
-/// A client may send its next request to another proxy before the owner hears of the end of the last one. So a request that is
-/// refused asks again after these times.
+/// A client may send its next request to another proxy before the owner hears of the end of the
+/// last one. So a request that is refused asks again after these times.
 const RETRIES: [Duration; 3] =
     [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(30)];
 
@@ -33,7 +33,8 @@ impl Drop for PendingSlot<'_> {
 }
 
 impl LimitTables {
-    /// Counts a request, unless the client has this many in flight. The owner of a client may have to be asked.
+    /// Counts a request, unless the client has this many in flight. The owner of a client may have
+    /// to be asked.
     pub(crate) fn take_slot(&self, id: u64, most: u32, now: u64) -> SlotState {
         match self.peers() {
             Some(_) => self.slots.take_lent(id, most, now),
@@ -42,8 +43,8 @@ impl LimitTables {
         }
     }
 
-    /// Asks the owner of a client for a slot. If it does not answer, the proxy goes on with its fair share. In a dry run, the request
-    /// does not wait for a slot.
+    /// Asks the owner of a client for a slot. If it does not answer, the proxy goes on with its
+    /// fair share. In a dry run, the request does not wait for a slot.
     pub(crate) async fn borrow_slot(
         &self,
         id: u64,
@@ -83,7 +84,8 @@ impl LimitTables {
         }
     }
 
-    /// Lends slots of a client that this proxy owns. Returns those that the asking proxy has from now on.
+    /// Lends slots of a client that this proxy owns. Returns those that the asking proxy has from
+    /// now on.
     pub(crate) fn lend_slots(
         &self,
         client: &ClientDigest,
@@ -102,7 +104,8 @@ impl LimitTables {
         }
     }
 
-    /// Tells the owners of clients which slots are still in use. `is_changed` is true if there may be new owners.
+    /// Tells the owners of clients which slots are still in use. `is_changed` is true if there may
+    /// be new owners.
     pub(crate) async fn renew_slots(&self, peers: &LimitPeers, is_changed: bool) {
         self.leases.forget_ended(self.now(), is_changed);
         for some in self.slots.due(self.now(), is_changed).chunks(RENEWED_AT_ONCE) {

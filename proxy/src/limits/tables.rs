@@ -1,5 +1,5 @@
-//! What clients have used of the shield's limits, over all workers, and what other proxies have lent. Each client has an owner among
-//! the proxies.
+//! What clients have used of the shield's limits, over all workers, and what other proxies have
+//! lent. Each client has an owner among the proxies.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
@@ -69,7 +69,8 @@ impl LimitPeers {
         (Self { slicelet, questions }, asked)
     }
 
-    /// Returns the owner of a client's limit. This counts as load, which moves busy limits to other proxies.
+    /// Returns the owner of a client's limit. This counts as load, which moves busy limits to other
+    /// proxies.
     pub(crate) fn owner_of(&self, client: &ClientDigest) -> LimitOwner {
         let place = u64::from_be_bytes(*client.first_chunk().expect("it is long enough"));
         match self.slicelet.claim_at(SliceKey(place), 1.0) {
@@ -90,7 +91,8 @@ impl LimitPeers {
         timeout(ANSWER_WITHIN, replied).await.ok()?.ok()
     }
 
-    /// Tells a proxy which slots are in use. If that is lost, it hears of them with the next renewal.
+    /// Tells a proxy which slots are in use. If that is lost, it hears of them with the next
+    /// renewal.
     pub(crate) fn tell(&self, to: Address, slots: SlotsAsked) {
         drop(self.questions.try_send(PeerQuestion { to, asked: Asked::Slots(slots, None) }));
     }
@@ -180,7 +182,8 @@ impl LimitTables {
         hash.finish()
     }
 
-    /// Takes a request from a client's limit on a rate. Returns a question if its owner has to be asked.
+    /// Takes a request from a client's limit on a rate. Returns a question if its owner has to be
+    /// asked.
     pub(crate) fn take_rate(
         &self,
         rate: &RateLimit,
@@ -193,7 +196,8 @@ impl LimitTables {
         }
     }
 
-    /// Asks the owner of a client for requests. If it does not answer, the proxy goes on with its fair share.
+    /// Asks the owner of a client for requests. If it does not answer, the proxy goes on with its
+    /// fair share.
     pub(crate) async fn borrow_requests(
         &self,
         (client, id): (&ClientDigest, u64),
@@ -263,7 +267,8 @@ pub(crate) enum Borrowed {
 }
 
 impl LimitTables {
-    /// Asks the owner of a client's limit. If it does not answer, the proxy goes on with its fair share.
+    /// Asks the owner of a client's limit. If it does not answer, the proxy goes on with its fair
+    /// share.
     pub(crate) async fn borrow(&self, ask: &OwnerQuestion, peers: &LimitPeers) -> Borrowed {
         let OwnerQuestion { client, id, wants } = ask;
         match wants {

@@ -1,4 +1,5 @@
-//! The requests of one task, over all workers: those that it has, and those that wait for their turn.
+//! The requests of one task, over all workers: those that it has, and those that wait for their
+//! turn.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -127,7 +128,8 @@ impl Drop for TaskTurn {
 }
 
 impl WaitingRequest {
-    /// Waits for the turn. Returns `None` if it does not come in time, or if the queue is full of requests that come first.
+    /// Waits for the turn. Returns `None` if it does not come in time, or if the queue is full of
+    /// requests that come first.
     pub(crate) async fn turn(mut self, patience: Duration) -> Option<TaskTurn> {
         let end = Instant::now() + patience;
         loop {

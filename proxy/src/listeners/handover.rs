@@ -1,6 +1,6 @@
-//! The handover from one proxy process to the next. The new process receives the listening sockets of the old one and
-//! serves on them. Then it tells the old process to finish its requests. The sockets never close, so no client is
-//! refused or lost, and no other process can take the port.
+//! The handover from one proxy process to the next. The new process receives the listening sockets
+//! of the old one and serves on them. Then it tells the old process to finish its requests. The
+//! sockets never close, so no client is refused or lost, and no other process can take the port.
 //!
 //! Both processes use a Unix socket that only this user may open:
 //!
@@ -12,13 +12,15 @@
 //! new  replaces the old process's file with its own
 //! ```
 //!
-//! If the new process ends before it sends its byte, nothing has changed and the old one keeps serving. If the old
-//! process has stopped waiting, it sends a byte of its own and closes the connection. If it was stopped meanwhile, it
-//! only closes the connection, and the sockets live on in the new process.
+//! If the new process ends before it sends its byte, nothing has changed and the old one keeps
+//! serving. If the old process has stopped waiting, it sends a byte of its own and closes the
+//! connection. If it was stopped meanwhile, it only closes the connection, and the sockets live on
+//! in the new process.
 //!
-//! Only the process that made the offer removes the file, and only while the offer is open. It leaves the file alone
-//! after a handover and while another process asks, because that process may be about to replace it. Checking the owner
-//! of the file first would not help: it could be replaced between the check and the removal.
+//! Only the process that made the offer removes the file, and only while the offer is open. It
+//! leaves the file alone after a handover and while another process asks, because that process may
+//! be about to replace it. Checking the owner of the file first would not help: it could be
+//! replaced between the check and the removal.
 //!
 //! Service managers such as systemd hold the sockets themselves and pass them at the start: see
 //! [`from_service_manager`].
@@ -46,20 +48,24 @@ use tracing::{info, warn};
 use crate::listeners::sockets::Sockets;
 use crate::lock::lock;
 
-/// The size of a message: an address as text, padded with zeros. The longest path of a Unix socket has 108 bytes.
+/// The size of a message: an address as text, padded with zeros. The longest path of a Unix socket
+/// has 108 bytes.
 const RECORD_BYTES: usize = 128;
 /// The byte from the new process once it serves.
 const READY: u8 = b'r';
 /// The byte from the old process if it keeps serving.
 const LATE: u8 = b'l';
-/// The time that either process waits for the other. The new one needs part of it to get the first assignments.
+/// The time that either process waits for the other. The new one needs part of it to get the first
+/// assignments.
 const WORD_WAIT: Duration = Duration::from_secs(30);
-/// The time to wait after the kernel refused a socket, most likely because no file descriptors are left.
+/// The time to wait after the kernel refused a socket, most likely because no file descriptors are
+/// left.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// The most sockets to receive: one for each worker on a few listeners, and the admin address.
 const SOCKETS_MAX: usize = 1 + 8 * crate::config::WORKERS_MAX;
 
-/// A handover socket under a temporary name, which other processes cannot find yet. Dropping it removes the file.
+/// A handover socket under a temporary name, which other processes cannot find yet. Dropping it
+/// removes the file.
 #[derive(Debug)]
 pub struct PreparedOffer {
     listener: UnixListener,
@@ -71,8 +77,8 @@ pub struct PreparedOffer {
 #[derive(Debug)]
 struct TemporaryFile(PathBuf);
 
-/// An offer of listening sockets to another process. Dropping it withdraws the offer and closes this process's copies
-/// of the sockets.
+/// An offer of listening sockets to another process. Dropping it withdraws the offer and closes
+/// this process's copies of the sockets.
 #[derive(Debug)]
 pub struct HandoverOffer {
     state: Arc<Mutex<OfferState>>,
@@ -90,8 +96,8 @@ enum OfferState {
     Withdrawn,
 }
 
-/// Creates the handover socket next to `path`. Call this before the old process is told to stop, so that a directory
-/// without write access is detected in time.
+/// Creates the handover socket next to `path`. Call this before the old process is told to stop, so
+/// that a directory without write access is detected in time.
 pub fn prepare(path: &Path) -> io::Result<PreparedOffer> {
     let beside = TemporaryFile(path.with_extension(std::process::id().to_string()));
     // Remove the file of an earlier process with the same ID.
@@ -102,8 +108,8 @@ pub fn prepare(path: &Path) -> io::Result<PreparedOffer> {
 }
 
 impl PreparedOffer {
-    /// Publishes the offer. After a handover it cancels `handed_over` and then `stop`. An existing file is replaced,
-    /// because the process behind it has handed over or is gone.
+    /// Publishes the offer. After a handover it cancels `handed_over` and then `stop`. An existing
+    /// file is replaced, because the process behind it has handed over or is gone.
     pub fn offer(
         self,
         sockets: Sockets,
@@ -142,13 +148,14 @@ impl Drop for HandoverOffer {
         let mut state = lock(&self.state);
         match *state {
             OfferState::Offered(_) => *state = OfferState::Withdrawn,
-            // The other process is about to put its own file there. If it fails, later processes find nobody behind
-            // this file. The other process continues by itself, so this one does not wait for it.
+            // The other process is about to put its own file there. If it fails, later processes
+            // find nobody behind this file. The other process continues by itself, so this one does
+            // not wait for it.
             OfferState::Asked => return *state = OfferState::Withdrawn,
             OfferState::Taken | OfferState::Withdrawn => return,
         }
-        // No other process gets the sockets from here on, so a new file there has another origin. The inode stays
-        // reserved while the socket is open, that is until this process ends.
+        // No other process gets the sockets from here on, so a new file there has another origin.
+        // The inode stays reserved while the socket is open, that is until this process ends.
         if number(&self.path).is_ok_and(|file| file == self.file) {
             drop(std::fs::remove_file(&self.path));
         }
@@ -197,7 +204,8 @@ fn answer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[Cancellati
     }
 }
 
-/// Sends the sockets to a process and waits until it serves. After a timeout it tells the process that it is too late.
+/// Sends the sockets to a process and waits until it serves. After a timeout it tells the process
+/// that it is too late.
 fn hand_over(stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
     stream.set_read_timeout(Some(WORD_WAIT))?;
     stream.set_write_timeout(Some(WORD_WAIT))?;
@@ -249,7 +257,8 @@ pub struct ReceivedSockets {
     stream: UnixStream,
 }
 
-/// Requests the sockets from the process that offers them at `path`. Returns `None` if there is no such process.
+/// Requests the sockets from the process that offers them at `path`. Returns `None` if there is no
+/// such process.
 pub fn request_sockets(path: &Path) -> io::Result<Option<ReceivedSockets>> {
     let stream = match UnixStream::connect(path) {
         Ok(stream) => stream,
@@ -265,8 +274,8 @@ pub fn request_sockets(path: &Path) -> io::Result<Option<ReceivedSockets>> {
     let mut sockets = Vec::new();
     loop {
         let (record, descriptor) = match record(&stream) {
-            // The old process ended, handed over to another one, or withdrew its offer before it accepted this
-            // connection.
+            // The old process ended, handed over to another one, or withdrew its offer before it
+            // accepted this connection.
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
             Err(error) if is_end(&error) && sockets.is_empty() => return Ok(None),
             read => read?,
@@ -312,8 +321,8 @@ fn record(stream: &UnixStream) -> io::Result<([u8; RECORD_BYTES], Option<OwnedFd
 }
 
 impl ReceivedSockets {
-    /// Tells the old process that this one serves. It is fine if the old process has ended. If it has stopped waiting
-    /// it keeps serving, and this process must not.
+    /// Tells the old process that this one serves. It is fine if the old process has ended. If it
+    /// has stopped waiting it keeps serving, and this process must not.
     pub fn confirm_serving(mut self) -> io::Result<()> {
         match self.stream.write_all(&[READY]) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
@@ -332,11 +341,11 @@ impl ReceivedSockets {
     }
 }
 
-/// Returns the sockets that a service manager such as systemd holds for this process: `LISTEN_FDS` descriptors from 3
-/// on, if `LISTEN_PID` is this process. Returns `None` if there are none.
+/// Returns the sockets that a service manager such as systemd holds for this process: `LISTEN_FDS`
+/// descriptors from 3 on, if `LISTEN_PID` is this process. Returns `None` if there are none.
 ///
-/// Call this once, before other threads start. It removes both variables from the environment, so child processes do
-/// not use them.
+/// Call this once, before other threads start. It removes both variables from the environment, so
+/// child processes do not use them.
 pub fn from_service_manager() -> io::Result<Option<Vec<TcpListener>>> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<i32>().ok());
     let (Some(process), Some(count)) = (number("LISTEN_PID"), number("LISTEN_FDS")) else {

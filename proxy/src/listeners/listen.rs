@@ -1,5 +1,5 @@
-//! Listening sockets and client connections. Each worker has its own socket on the same port, and the kernel
-//! distributes the clients.
+//! Listening sockets and client connections. Each worker has its own socket on the same port, and
+//! the kernel distributes the clients.
 
 use std::future::poll_fn;
 use std::io;
@@ -33,22 +33,23 @@ use crate::workers::Worker;
 /// The connections queued by the kernel for a worker. Beyond that, clients have to retry.
 const BACKLOG: i32 = 1024;
 
-/// The time a worker waits after the kernel refused it a socket, most likely because no file descriptors are left.
+/// The time a worker waits after the kernel refused it a socket, most likely because no file
+/// descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The interval between checks for idle connections to tasks.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// Opens the sockets of all workers on one address. On a port each worker gets its own socket. On a Unix socket they
-/// share one, because the kernel does not distribute clients there.
+/// Opens the sockets of all workers on one address. On a port each worker gets its own socket. On a
+/// Unix socket they share one, because the kernel does not distribute clients there.
 pub(crate) fn bind(address: &ListenAddress, workers: usize) -> io::Result<Vec<Socket>> {
     let address = match address {
         ListenAddress::Tcp(address) => *address,
         ListenAddress::Unix { path, mode } => return Ok(vec![open_unix(path, *mode)?]),
     };
     if address.port() != 0 {
-        // Test for another process first: with port sharing, another proxy of the same user would silently get part of
-        // the clients.
+        // Test for another process first: with port sharing, another proxy of the same user would
+        // silently get part of the clients.
         drop(open(address, PortSharing::Alone)?);
     }
     let first = open(address, PortSharing::WithWorkers)?;
@@ -100,7 +101,8 @@ fn open_unix(path: &Path, mode: u32) -> io::Result<Socket> {
 /// A worker's listening socket, with the settings of its listener.
 pub(crate) type WorkerListener = (Arc<Entrance>, ClientListener);
 
-/// Serves clients until the proxy stops, and then finishes the open connections within the grace period.
+/// Serves clients until the proxy stops, and then finishes the open connections within the grace
+/// period.
 pub(crate) async fn run(
     worker: Rc<Worker>,
     doors: Vec<WorkerListener>,
@@ -147,7 +149,8 @@ pub(crate) async fn run(
         }
     }
     worker.stopping.set(true);
-    // Accept the clients already connected by the kernel. Closing the port would reset their connections.
+    // Accept the clients already connected by the kernel. Closing the port would reset their
+    // connections.
     for (entrance, listening) in doors {
         listening.drain().into_iter().for_each(|client| admit(&entrance, client));
     }
@@ -176,8 +179,9 @@ pub(crate) struct ShutdownTokens {
 
 /// Waits for the end of the grace period.
 ///
-/// After half of it, requests held by a pause are rejected, so their clients can try another proxy. After a handover
-/// they stay until the pause ends, because the new process would hold them as well. The grace period begins only then.
+/// After half of it, requests held by a pause are rejected, so their clients can try another proxy.
+/// After a handover they stay until the pause ends, because the new process would hold them as
+/// well. The grace period begins only then.
 async fn grace(worker: &Worker, handed_over: &CancellationToken) {
     let grace = worker.setup().config.timeouts.grace;
     let mut until = Instant::now() + grace;
@@ -206,11 +210,12 @@ async fn grace(worker: &Worker, handed_over: &CancellationToken) {
     }
 }
 
-/// The interval at which a proxy checks for held requests after a handover. It is short compared to any grace period.
+/// The interval at which a proxy checks for held requests after a handover. It is short compared to
+/// any grace period.
 const HELD_LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Accepts the next client from any listener, and returns the listener's position. The check starts at `first`, so a
-/// busy listener cannot block the others.
+/// Accepts the next client from any listener, and returns the listener's position. The check starts
+/// at `first`, so a busy listener cannot block the others.
 async fn accept(doors: &[WorkerListener], first: usize) -> (usize, io::Result<AcceptedClient>) {
     poll_fn(|context| {
         for place in (first..first + doors.len()).map(|place| place % doors.len()) {
@@ -253,7 +258,8 @@ fn turn_away(worker: &Worker, entrance: &Entrance, socket: &client_stream::Socke
         refusal.proxy_status(),
         text.len(),
     );
-    // The buffer of a new socket is large enough. If the write fails, the client still sees the connection close.
+    // The buffer of a new socket is large enough. If the write fails, the client still sees the
+    // connection close.
     let written = match socket {
         Either::Left(stream) => stream.try_write(answer.as_bytes()),
         Either::Right(stream) => stream.try_write(answer.as_bytes()),

@@ -1,10 +1,10 @@
-//! The PROXY header, in which a load balancer names the client of a connection. Version 1 is a line of text, version 2
-//! is binary.
+//! The PROXY header, in which a load balancer names the client of a connection. Version 1 is a line
+//! of text, version 2 is binary.
 //!
-//! The specification (haproxy.org/download/2.8/doc/proxy-protocol.txt) allows the header only from trusted senders, and
-//! makes it mandatory for them. The caller decides which senders are trusted. Some connections keep their own address:
-//! those of the balancer itself (LOCAL), those of unknown origin (UNKNOWN, UNSPEC), and those of unsupported kinds
-//! (UDP, Unix).
+//! The specification (haproxy.org/download/2.8/doc/proxy-protocol.txt) allows the header only from
+//! trusted senders, and makes it mandatory for them. The caller decides which senders are trusted.
+//! Some connections keep their own address: those of the balancer itself (LOCAL), those of unknown
+//! origin (UNKNOWN, UNSPEC), and those of unsupported kinds (UDP, Unix).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,7 +30,8 @@ pub(crate) enum ProxyHeaderError {
     Malformed(&'static str),
 }
 
-/// The longest header to read. Addresses take up to 232 bytes, and balancers add a few hundred more.
+/// The longest header to read. Addresses take up to 232 bytes, and balancers add a few hundred
+/// more.
 pub(crate) const LENGTH_MAX: usize = 4096;
 /// The longest line in the specification, including its line break.
 const LINE_MAX: usize = 107;

@@ -1,5 +1,5 @@
-//! The listening sockets of a proxy. It opens new ones or takes over those of an earlier process, so that no waiting
-//! client is lost.
+//! The listening sockets of a proxy. It opens new ones or takes over those of an earlier process,
+//! so that no waiting client is lost.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -69,7 +69,8 @@ impl Sockets {
         Ok(Self { requests, admin: with_admin(None, config)? })
     }
 
-    /// Uses the sockets of a service manager, at least one for each listener. It opens a missing admin address itself.
+    /// Uses the sockets of a service manager, at least one for each listener. It opens a missing
+    /// admin address itself.
     pub fn adopt(config: &ProxyConfig, given: Vec<TcpListener>) -> Result<Self, SocketsError> {
         let SortedSockets { requests, admin, others } = SortedSockets::of(config, given)?;
         if let Some(place) = requests.iter().position(Vec::is_empty) {
@@ -78,8 +79,9 @@ impl Sockets {
         Ok(Self { requests, admin: with_admin(admin, config)? })
     }
 
-    /// Uses the sockets of an earlier process. It opens missing ones, and closes those without a listener. If none
-    /// matches, the other process belongs to a different proxy, which must keep running.
+    /// Uses the sockets of an earlier process. It opens missing ones, and closes those without a
+    /// listener. If none matches, the other process belongs to a different proxy, which must keep
+    /// running.
     pub fn take_over(config: &ProxyConfig, given: Vec<TcpListener>) -> Result<Self, SocketsError> {
         let SortedSockets { mut requests, admin, others } = SortedSockets::of(config, given)?;
         if requests.iter().all(Vec::is_empty) {
@@ -120,8 +122,9 @@ impl Sockets {
         pairs.map(address).collect()
     }
 
-    /// Distributes the sockets so that each worker has at least one for every listener, and every socket has a worker.
-    /// Workers share sockets if there are too few, and get several if there are too many.
+    /// Distributes the sockets so that each worker has at least one for every listener, and every
+    /// socket has a worker. Workers share sockets if there are too few, and get several if there
+    /// are too many.
     pub(crate) fn for_workers(
         self,
         workers: usize,

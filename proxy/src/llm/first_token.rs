@@ -1,6 +1,8 @@
-//! Finds the first token in the answer of a model server. Until then, the request is in the server's queue.
+//! Finds the first token in the answer of a model server. Until then, the request is in the
+//! server's queue.
 //!
-//! A stream may begin with comments, and with events that only say that the server has got the request.
+//! A stream may begin with comments, and with events that only say that the server has got the
+//! request.
 
 /// The beginning of an answer.
 #[derive(Debug, Default)]

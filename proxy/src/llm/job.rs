@@ -28,8 +28,8 @@ pub struct LlmJob {
 }
 
 impl LlmJob {
-    /// Reads the servers' metrics pages for as long as the job is in use. Calls `on_bad_page` for each that is missing or
-    /// absurd. Needs a tokio runtime.
+    /// Reads the servers' metrics pages for as long as the job is in use. Calls `on_bad_page` for
+    /// each that is missing or absurd. Needs a tokio runtime.
     pub fn start(
         clerk: Clerk,
         tls: Option<Arc<UpstreamTls>>,

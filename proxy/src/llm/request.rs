@@ -22,8 +22,8 @@ use crate::llm::usage::UsageReader;
 
 /// A request to a model. When it is dropped, its tokens become load of its slice.
 ///
-/// For each attempt, call [`choose`](Self::choose) and [`send`](Self::send). Then record what happens,
-/// in the order in which it happens.
+/// For each attempt, call [`choose`](Self::choose) and [`send`](Self::send). Then record what
+/// happens, in the order in which it happens.
 #[derive(Debug)]
 pub struct LlmRequest {
     job: Arc<LlmJob>,
@@ -33,7 +33,8 @@ pub struct LlmRequest {
     attempt: AttemptStage,
     answer: UsageReader,
     first_token: FirstToken,
-    /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what does not exist.
+    /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what
+    /// does not exist.
     is_work: bool,
     outcome: LlmOutcome,
 }
@@ -41,7 +42,8 @@ pub struct LlmRequest {
 /// How much of the body the client has sent.
 #[derive(Clone, Copy, Debug)]
 enum BodyStage {
-    /// The prompt counts as empty, or a client could add load by declaring a length and sending nothing.
+    /// The prompt counts as empty, or a client could add load by declaring a length and sending
+    /// nothing.
     Arriving,
     /// The prompt counts in full.
     Whole,
@@ -70,7 +72,8 @@ pub enum LlmOutcome {
 }
 
 impl LlmRequest {
-    /// Begins a request. The length of its body stands in for its tokens until the server has counted them.
+    /// Begins a request. The length of its body stands in for its tokens until the server has
+    /// counted them.
     pub fn new(job: Arc<LlmJob>, head: &Parts, key: SliceKey, body_bytes: Option<u64>) -> Self {
         let tokens = body_bytes.map_or(USUAL_TOKENS, |bytes| (bytes / 4).min(ESTIMATE_MAX));
         let affinity = affinity(head, key);
@@ -86,7 +89,8 @@ impl LlmRequest {
         }
     }
 
-    /// Chooses a server among those that `may_use` accepts. See [`LlmRouter::choose`](mandoline_llm::server_choice::LlmRouter::choose).
+    /// Chooses a server among those that `may_use` accepts. See
+    /// [`LlmRouter::choose`](mandoline_llm::server_choice::LlmRouter::choose).
     pub fn choose(
         &self,
         is_alone: Option<bool>,
@@ -157,7 +161,8 @@ impl LlmRequest {
         load.map(|load| self.job.router().report(self.job.now(), server, load)).is_ok()
     }
 
-    /// Records a piece of the answer's body. With the first token, the request has left the server's queue.
+    /// Records a piece of the answer's body. With the first token, the request has left the
+    /// server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
         if let AttemptStage::Counted(call) = &mut self.attempt
             && call.is_queued()
@@ -230,7 +235,8 @@ impl Drop for LlmRequest {
     }
 }
 
-/// Returns true if a request only asks a model for an answer, so that sending it twice does no harm.
+/// Returns true if a request only asks a model for an answer, so that sending it twice does no
+/// harm.
 pub(crate) fn is_inference(head: &Parts) -> bool {
     let last = head.uri.path().rsplit('/').next().unwrap_or_default();
     head.method == Method::POST && INFERENCE_PATHS.contains(&last)
@@ -238,8 +244,8 @@ pub(crate) fn is_inference(head: &Parts) -> bool {
 
 /// Returns what ties a request to a server.
 ///
-/// A turn of the Responses API may name an earlier answer, which only one server has stored. No router knows whether a later
-/// turn will do so, and most bodies pass unread. So the path decides.
+/// A turn of the Responses API may name an earlier answer, which only one server has stored. No
+/// router knows whether a later turn will do so, and most bodies pass unread. So the path decides.
 fn affinity(head: &Parts, key: SliceKey) -> Affinity {
     if head.uri.path().split('/').any(|segment| STORING_PATHS.contains(&segment)) {
         Affinity::Storage

@@ -1,4 +1,5 @@
-//! Reads the load of a model server from its metrics page, or from the header `endpoint-load-metrics` (ORCA).
+//! Reads the load of a model server from its metrics page, or from the header
+//! `endpoint-load-metrics` (ORCA).
 //!
 //! vLLM sends that header only if the request has `endpoint-load-metrics-format: TEXT`, which a
 //! route can add. TensorRT-LLM has its page at `/prometheus/metrics`.
@@ -29,7 +30,8 @@ impl MetricsPage {
         tls: Option<&UpstreamTls>,
     ) -> Result<ServerLoad, String> {
         let mut page = fetch(server, self.path, tls).await?;
-        // TensorRT-LLM has JSON at /metrics, and empties it with each read. So it is read only once.
+        // TensorRT-LLM has JSON at /metrics, and empties it with each read. So it is read only
+        // once.
         if page.starts_with('[') {
             self.path = "/prometheus/metrics";
             page = fetch(server, self.path, tls).await?;
@@ -45,7 +47,8 @@ async fn fetch(server: &Address, path: &str, tls: Option<&UpstreamTls>) -> Resul
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-/// Reads a page in the text format of Prometheus. Servers with several engines have a line for each.
+/// Reads a page in the text format of Prometheus. Servers with several engines have a line for
+/// each.
 pub fn from_page(page: &str) -> Result<ServerLoad, String> {
     let mut reading = Reading::default();
     for line in page.lines() {

@@ -1,8 +1,9 @@
 //! Finds the numbers of tokens in the answer of a model server, while the answer passes.
 //!
-//! Most answers have them at their end. But Anthropic's streams name the prompt at their beginning, and SGLang repeats
-//! the tools and the instructions of a request after them. So the whole answer is searched. The last `usage` with numbers
-//! counts, since a model's call of a tool may have one too.
+//! Most answers have them at their end. But Anthropic's streams name the prompt at their beginning,
+//! and SGLang repeats the tools and the instructions of a request after them. So the whole answer
+//! is searched. The last `usage` with numbers counts, since a model's call of a tool may have one
+//! too.
 
 use mandoline_llm::server_choice::TokenUsage;
 use memchr::memmem;

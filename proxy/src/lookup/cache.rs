@@ -12,11 +12,12 @@ use crate::lookup::{LookupError, LookupLimits, LookupStats, TableAnswer, Transla
 
 /// The overhead of a cached answer: roughly the entries and allocations of two maps.
 const ENTRY_BYTES: usize = 128;
-/// The number of times to repeat a query because its key changed meanwhile. After that the requests get the latest
-/// answer.
+/// The number of times to repeat a query because its key changed meanwhile. After that the requests
+/// get the latest answer.
 const ROUNDS_MAX: u8 = 3;
 
-/// The time before a key with an error is queried again. A popular key whose query hangs must not occupy the table.
+/// The time before a key with an error is queried again. A popular key whose query hangs must not
+/// occupy the table.
 const KEY_BACKOFF: Duration = Duration::from_secs(1);
 /// The most keys with errors to remember.
 const BACKOFFS_MAX: usize = 1024;
@@ -114,8 +115,8 @@ impl Cache {
         (now.duration_since(entry.since) < ttl).then(|| entry.answer.clone())
     }
 
-    /// Looks up a key, and registers the caller as waiting if the answer has to come from the table. With `since`,
-    /// older answers do not count.
+    /// Looks up a key, and registers the caller as waiting if the answer has to come from the
+    /// table. With `since`, older answers do not count.
     pub(super) fn get(&mut self, key: &[u8], now: Instant, since: Option<Instant>) -> CacheResult {
         if let Some(answer) = self.fresh(key, now, since) {
             match answer {
@@ -157,8 +158,8 @@ impl Cache {
         }
     }
 
-    /// Counts an error, and returns an expired answer instead if the limits allow it. With `since`, the answer must be
-    /// at least as new.
+    /// Counts an error, and returns an expired answer instead if the limits allow it. With `since`,
+    /// the answer must be at least as new.
     pub(super) fn stale_or_fault(
         &mut self,
         key: &[u8],
@@ -199,8 +200,8 @@ impl Cache {
         }
     }
 
-    /// Stores an answer of the table, and sends it to the waiting requests. Returns false if the key changed during the query, so the
-    /// query must be repeated.
+    /// Stores an answer of the table, and sends it to the waiting requests. Returns false if the
+    /// key changed during the query, so the query must be repeated.
     pub(crate) fn answer(&mut self, key: &[u8], found: TableAnswer, now: Instant) -> bool {
         let answer = found.and_then(|answer| match answer {
             Some(answer) if !(1..=KEY_MAX_BYTES).contains(&answer.len()) => {
@@ -404,7 +405,8 @@ mod tests {
             panic!("nothing is known")
         };
         cache.mark_asked(b"a", now);
-        // The change happens during the query, so its answer may be outdated for all waiting requests.
+        // The change happens during the query, so its answer may be outdated for all waiting
+        // requests.
         let CacheResult::Pending(mut late) = cache.get(b"a", after, Some(after)) else {
             panic!("it is being asked for")
         };
@@ -413,7 +415,8 @@ mod tests {
         for hears in [&mut early, &mut late] {
             assert_eq!(hears.try_recv().unwrap().unwrap().as_deref(), Some(&b"new"[..]));
         }
-        // The key changes during each repetition. Requests that arrived after the last change get no older answer.
+        // The key changes during each repetition. Requests that arrived after the last change get
+        // no older answer.
         let at = |n: u8| after + Duration::from_millis(10 + u64::from(n));
         let CacheResult::Miss(mut first) = cache.get(b"b", at(0), None) else {
             panic!("nothing is known")

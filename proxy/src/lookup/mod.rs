@@ -1,7 +1,7 @@
 //! Lookups translate keys through a table before routing, for example a shop's domain to its shard.
 //!
-//! A table may be slow or block, so a separate thread queries it. Concurrent requests for a key share one query.
-//! Answers are cached for a while, including negative ones.
+//! A table may be slow or block, so a separate thread queries it. Concurrent requests for a key
+//! share one query. Answers are cached for a while, including negative ones.
 //!
 //! A request that comes after a flush gets an answer from after the flush, even if a query was
 //! under way. A reload keeps the cache if the table and its limits are unchanged.
@@ -31,8 +31,8 @@ use crate::lookup::cache::{Cache, CacheResult, SharedCache};
 /// The translation of a key, or `None` if the table has no entry.
 pub type Translation = Option<Arc<[u8]>>;
 
-/// The most keys that may wait for the table. It matches the limit of held requests, which may all ask at once when
-/// they are released. A longer queue means that the table is overloaded.
+/// The most keys that may wait for the table. It matches the limit of held requests, which may all
+/// ask at once when they are released. A longer queue means that the table is overloaded.
 const WAITING_MAX: usize = 10_000;
 
 /// The limits of a lookup.
@@ -152,7 +152,8 @@ pub(crate) struct LookupQueue {
 
 /// A source of answers, such as a database.
 pub(crate) trait TableSource: Send + 'static {
-    /// Answers keys from the queue until no request can ask any more. It runs on a separate thread, so it may block.
+    /// Answers keys from the queue until no request can ask any more. It runs on a separate thread,
+    /// so it may block.
     fn serve(self, queue: LookupQueue) -> impl Future<Output = ()>;
 }
 
@@ -208,7 +209,8 @@ impl Lookup {
         self.find_since(key, None).await
     }
 
-    /// Translates a key. With `since`, older answers do not count, even if the table is unavailable.
+    /// Translates a key. With `since`, older answers do not count, even if the table is
+    /// unavailable.
     pub async fn find_since(
         &self,
         key: &[u8],
@@ -267,7 +269,8 @@ impl Lookup {
         }
     }
 
-    /// Adds an answer as if the table had given it, for tests of a configuration. `None` is an unknown key.
+    /// Adds an answer as if the table had given it, for tests of a configuration. `None` is an
+    /// unknown key.
     pub fn remember(&self, key: &[u8], answer: Option<&[u8]>) {
         lock(&self.cache).answer(key, Ok(answer.map(<[u8]>::to_vec)), Instant::now());
     }

@@ -1,4 +1,5 @@
-//! Empty buffers. A connection takes one when it has something to read or to write, so idle connections need no memory.
+//! Empty buffers. A connection takes one when it has something to read or to write, so idle
+//! connections need no memory.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,7 +18,8 @@ pub(crate) struct BufferPool(RefCell<Vec<BytesMut>>);
 const BUFFERS_MAX: usize = 64;
 
 impl BufferPool {
-    /// Reads into the buffer of a connection. As long as the buffer has nothing in it, its memory belongs to the pool.
+    /// Reads into the buffer of a connection. As long as the buffer has nothing in it, its memory
+    /// belongs to the pool.
     pub(crate) fn poll_read(
         &self,
         context: &mut Context<'_>,

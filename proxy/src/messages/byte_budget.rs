@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 /// A number of free bytes, shared by the requests of one worker.
-// The number is negative if a piece was longer than expected, or if a reload has lowered the limit. Then no more bytes
-// fit until others are returned.
+// The number is negative if a piece was longer than expected, or if a reload has lowered the limit.
+// Then no more bytes fit until others are returned.
 pub(crate) struct ByteBudget(Cell<i64>);
 
 impl ByteBudget {

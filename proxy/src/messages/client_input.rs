@@ -23,7 +23,8 @@ use crate::messages::buffer_pool::BufferPool;
 use crate::messages::client_stream::BufferedSocket;
 use crate::messages::client_stream::ClientStream;
 
-/// The receiving side of a client's connection. The connection reads heads from it, and each request its body.
+/// The receiving side of a client's connection. The connection reads heads from it, and each
+/// request its body.
 pub(crate) struct ClientInput {
     pub(crate) stream: Rc<RefCell<ClientStream>>,
     received: RefCell<BytesMut>,
@@ -65,7 +66,8 @@ impl Http1Body {
         }
     }
 
-    /// Returns the number of bytes left, if the head told the length and the client has not disconnected.
+    /// Returns the number of bytes left, if the head told the length and the client has not
+    /// disconnected.
     pub(crate) fn left(&self) -> Option<u64> {
         self.0.upgrade()?.body.borrow().left()
     }
@@ -80,17 +82,20 @@ impl Drop for Http1Body {
     }
 }
 
-/// Tells when the client of a request disconnects, even if nobody reads what it sends. On HTTP/2 the connection does that.
+/// Tells when the client of a request disconnects, even if nobody reads what it sends. On HTTP/2
+/// the connection does that.
 #[derive(Default)]
 pub(crate) struct Presence(Weak<ClientInput>);
 
 impl Presence {
-    /// Waits until the client has closed its side or has gone; for ever where the system cannot tell.
+    /// Waits until the client has closed its side or has gone; for ever where the system cannot
+    /// tell.
     ///
-    /// The connection reads no further than the next head, so it does not notice a client that leaves with part of its body
-    /// unread. The kernel says so at once, but a socket that has something to read is always ready. So this asks for urgent
-    /// data, which nobody sends, and for the end, through a descriptor of its own. A close that waits in the client's
-    /// kernel, behind more than the socket holds, has not reached this side, and nobody can tell.
+    /// The connection reads no further than the next head, so it does not notice a client that
+    /// leaves with part of its body unread. The kernel says so at once, but a socket that has
+    /// something to read is always ready. So this asks for urgent data, which nobody sends, and for
+    /// the end, through a descriptor of its own. A close that waits in the client's kernel, behind
+    /// more than the socket holds, has not reached this side, and nobody can tell.
     pub(crate) async fn hung_up(&self) {
         #[cfg(target_os = "linux")]
         if let Some(second) = self.second() {
@@ -101,9 +106,11 @@ impl Presence {
         pending::<()>().await;
     }
 
-    /// Waits until something has come behind the request. Until then the connection itself notices that the client leaves.
+    /// Waits until something has come behind the request. Until then the connection itself notices
+    /// that the client leaves.
     ///
-    /// To watch every connection by a second descriptor would take as many as there are requests held.
+    /// To watch every connection by a second descriptor would take as many as there are requests
+    /// held.
     pub(crate) async fn is_followed(&self) {
         poll_fn(|context| match self.0.upgrade() {
             Some(input) => input.poll_behind(context),
@@ -112,7 +119,8 @@ impl Presence {
         .await;
     }
 
-    /// The same socket by another descriptor; none if the connection has ended or the process has no descriptor left.
+    /// The same socket by another descriptor; none if the connection has ended or the process has
+    /// no descriptor left.
     #[cfg(target_os = "linux")]
     fn second(&self) -> Option<TcpStream> {
         let input = self.0.upgrade()?;
@@ -214,7 +222,8 @@ impl ClientInput {
         }
     }
 
-    /// Waits until nobody reads the latest request's body any more. Ready with false if some of it is left on the way.
+    /// Waits until nobody reads the latest request's body any more. Ready with false if some of it
+    /// is left on the way.
     pub(crate) fn poll_body_end(&self, context: &Context<'_>) -> Poll<bool> {
         let body = &mut *self.body.borrow_mut();
         if !body.is_over() && self.readers.get() > 0 {
@@ -226,8 +235,8 @@ impl ClientInput {
         Poll::Ready(body.is_over())
     }
 
-    /// Waits until the client disconnects. It goes unnoticed while a part of the body or another request waits to be read:
-    /// see `Presence`.
+    /// Waits until the client disconnects. It goes unnoticed while a part of the body or another
+    /// request waits to be read: see `Presence`.
     pub(crate) fn poll_disconnect(&self, context: &mut Context<'_>) -> Poll<()> {
         if !self.is_body_over() {
             // Another task may read the body. Its end wakes the connection.

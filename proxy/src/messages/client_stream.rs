@@ -1,5 +1,5 @@
-//! A client's connection as a byte stream: TCP or Unix socket, with or without TLS. Bytes that were read too early can
-//! be put back.
+//! A client's connection as a byte stream: TCP or Unix socket, with or without TLS. Bytes that were
+//! read too early can be put back.
 
 use std::io;
 use std::net::SocketAddr;

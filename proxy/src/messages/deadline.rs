@@ -1,4 +1,5 @@
-//! A deadline that moves with each request. Its timer is set again only when it has expired, so moving it costs nothing.
+//! A deadline that moves with each request. Its timer is set again only when it has expired, so
+//! moving it costs nothing.
 
 use std::cell::RefCell;
 use std::pin::Pin;

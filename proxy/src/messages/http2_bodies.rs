@@ -1,5 +1,5 @@
-//! Bodies on streams of HTTP/2: one that is sent, taken from its source as fast as the other side reads, and the bytes of a tunnel in both
-//! directions.
+//! Bodies on streams of HTTP/2: one that is sent, taken from its source as fast as the other side
+//! reads, and the bytes of a tunnel in both directions.
 
 use std::io;
 use std::pin::Pin;
@@ -104,8 +104,9 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
                 }
                 streams.connection.send_window(stream.id)
             };
-            // The last piece says that it is the last one, so what follows is looked for before a piece leaves. Behind one that
-            // has to wait, nothing else is taken: a client that reads nothing must not fill the memory.
+            // The last piece says that it is the last one, so what follows is looked for before a
+            // piece leaves. Behind one that has to wait, nothing else is taken: a client that reads
+            // nothing must not fill the memory.
             let leaves = self.piece.as_ref().is_none_or(|piece| piece.len() <= window);
             if leaves
                 && matches!(self.next, Next::Unknown)

@@ -1,5 +1,6 @@
-//! The streams of an HTTP/2 connection, on either side. One task reads and writes the socket. Each request puts its frames
-//! into a shared buffer, and what comes for it waits in an inbox of its own.
+//! The streams of an HTTP/2 connection, on either side. One task reads and writes the socket. Each
+//! request puts its frames into a shared buffer, and what comes for it waits in an inbox of its
+//! own.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
@@ -170,7 +171,8 @@ impl Streams {
         }
     }
 
-    /// Reads from the socket. If there is nothing, this task is woken when a request has something to write.
+    /// Reads from the socket. If there is nothing, this task is woken when a request has something
+    /// to write.
     pub(crate) fn poll_read(
         &mut self,
         context: &mut Context<'_>,
@@ -289,7 +291,8 @@ impl StreamHandle {
         streams.flush();
     }
 
-    /// Sends the head of an interim response, unless the other side is behind with reading: none of them is essential.
+    /// Sends the head of an interim response, unless the other side is behind with reading: none of
+    /// them is essential.
     pub(crate) fn respond_early(&self, status: StatusCode, headers: &HeaderMap) {
         let is_behind = self.streams.borrow_mut().connection.output().len() > OUTPUT_BYTES;
         if !is_behind {

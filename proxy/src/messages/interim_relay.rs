@@ -1,8 +1,8 @@
 //! Forwards a task's interim responses to the client while the proxy waits for the final one.
 //!
-//! The proxy asks the client for the body only after the task has sent `100 Continue`. If a task rejects the request by
-//! its head, nobody has to send the body (RFC 9110, 10.1.1). Other interim responses, such as `103 Early Hints`, are
-//! forwarded unchanged (RFC 9110, 15.2).
+//! The proxy asks the client for the body only after the task has sent `100 Continue`. If a task
+//! rejects the request by its head, nobody has to send the body (RFC 9110, 10.1.1). Other interim
+//! responses, such as `103 Early Hints`, are forwarded unchanged (RFC 9110, 15.2).
 //!
 //! Connections of HTTP/2 to a task show no interim responses.
 
@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use crate::messages::client_body::ClientBody;
 use crate::messages::interim_responses::InterimSender;
 
-/// The time to wait for a task's `100 Continue`. Many servers never send it and wait for the body. Clients use the same
-/// timeout.
+/// The time to wait for a task's `100 Continue`. Many servers never send it and wait for the body.
+/// Clients use the same timeout.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Forwards a task's interim responses.
@@ -33,8 +33,8 @@ pub(crate) struct InterimRelay<'a> {
 }
 
 impl<'a> InterimRelay<'a> {
-    /// Prepares the headers of a request for sending. `is_shared` is true for HTTP/2, and `limit` is the timeout of the
-    /// response.
+    /// Prepares the headers of a request for sending. `is_shared` is true for HTTP/2, and `limit`
+    /// is the timeout of the response.
     pub(crate) fn new(
         headers: &mut Cow<'_, HeaderMap>,
         body: &'a ClientBody,
@@ -62,7 +62,8 @@ impl<'a> InterimRelay<'a> {
         client.send(interim.status, &headers);
     }
 
-    /// Waits for the final response. If the task does not ask for the body in time, it gets the body all the same.
+    /// Waits for the final response. If the task does not ask for the body in time, it gets the
+    /// body all the same.
     pub(crate) async fn wait_for<T>(&self, mut answer: Pin<&mut impl Future<Output = T>>) -> T {
         if let Some(wait) = self.continue_timeout {
             if let Ok(answer) = Box::pin(timeout(wait, &mut answer)).await {

@@ -1,5 +1,5 @@
-//! Interim responses (1xx) on their way to a client, such as `100 Continue`, which asks for the body, and `103 Early
-//! Hints`.
+//! Interim responses (1xx) on their way to a client, such as `100 Continue`, which asks for the
+//! body, and `103 Early Hints`.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,11 +16,13 @@ use tokio_util::io::poll_write_buf;
 
 use crate::messages::http2_streams::StreamHandle;
 
-/// The interim responses that wait to be written on a connection of HTTP/1.1. The final response follows them.
+/// The interim responses that wait to be written on a connection of HTTP/1.1. The final response
+/// follows them.
 #[derive(Clone, Default)]
 pub(crate) struct InterimQueue(Rc<RefCell<BytesMut>>);
 
-/// The most bytes that may wait. An interim response beyond that is dropped, because none of them is essential.
+/// The most bytes that may wait. An interim response beyond that is dropped, because none of them
+/// is essential.
 const WAITING_MAX: usize = 64 << 10;
 
 impl InterimQueue {

@@ -1,4 +1,5 @@
-//! The parts of HTTP messages on their way between clients and tasks: heads, bodies, trailers and their limits.
+//! The parts of HTTP messages on their way between clients and tasks: heads, bodies, trailers and
+//! their limits.
 
 pub(crate) mod client_stream;
 pub(crate) mod http2_streams;

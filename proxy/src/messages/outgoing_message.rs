@@ -1,4 +1,5 @@
-//! A message of HTTP/1.1 on its way to a socket: the head, and the body as it comes. Short pieces leave together.
+//! A message of HTTP/1.1 on its way to a socket: the head, and the body as it comes. Short pieces
+//! leave together.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -21,7 +22,8 @@ use crate::messages::task_request::TaskRequest;
 
 /// A message that is sent, or none. It is not used for a second message.
 pub(crate) struct OutgoingMessage<B: Body> {
-    // The head, the lines between chunks and short pieces of the body. Behind it comes `piece`, and then `tail`.
+    // The head, the lines between chunks and short pieces of the body. Behind it comes `piece`, and
+    // then `tail`.
     lines: BytesMut,
     piece: Bytes,
     tail: &'static [u8],
@@ -194,7 +196,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         if self.has_written { SendError::Broken(error) } else { SendError::Untouched(error) }
     }
 
-    /// Takes what has come of the body, as long as it is short. Pending if the body has to be waited for.
+    /// Takes what has come of the body, as long as it is short. Pending if the body has to be
+    /// waited for.
     fn poll_gather(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.piece.is_empty() && self.tail.is_empty() && self.lines.len() < LINES_MAX_BYTES {
             let Some(body) = &mut self.body else { break };

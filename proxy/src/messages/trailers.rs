@@ -1,5 +1,6 @@
-//! Removes trailers whose names belong into the head, in both directions. A recipient that merges trailers into the
-//! head would trust them, although they have passed none of the checks for heads (RFC 9110, 6.5.1).
+//! Removes trailers whose names belong into the head, in both directions. A recipient that merges
+//! trailers into the head would trust them, although they have passed none of the checks for heads
+//! (RFC 9110, 6.5.1).
 
 use http::header::{self, HeaderMap, HeaderName};
 

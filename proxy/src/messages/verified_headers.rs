@@ -56,8 +56,8 @@ impl VerifiedHeaders {
         self.claims.iter().map(|(_, name)| name).chain(&ALWAYS)
     }
 
-    /// Returns true if only the proxy may set this header. Some servers read other characters as `-`, so those count,
-    /// too.
+    /// Returns true if only the proxy may set this header. Some servers read other characters as
+    /// `-`, so those count, too.
     pub(crate) fn reserves(&self, name: &str) -> bool {
         if self.lengths & length_bit(name) == 0 {
             return false;
@@ -85,7 +85,8 @@ const fn length_bit(name: &str) -> u64 {
     1 << (name.len() & 63)
 }
 
-/// Returns a header's name as some servers read it: each character that is no letter or digit is a `-`.
+/// Returns a header's name as some servers read it: each character that is no letter or digit is a
+/// `-`.
 pub(crate) fn dashed(name: &str) -> String {
     name.chars().map(dash).collect()
 }

@@ -1,7 +1,9 @@
-//! A worker first handles all sockets that are ready, and then writes their short messages together.
+//! A worker first handles all sockets that are ready, and then writes their short messages
+//! together.
 //!
-//! A write may have to wake the receiver on another core, which is expensive in a virtual machine. If messages come one by one,
-//! the receiver sleeps in between, and each write pays for a wake-up. A batch pays for one.
+//! A write may have to wake the receiver on another core, which is expensive in a virtual machine.
+//! If messages come one by one, the receiver sleeps in between, and each write pays for a wake-up.
+//! A batch pays for one.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -28,13 +30,13 @@ pub(crate) struct WriteBatch {
     buffers: BufferPool,
 }
 
-/// A full batch is written immediately, so that its first message does not wait for thousands of requests. With 64
-/// messages, the wake-up is a small part of the cost.
+/// A full batch is written immediately, so that its first message does not wait for thousands of
+/// requests. With 64 messages, the wake-up is a small part of the cost.
 const BATCH_MAX: usize = 64;
 
 impl WriteBatch {
-    /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so this task runs
-    /// after those that were already ready.
+    /// Writes each batch, for ever. The runtime polls its tasks in the order of their wake-ups, so
+    /// this task runs after those that were already ready.
     pub(crate) async fn run(self: Rc<Self>) {
         poll_fn(|context| {
             self.write();
@@ -64,7 +66,8 @@ impl WriteBatch {
 
 /// A connection with a message in the batch.
 trait QueuedWrite {
-    /// Writes the message. Wakes the connection's task only if some of the message is left, or the write failed.
+    /// Writes the message. Wakes the connection's task only if some of the message is left, or the
+    /// write failed.
     fn write(&self);
 }
 
@@ -97,7 +100,8 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
         })
     }
 
-    /// Begins a message. The one before must be over. Without `may_queue`, the message never waits for the batch.
+    /// Begins a message. The one before must be over. Without `may_queue`, the message never waits
+    /// for the batch.
     pub(crate) fn begin(&self, may_queue: bool, begin: impl FnOnce(&mut OutgoingMessage<B>)) {
         debug_assert!(self.is_idle(), "a connection sends one message at a time");
         let message = &mut *self.message.borrow_mut();
@@ -115,8 +119,9 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
         matches!(*self.state.borrow(), WriteState::Queued(_))
     }
 
-    /// Like [`Self::poll`], but queues a new message if it is short and complete, and returns `Ready`. If the batch cannot
-    /// write the whole message, it wakes the task, which has to call [`Self::poll`].
+    /// Like [`Self::poll`], but queues a new message if it is short and complete, and returns
+    /// `Ready`. If the batch cannot write the whole message, it wakes the task, which has to call
+    /// [`Self::poll`].
     pub(crate) fn poll_or_queue(
         self: &Rc<Self>,
         context: &mut Context<'_>,
@@ -133,7 +138,8 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> MessageWriter<B, S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the message without waiting for the batch. Ready when the message is complete or the write fails.
+    /// Writes the message without waiting for the batch. Ready when the message is complete or the
+    /// write fails.
     pub(crate) fn poll(&self, context: &mut Context<'_>) -> Poll<Result<(), SendError<B::Error>>> {
         if self.is_idle() {
             return Poll::Ready(Ok(()));

@@ -1,5 +1,5 @@
-//! The counters of each worker, with the name and help of each. Only the worker itself writes them, so counting needs one load and one
-//! store and never blocks another core.
+//! The counters of each worker, with the name and help of each. Only the worker itself writes them,
+//! so counting needs one load and one store and never blocks another core.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -11,30 +11,32 @@ use mandoline_core::task::{Address, SessionId};
 use crate::lock::lock;
 use crate::request_record::{RequestOutcome, RequestRecord};
 
-/// Defines the counters of the whole proxy: for each its [`CounterId`], its field in [`EventCounts`], and the name of
-/// its metric. The comment on a counter is also its help on the page `/metrics`.
+/// Defines the counters of the whole proxy: for each its [`CounterId`], its field in
+/// [`EventCounts`], and the name of its metric. The comment on a counter is also its help on the
+/// page `/metrics`.
 macro_rules! counters {
-    ($(#[doc = $help:literal] $id:ident $field:ident = $name:literal;)*) => {
+    ($($(#[doc = $help:literal])+ $id:ident $field:ident = $name:literal;)*) => {
         /// The counters of the whole proxy.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum CounterId {
-            $(#[doc = $help] $id,)*
+            $($(#[doc = $help])+ $id,)*
         }
 
         /// The name and help of each counter, by its ID.
         pub(super) const COUNTS: &[(CounterId, &str, &str)] =
-            &[$((CounterId::$id, $name, $help.trim_ascii_start())),*];
+            &[$((CounterId::$id, $name, concat!($($help),+).trim_ascii_start())),*];
 
         /// The sums of all counters over the workers. They only grow.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct EventCounts {
-            $(#[doc = $help] pub $field: u64,)*
+            $($(#[doc = $help])+ pub $field: u64,)*
         }
 
         impl EventCounts {
             pub(super) fn read(sum: impl Fn(CounterId) -> u64) -> Self {
                 let mut sums = [0; COUNTS.len()];
-                // Ends stand below their beginnings. They are read first, so that no difference is negative.
+                // Ends stand below their beginnings. They are read first, so that no difference is
+                // negative.
                 for (id, ..) in COUNTS.iter().rev() {
                     sums[*id as usize] = sum(*id);
                 }
@@ -61,7 +63,8 @@ counters! {
     Retried retried = "mandoline_proxy_requests_retried";
     /// Requests for keys that no task serves
     Unserved unserved = "mandoline_proxy_requests_unserved";
-    /// Requests sent to a task that does not own their key, because its owners were loaded above the cap
+    /// Requests sent to a task that does not own their key, because its owners were loaded above
+    /// the cap
     Spilled spilled = "mandoline_proxy_requests_spilled";
     /// Client connections accepted
     ConnectionsOpened connections_opened = "mandoline_proxy_connections_opened";
@@ -168,8 +171,8 @@ impl TaskCounterId {
 }
 
 /// The counters of one worker. Only that worker writes.
-// The alignment keeps two workers' counters out of the same cache line, and out of the pair of lines that the
-// prefetcher loads.
+// The alignment keeps two workers' counters out of the same cache line, and out of the pair of
+// lines that the prefetcher loads.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct Counters {
@@ -223,7 +226,8 @@ pub(crate) struct TaskCounters {
     pub(super) cells: [AtomicU64; TaskCounterId::COUNT],
 }
 
-/// The buckets double from 128 us, the proxy's own time, to 67 s, above the longest wait for a response.
+/// The buckets double from 128 us, the proxy's own time, to 67 s, above the longest wait for a
+/// response.
 pub(super) const BUCKETS: usize = 20;
 pub(super) const FIRST_BUCKET_NANOS: u64 = 128_000;
 
@@ -259,7 +263,8 @@ impl Counters {
         bump(&self.cells.0[what as usize], by);
     }
 
-    /// Returns the counters of a task, and creates them if needed. This takes a lock, so callers keep the result.
+    /// Returns the counters of a task, and creates them if needed. This takes a lock, so callers
+    /// keep the result.
     pub(crate) fn task(&self, session: SessionId, address: &Address) -> Arc<TaskCounters> {
         let mut tasks = lock(&self.tasks);
         let fresh = || (address.clone(), Arc::default());
@@ -271,7 +276,8 @@ impl Counters {
         lock(&self.tasks).remove(&session);
     }
 
-    /// Returns the counters of a route, and creates them if needed. This takes a lock, so callers keep the result.
+    /// Returns the counters of a route, and creates them if needed. This takes a lock, so callers
+    /// keep the result.
     pub(crate) fn route(&self, name: &str) -> Arc<RouteCounters> {
         let mut routes = lock(&self.routes);
         if let Some(known) = routes.get(name) {

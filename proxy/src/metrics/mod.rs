@@ -1,4 +1,5 @@
-//! All metrics of the proxy. Each worker has its own counters. They are added up when somebody reads the page `/metrics`.
+//! All metrics of the proxy. Each worker has its own counters. They are added up when somebody
+//! reads the page `/metrics`.
 
 pub mod counters;
 pub mod stats;

@@ -16,7 +16,8 @@ use crate::metrics::tables;
 impl CounterTotals {
     /// Returns all metrics as OpenMetrics text.
     ///
-    /// Each page has a recorder of its own. So tasks, routes and pauses leave no series behind when they are gone.
+    /// Each page has a recorder of its own. So tasks, routes and pauses leave no series behind when
+    /// they are gone.
     pub(crate) fn page(&self) -> String {
         let recorder = OpenMetricsRecorder::default();
         let stats = self.stats();

@@ -21,7 +21,8 @@ use crate::output_counts::OutputStats;
 use crate::request_record::RequestOutcome;
 use crate::response_cache::ResponseCache;
 
-/// The statistics of a proxy, added up over its workers: the counters, which are fields here, too, and present values.
+/// The statistics of a proxy, added up over its workers: the counters, which are fields here, too,
+/// and present values.
 #[derive(Clone, Debug, Default)]
 pub struct ProxyStats {
     /// The events so far.
@@ -86,7 +87,8 @@ pub struct PauseStats {
     pub in_flight: u64,
     /// Requests held at present.
     pub held: u64,
-    /// The bytes of these requests at present: their heads, and the parts of their bodies read so far.
+    /// The bytes of these requests at present: their heads, and the parts of their bodies read so
+    /// far.
     pub held_bytes: u64,
     /// Requests held so far.
     pub holds: u64,
@@ -107,7 +109,8 @@ pub struct PauseStats {
 pub struct RouteStats {
     /// Requests in flight at present.
     pub in_flight: u64,
-    /// Finished requests by outcome and first digit of the status. 0 means that the client got no response.
+    /// Finished requests by outcome and first digit of the status. 0 means that the client got no
+    /// response.
     pub ended: BTreeMap<(RequestOutcome, u8), u64>,
     /// The total duration of the requests.
     pub duration: Duration,
@@ -235,7 +238,8 @@ impl CounterTotals {
         Self { workers, config_stats: Arc::new(known) }
     }
 
-    /// Adds up all statistics. Each value is correct, but two values may differ by a request in progress.
+    /// Adds up all statistics. Each value is correct, but two values may differ by a request in
+    /// progress.
     pub fn stats(&self) -> ProxyStats {
         let events = EventCounts::read(|id| self.sum(id));
         let ended = events.answered + events.refused + events.failed + events.abandoned;

@@ -1,4 +1,5 @@
-//! What the page `/metrics` shows beside the workers' counters: each name and help, and how to read the value.
+//! What the page `/metrics` shows beside the workers' counters: each name and help, and how to read
+//! the value.
 
 use mandoline::gateways::{GatewayStats, Link};
 use mandoline_server::metric_table::MetricRow;
@@ -14,12 +15,12 @@ use crate::response_cache::ResponseCache;
 /// Defines tables of metrics. The comment on a metric is its help on the page `/metrics`.
 macro_rules! tables {
     ($(
-        #[doc = $about:literal]
-        $table:ident: $of:ty { $(#[doc = $help:literal] $kind:ident $name:literal = $value:expr;)* }
+        $(#[doc = $about:literal])+
+        $table:ident: $of:ty { $($(#[doc = $help:literal])+ $kind:ident $name:literal = $value:expr;)* }
     )*) => {$(
-        #[doc = $about]
+        $(#[doc = $about])+
         pub(super) const $table: &[MetricRow<$of>] =
-            &[$(MetricRow::$kind($name, $help.trim_ascii_start(), $value)),*];
+            &[$(MetricRow::$kind($name, concat!($($help),+).trim_ascii_start(), $value)),*];
     )*};
 }
 
@@ -43,7 +44,8 @@ tables! {
         gauge "mandoline_proxy_pause_in_flight" = |pause| pause.in_flight as i64;
         /// Requests that the pause holds
         gauge "mandoline_proxy_pause_held" = |pause| pause.held as i64;
-        /// Bytes of the requests that the pause holds: their heads, and the parts of their bodies that were read
+        /// Bytes of the requests that the pause holds: their heads, and the parts of their bodies
+        /// that were read
         gauge "mandoline_proxy_pause_held_bytes" = |pause| pause.held_bytes as i64;
         /// Requests that the pause has held
         counter "mandoline_proxy_pause_holds" = |pause| pause.holds;
@@ -146,7 +148,8 @@ tables! {
     }
     /// The decisions of the shield.
     SHIELD: u64 {
-        /// Requests that a rule or a limit of the shield has decided about, or would have in its dry run
+        /// Requests that a rule or a limit of the shield has decided about, or would have in its
+        /// dry run
         counter "mandoline_proxy_shield" = |count| *count;
     }
     /// The access log.
@@ -195,7 +198,8 @@ tables! {
     }
     /// The failed attempts to fetch the keys of each auth method.
     KEY_FETCHES: u64 {
-        /// Failed attempts to fetch the keys that sign tokens, after which the old keys stayed in force
+        /// Failed attempts to fetch the keys that sign tokens, after which the old keys stayed in
+        /// force
         counter "mandoline_proxy_key_fetch_failures" = |count| *count;
     }
     /// The metrics of each listener with TLS.

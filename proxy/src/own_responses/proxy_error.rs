@@ -1,5 +1,5 @@
-//! The errors with which the proxy answers a request itself. Each has a status, a `Proxy-Status` (RFC 9209) and a text
-//! with the next step.
+//! The errors with which the proxy answers a request itself. Each has a status, a `Proxy-Status`
+//! (RFC 9209) and a text with the next step.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -144,7 +144,8 @@ pub(crate) enum ProxyError {
         "region {0}, where this key lives, cannot be reached because none of its gateways answers: retry in a second"
     )]
     RegionUnreachable(Region),
-    /// The request came from another region and would have to cross to yet another. The sender looks up the key again.
+    /// The request came from another region and would have to cross to yet another. The sender
+    /// looks up the key again.
     #[error(
         "this key lives in region {region} (generation {generation}), and this request may not cross to another region again"
     )]
@@ -194,12 +195,14 @@ pub(crate) enum ProxyError {
     HoldsFull,
 }
 
-/// The time until a retry if a task is overloaded, in seconds. Clients that come back at once would make it worse.
+/// The time until a retry if a task is overloaded, in seconds. Clients that come back at once would
+/// make it worse.
 const OVERLOAD_RETRY: u64 = 5;
 
 impl ProxyError {
-    /// Returns the status, the error of `Proxy-Status` (RFC 9209) and the code for gRPC. The latter is the one that gRPC's
-    /// own libraries use for the same HTTP error (<https://grpc.github.io/grpc/core/md_doc_statuscodes.html>).
+    /// Returns the status, the error of `Proxy-Status` (RFC 9209) and the code for gRPC. The latter
+    /// is the one that gRPC's own libraries use for the same HTTP error
+    /// (<https://grpc.github.io/grpc/core/md_doc_statuscodes.html>).
     fn class(&self) -> (u16, &'static str, Code) {
         use Code::{
             Cancelled, DeadlineExceeded, FailedPrecondition, Internal, InvalidArgument,
@@ -304,8 +307,8 @@ impl ProxyError {
         }
     }
 
-    /// Returns the text for the client: the cause and the next step. Internal details, such as the address of a lookup
-    /// table, go only to the log.
+    /// Returns the text for the client: the cause and the next step. Internal details, such as the
+    /// address of a lookup table, go only to the log.
     fn client_text(&self) -> Cow<'static, str> {
         Cow::Borrowed(match self {
             Self::Lookup(LookupError::Unavailable(_)) => {

@@ -118,7 +118,8 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The time to fetch the texts that the configuration names by URL, before the proxy starts without them.
+/// The time to fetch the texts that the configuration names by URL, before the proxy starts without
+/// them.
 const FIRST_TEXTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// Binds the port for processes that watch the assignment, if the settings have one.

@@ -1,4 +1,5 @@
-//! Gets the proxy's listening sockets: from the service manager, from the running proxy, or by binding new ones.
+//! Gets the proxy's listening sockets: from the service manager, from the running proxy, or by
+//! binding new ones.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -14,11 +15,13 @@ use crate::listeners::handover::{self, HandoverOffer, ReceivedSockets};
 use crate::listeners::sockets::{Sockets, SocketsError};
 use crate::services::ProxyServices;
 
-/// Timeout for a new process to get its assignments. The old process waits 30 s for it, so this is shorter.
+/// Timeout for a new process to get its assignments. The old process waits 30 s for it, so this is
+/// shorter.
 const READY_WITHIN: Duration = Duration::from_secs(20);
 
-/// Timeout for the assignments if the service manager has the sockets. New clients wait in their queues until then, so a
-/// job without an assignment must not delay the requests of all others for long.
+/// Timeout for the assignments if the service manager has the sockets. New clients wait in their
+/// queues until then, so a job without an assignment must not delay the requests of all others for
+/// long.
 const CLIENTS_WAIT: Duration = Duration::from_secs(2);
 
 /// The source of a proxy's sockets during its start.
@@ -29,8 +32,9 @@ pub(crate) struct SocketSource {
 }
 
 impl SocketSource {
-    /// Looks for sockets that already listen: those that the service manager `held`, or those of a running proxy. In
-    /// the second case it waits until this process has its assignments. If that fails, the running proxy continues.
+    /// Looks for sockets that already listen: those that the service manager `held`, or those of a
+    /// running proxy. In the second case it waits until this process has its assignments. If that
+    /// fails, the running proxy continues.
     pub(crate) async fn new(
         held: Option<Vec<TcpListener>>,
         settings: &ProxySettings,
@@ -66,8 +70,8 @@ impl SocketSource {
         sockets.map_err(no_sockets)
     }
 
-    /// Tells the old process to end, and offers the sockets to a later process. When that one takes over, `handed_over`
-    /// and `stop` are cancelled.
+    /// Tells the old process to end, and offers the sockets to a later process. When that one takes
+    /// over, `handed_over` and `stop` are cancelled.
     pub(crate) fn finish_takeover(
         self,
         sockets: Sockets,

@@ -8,7 +8,8 @@ use tokio::time::sleep;
 
 use crate::no_assignment::NoAssignment;
 
-/// Time for the assigners to answer before the proxy prints a warning. Usually they answer within milliseconds.
+/// Time for the assigners to answer before the proxy prints a warning. Usually they answer within
+/// milliseconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Prints a warning for each job without an assignment shortly after the start.

@@ -1,5 +1,5 @@
-//! The settings that a reload cannot change: those of sockets, threads and the proxy's own access. For all others,
-//! `crate::services` starts what is new and keeps the rest running.
+//! The settings that a reload cannot change: those of sockets, threads and the proxy's own access.
+//! For all others, `crate::services` starts what is new and keeps the rest running.
 
 use mandoline_core::user_error::UserError;
 

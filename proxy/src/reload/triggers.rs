@@ -1,6 +1,6 @@
-//! Reloads the configuration while the proxy runs: when the file or a document changes, on SIGHUP, and on `/reload` at
-//! the admin address. If the new configuration is invalid, the old one stays in force, and the log and a metric show
-//! this.
+//! Reloads the configuration while the proxy runs: when the file or a document changes, on SIGHUP,
+//! and on `/reload` at the admin address. If the new configuration is invalid, the old one stays in
+//! force, and the log and a metric show this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +22,12 @@ use crate::file::watched_files::WatchedFiles;
 use crate::reload::needs_restart::check_reload;
 use crate::services::ProxyServices;
 
-/// Time between two checks of the file. After saving it, an operator looks at the log within a second or two.
+/// Time between two checks of the file. After saving it, an operator looks at the log within a
+/// second or two.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long a reload waits for texts that the configuration names by URL. It goes on without them, and they come later.
+/// How long a reload waits for texts that the configuration names by URL. It goes on without them,
+/// and they come later.
 const TEXTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Timeout for new clerks to get their assignments. After that, the old clerks stay.
@@ -50,7 +52,8 @@ pub(crate) struct ConfigReload {
 }
 
 impl ConfigReload {
-    /// Reloads the configuration when needed, until `stop` is cancelled. Then it returns the services.
+    /// Reloads the configuration when needed, until `stop` is cancelled. Then it returns the
+    /// services.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> ProxyServices {
         let Ok(mut hangups) = signal(SignalKind::hangup()) else {
             error!("Cannot listen for SIGHUP, so the configuration cannot be reloaded");

@@ -1,4 +1,5 @@
-//! One request at a time for a missing response. The others wait for it. It goes to its client and into the cache.
+//! One request at a time for a missing response. The others wait for it. It goes to its client and
+//! into the cache.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,8 @@ use crate::response_cache::{CacheKey, Changes, ResponseCache, StoredResponse};
 /// The longest wait for the responses to other requests. Then a request goes to the task itself.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The right to fetch a response for all others. If it is dropped without an end, another request gets it.
+/// The right to fetch a response for all others. If it is dropped without an end, another request
+/// gets it.
 pub(crate) struct FetchLead {
     pub(super) cache: ResponseCache,
     pub(crate) key: CacheKey,
@@ -47,8 +49,8 @@ impl ResponseCache {
 }
 
 impl FetchLead {
-    /// Stores the response. Returns false if another fetch has taken the place of this one, or the target was changed or purged
-    /// since it began.
+    /// Stores the response. Returns false if another fetch has taken the place of this one, or the
+    /// target was changed or purged since it began.
     pub(crate) fn store(&self, request: &HeaderMap, response: &Arc<StoredResponse>) -> bool {
         let changes = self.cache.changes();
         let is_current = self.is_under_way(&changes)
@@ -82,7 +84,8 @@ impl Drop for FetchLead {
     }
 }
 
-/// Waits for a fetch. Returns true if it was broken off, so that another request can take its place.
+/// Waits for a fetch. Returns true if it was broken off, so that another request can take its
+/// place.
 pub(crate) async fn is_broken_off(mut fetch: watch::Receiver<bool>, until: Instant) -> bool {
     let ended = fetch.wait_for(|has_ended| *has_ended);
     matches!(timeout_at(until, ended).await, Ok(Err(_)))

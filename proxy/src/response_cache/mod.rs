@@ -1,7 +1,7 @@
 //! The cache of responses. All workers share it, so a response is fetched once for the whole proxy.
 //!
-//! `mandoline_http_cache` has the rules of HTTP. This module has the memory: a limit for all responses, and one request at
-//! a time for a response that is missing.
+//! `mandoline_http_cache` has the rules of HTTP. This module has the memory: a limit for all
+//! responses, and one request at a time for a response that is missing.
 
 pub(crate) mod fetch;
 mod purge;
@@ -57,8 +57,9 @@ struct CacheState {
     began: Instant,
 }
 
-/// What makes responses invalid. Its lock is held while a response is stored or removed. So a change or a purge either comes
-/// before a response, which is then not stored, or finds it in the cache.
+/// What makes responses invalid. Its lock is held while a response is stored or removed. So a
+/// change or a purge either comes before a response, which is then not stored, or finds it in the
+/// cache.
 #[derive(Default)]
 struct Changes {
     /// The fetches under way. A change of the target ends them.
@@ -73,13 +74,14 @@ pub(crate) type CacheKey = Box<[u8]>;
 struct CacheEntry {
     /// The latest first. They answer requests with different headers.
     variants: Vec<Arc<StoredResponse>>,
-    /// Until then, nobody waits for the response to another request: the last one was for one client alone.
+    /// Until then, nobody waits for the response to another request: the last one was for one
+    /// client alone.
     pass_until: Duration,
     weight: u64,
 }
 
-/// The names of a route and a job, and an unusual spelling of the target. A task may not know that both spellings are one
-/// URL. Otherwise one client could have its 404 stored for all.
+/// The names of a route and a job, and an unusual spelling of the target. A task may not know that
+/// both spellings are one URL. Otherwise one client could have its 404 stored for all.
 pub(crate) type ResponseSource<'a> = [&'a str; 3];
 
 /// The most responses for one target that differ by request headers.
@@ -90,7 +92,8 @@ const OVERHEAD_BYTES: u64 = 512;
 const ENTRY_SPARE_BYTES: u64 = 64 << 10;
 /// The most parts of the store. Each has its own lock.
 const SHARDS_MAX: u64 = 64;
-/// How long requests for a target do not wait for each other after a response that cannot be shared.
+/// How long requests for a target do not wait for each other after a response that cannot be
+/// shared.
 const PASS_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -105,7 +108,8 @@ impl Weighter<CacheKey, Arc<CacheEntry>> for EntryWeight {
 impl ResponseCache {
     /// Creates an empty cache.
     pub fn new(limits: CacheLimits) -> Self {
-        // Each shard has a part of the memory, and room for a few of the longest responses. A body counts twice.
+        // Each shard has a part of the memory, and room for a few of the longest responses. A body
+        // counts twice.
         let longest = 2 * limits.response_bytes as u64 + ENTRY_SPARE_BYTES;
         let shards = (limits.bytes / (4 * longest)).clamp(1, SHARDS_MAX);
         let shards = 1 << shards.ilog2();
@@ -159,7 +163,8 @@ impl ResponseCache {
         Arrival { wall: SystemTime::now(), steady: self.now(), delay: sent.elapsed() }
     }
 
-    /// Returns the response for a request, fresh or not, and whether requests for this target wait for each other.
+    /// Returns the response for a request, fresh or not, and whether requests for this target wait
+    /// for each other.
     pub(crate) fn find(
         &self,
         key: &[u8],
@@ -266,7 +271,8 @@ impl StoredResponse {
         self.body.clone()
     }
 
-    /// Returns the body in a coding. A long body is encoded beside the requests. Until that is done, this returns `None`.
+    /// Returns the body in a coding. A long body is encoded beside the requests. Until that is
+    /// done, this returns `None`.
     pub(crate) fn encoded_body(
         self: &Arc<Self>,
         coding: &'static str,
@@ -298,7 +304,8 @@ impl StoredResponse {
         lock(&self.encoded)
     }
 
-    /// Returns the memory of the response. The compressed forms together may take as much as the body.
+    /// Returns the memory of the response. The compressed forms together may take as much as the
+    /// body.
     pub(super) fn weight(&self) -> u64 {
         let line = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
             name.as_str().len() + value.len() + 64

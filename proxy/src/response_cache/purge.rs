@@ -32,7 +32,8 @@ const GROUP_MAX_BYTES: usize = 128;
 /// The most purges that wait until an assigner takes them.
 const OWN_MAX: usize = 1_000;
 
-/// The most purges to remember: more than the document of all proxies has. With more at a time, all responses are forgotten.
+/// The most purges to remember: more than the document of all proxies has. With more at a time, all
+/// responses are forgotten.
 const RECENT_MAX: usize = 8_192;
 
 impl SeenPurges {
@@ -67,7 +68,8 @@ impl SeenPurges {
 }
 
 impl ResponseCache {
-    /// Forgets what was purged since the last call. If some purges are missing, forgets all responses.
+    /// Forgets what was purged since the last call. If some purges are missing, forgets all
+    /// responses.
     pub async fn follow_purges(&self, documents: &Documents) {
         if let Some(document) = documents.by_name.get(PURGES_DOCUMENT) {
             self.note_purges(document);
@@ -117,7 +119,8 @@ impl ResponseCache {
         receiver
     }
 
-    /// Forgets the responses of all new purges, even if the caller does not wait for it: a client may leave.
+    /// Forgets the responses of all new purges, even if the caller does not wait for it: a client
+    /// may leave.
     async fn search(&self) {
         let cache = self.clone();
         drop(tokio::spawn(async move { cache.search_once().await }).await);

@@ -41,8 +41,9 @@ struct Count {
 }
 
 impl SharedCounts {
-    /// Adds to a number and returns it. If it has ended, it begins again at 0 and lasts for `window`. Once there are
-    /// too many names, a new one is not kept: those that count already go on.
+    /// Adds to a number and returns it. If it has ended, it begins again at 0 and lasts for
+    /// `window`. Once there are too many names, a new one is not kept: those that count already go
+    /// on.
     pub(crate) fn add(&self, name: &[u8], by: u64, window: Duration, now: Instant) -> u64 {
         let mut part = self.part(name);
         if let Some(count) = part.numbers.get_mut(name) {

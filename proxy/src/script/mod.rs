@@ -121,7 +121,8 @@ impl ScriptRun {
         self.step(progress)
     }
 
-    /// Parses the next action. A script that calls a function with wrong arguments gets an error there.
+    /// Parses the next action. A script that calls a function with wrong arguments gets an error
+    /// there.
     fn step(&mut self, mut progress: Progress) -> Result<ScriptStep, ScriptError> {
         loop {
             let (name, arguments) = match progress {
@@ -135,7 +136,8 @@ impl ScriptRun {
         }
     }
 
-    /// Returns what the script can read and change. It is lent to the script until somebody takes it back.
+    /// Returns what the script can read and change. It is lent to the script until somebody takes
+    /// it back.
     pub(crate) fn lent(&self) -> &LentMessages {
         &self.objects.lent
     }

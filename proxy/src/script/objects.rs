@@ -94,8 +94,8 @@ fn ended() -> Error {
 
 /// Makes a text for the script.
 fn text(lua: &Lua, text: impl AsRef<[u8]>) -> Result<LuaString> {
-    // With a limit, Lua prepares for running out of memory, and that takes longer than the text. The limits on heads
-    // and bodies bound these texts.
+    // With a limit, Lua prepares for running out of memory, and that takes longer than the text.
+    // The limits on heads and bodies bound these texts.
     let limit = lua.set_memory_limit(0)?;
     let text = lua.create_string(text);
     lua.set_memory_limit(limit)?;
@@ -268,7 +268,8 @@ impl Headers {
         }
     }
 
-    /// Returns the value of a header. If it has several lines, they are joined as RFC 9110 says, and cookies as RFC 6265 does.
+    /// Returns the value of a header. If it has several lines, they are joined as RFC 9110 says,
+    /// and cookies as RFC 6265 does.
     fn value(&self, lua: &Lua, name: &LuaString) -> Result<Option<LuaString>> {
         let name = name.as_bytes();
         let Ok(name) = str::from_utf8(&name) else { return Ok(None) };
@@ -285,8 +286,8 @@ impl Headers {
         })
     }
 
-    /// Returns a function that gives the next line each time. It goes over a copy, so that the script may change headers
-    /// meanwhile.
+    /// Returns a function that gives the next line each time. It goes over a copy, so that the
+    /// script may change headers meanwhile.
     fn lines(&self, lua: &Lua) -> Result<Function> {
         let lines = self.with(|headers| {
             let line = |(name, value): (&HeaderName, &HeaderValue)| {
@@ -324,8 +325,8 @@ impl Headers {
     }
 }
 
-/// Returns true if a line has several cookies of a response, as the script has read them. A browser would only see the first
-/// (RFC 9110, 5.3).
+/// Returns true if a line has several cookies of a response, as the script has read them. A browser
+/// would only see the first (RFC 9110, 5.3).
 fn joins_cookies(response: &HeaderMap, line: &HeaderValue) -> bool {
     let others = response.get_all(header::SET_COOKIE).iter().skip(1);
     others.filter_map(|other| other.as_bytes().split(|byte| *byte == b'=').next()).any(|name| {

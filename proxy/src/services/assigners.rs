@@ -1,4 +1,5 @@
-//! What a proxy follows of the assigners: the assignments of its jobs, the flags and the documents. It reports its pauses to them.
+//! What a proxy follows of the assigners: the assignments of its jobs, the flags and the documents.
+//! It reports its pauses to them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -114,8 +115,8 @@ impl FlagsClient {
         Ok(Self { follower, reports: Mutex::default() })
     }
 
-    /// Waits until the flags are known, or nobody has told them for a while: a proxy that knew of no pause would let pass what others
-    /// hold.
+    /// Waits until the flags are known, or nobody has told them for a while: a proxy that knew of
+    /// no pause would let pass what others hold.
     pub async fn wait_until_known(&self) {
         let mut flags = self.follower.flags();
         if flags.borrow().version == Generation::ZERO {
@@ -133,10 +134,12 @@ impl FlagsClient {
     pub async fn stop(self) {
         let Self { follower, reports } = self;
         drop(reports);
-        // It blocks for half a second at most. If it cannot be said the leader finds out by the silence.
+        // It blocks for half a second at most. If it cannot be said the leader finds out by the
+        // silence.
         drop(tokio::task::spawn_blocking(|| follower.leave()).await);
     }
 }
 
-/// How long a proxy that starts waits to hear the flags. They come with the first answer of whoever is asked, in milliseconds.
+/// How long a proxy that starts waits to hear the flags. They come with the first answer of whoever
+/// is asked, in milliseconds.
 const KNOWN_WITHIN: Duration = Duration::from_secs(1);

@@ -1,7 +1,8 @@
-//! Asks auth services: by plain HTTP, as nginx (`auth_request`) and Traefik (`ForwardAuth`) do, or by Envoy's protocol `ext_authz`.
+//! Asks auth services: by plain HTTP, as nginx (`auth_request`) and Traefik (`ForwardAuth`) do, or
+//! by Envoy's protocol `ext_authz`.
 //!
-//! By plain HTTP, a service gets a `GET` with the headers of the client's request. Status 2xx lets the request pass. The client gets any
-//! other answer below 500.
+//! By plain HTTP, a service gets a `GET` with the headers of the client's request. Status 2xx lets
+//! the request pass. The client gets any other answer below 500.
 //!
 //! By `ext_authz`, the proxy does not send `destination`, the port and certificate of `source`,
 //! `context_extensions` or the body. It obeys `headers_to_remove`, except for `Host`, the headers
@@ -131,7 +132,8 @@ async fn run(client: Arc<AuthClient>, mut asked: mpsc::Receiver<AuthQuestion>) {
     }
 }
 
-/// The most questions at a time, so that a service that hangs does not use up the sockets of others.
+/// The most questions at a time, so that a service that hangs does not use up the sockets of
+/// others.
 const QUESTIONS_MAX: usize = 256;
 
 impl AuthClient {
@@ -143,13 +145,15 @@ impl AuthClient {
     }
 }
 
-/// Returns what the service says of a request that may pass. Of the headers for the client, only cookies count.
+/// Returns what the service says of a request that may pass. Of the headers for the client, only
+/// cookies count.
 fn accepted(headers: HeaderMap, for_client: &HeaderMap) -> AcceptedHead {
     let cookies = for_client.get_all(header::SET_COOKIE).iter().cloned().collect();
     AcceptedHead { headers, cookies, removed: Vec::new() }
 }
 
-/// Removes the headers that describe the client's body and connection, which the service does not get.
+/// Removes the headers that describe the client's body and connection, which the service does not
+/// get.
 fn without_body(headers: &mut HeaderMap) {
     strip_hop_by_hop(headers);
     for name in OF_BODY {

@@ -1,6 +1,7 @@
 //! Asking a server whether it is healthy: by a connection, by HTTP or by gRPC's own health service.
 //!
-//! Each check opens a connection of its own: one that is kept would not notice that nobody is accepted any more.
+//! Each check opens a connection of its own: one that is kept would not notice that nobody is
+//! accepted any more.
 
 use std::fmt;
 use std::str::FromStr;
@@ -30,7 +31,8 @@ use crate::upstreams::pool::dial::{HttpVersion, Io, dial};
 pub enum HealthCheck {
     /// It accepts a connection.
     Connect,
-    /// It answers a GET of this path with a status of 200 to 299: at its own address, or at this one.
+    /// It answers a GET of this path with a status of 200 to 299: at its own address, or at this
+    /// one.
     Http {
         /// The address to ask, if it is not the server's own.
         at: Option<Address>,
@@ -96,7 +98,8 @@ impl HealthCheck {
         self.probe_with_tls(server, None, within).await
     }
 
-    /// Asks once, by TLS where the server has it. An address of the check's own is asked in the clear.
+    /// Asks once, by TLS where the server has it. An address of the check's own is asked in the
+    /// clear.
     pub async fn probe_with_tls(
         &self,
         server: &Address,
@@ -184,7 +187,8 @@ pub struct HealthThresholds {
     pub unhealthy_after: u32,
 }
 
-/// Judges a server by its checks: one good check may begin it, one bad check must not end it. It is not healthy before it has shown that it is.
+/// Judges a server by its checks: one good check may begin it, one bad check must not end it. It is
+/// not healthy before it has shown that it is.
 #[derive(Clone, Debug)]
 pub struct HealthTracker {
     limits: HealthThresholds,

@@ -41,19 +41,22 @@ use crate::limits::tables::{
 pub struct LimitSharing {
     /// The name of this machine for the others, in place of its address.
     pub host: Option<String>,
-    /// The region of the proxy. Limits hold within it, since questions to others would take too long.
+    /// The region of the proxy. Limits hold within it, since questions to others would take too
+    /// long.
     pub region: Option<Region>,
     /// The assigners, which say who owns the limits of which clients.
     pub assigners: Vec<Address>,
 }
 
-/// The time for slices to move away when a proxy stops. The other proxies go on with their fair share meanwhile.
+/// The time for slices to move away when a proxy stops. The other proxies go on with their fair
+/// share meanwhile.
 const GRACE: Duration = Duration::from_secs(2);
 /// The time between two attempts to find out the proxy's own address.
 const ADDRESS_PAUSE: Duration = Duration::from_secs(5);
 
 impl LimitSharing {
-    /// Registers the proxy, and lets it borrow from others until it stops. They reach it at `listen`.
+    /// Registers the proxy, and lets it borrow from others until it stops. They reach it at
+    /// `listen`.
     pub(super) async fn run(
         self,
         listen: SocketAddr,
@@ -88,8 +91,8 @@ impl LimitSharing {
         peers.slicelet.shutdown().await;
     }
 
-    /// Returns the address that others can reach. For a port on all addresses, it is the one from which the system would
-    /// reach an assigner.
+    /// Returns the address that others can reach. For a port on all addresses, it is the one from
+    /// which the system would reach an assigner.
     async fn own_address(&self, listen: SocketAddr) -> String {
         let port = listen.port();
         if let Some(host) = &self.host {
@@ -183,8 +186,8 @@ async fn distribute(
 const BATCH_MAX: usize = 256;
 /// The longest call. The questions in it wait less.
 const CALL_WITHIN: Duration = Duration::from_millis(200);
-/// After a failed call, questions have no answer for this long, and twice as long after each further one. So requests do not
-/// wait for a proxy that is gone.
+/// After a failed call, questions have no answer for this long, and twice as long after each
+/// further one. So requests do not wait for a proxy that is gone.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// A connection without questions closes.
 const IDLE: Duration = Duration::from_secs(60);
@@ -240,7 +243,8 @@ async fn ask(
                             });
                         }
                         Asked::Slots(asked, reply) => {
-                            // An owner of an earlier version says nothing. Then each proxy counts for itself, and has what it wants.
+                            // An owner of an earlier version says nothing. Then each proxy counts
+                            // for itself, and has what it wants.
                             let lent = slots.next().copied().unwrap_or(asked.question.wanted);
                             tables.upgrade().inspect(|tables| tables.note_slots(asked, lent));
                             reply.map(|reply| reply.send(()));

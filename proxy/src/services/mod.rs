@@ -1,5 +1,6 @@
-//! What runs beside a proxy: the clerks of its jobs, its pools and lookups, its source of flags, the writers of its log and
-//! traces. A part stays the same over reloads while its configuration does.
+//! What runs beside a proxy: the clerks of its jobs, its pools and lookups, its source of flags,
+//! the writers of its log and traces. A part stays the same over reloads while its configuration
+//! does.
 
 pub mod health_check;
 pub mod server_pools;

@@ -1,6 +1,7 @@
-//! Fixed pools: servers that the configuration names and that nobody shards. Each is a job of this proxy's own, whose assignment is made
-//! here: every healthy server serves every key. So the choice among servers, outliers, second tries, connections and metrics are
-//! those of jobs, and there is one way to forward.
+//! Fixed pools: servers that the configuration names and that nobody shards. Each is a job of this
+//! proxy's own, whose assignment is made here: every healthy server serves every key. So the choice
+//! among servers, outliers, second tries, connections and metrics are those of jobs, and there is
+//! one way to forward.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -27,8 +28,8 @@ use crate::config::transport::UpstreamTransport;
 use crate::metrics::stats::{PoolServer, PoolServers};
 use crate::services::health_check::{HealthCheck, HealthThresholds, HealthTracker};
 
-/// With less than one of so many healthy, all are asked: then it is most likely the checks that are wrong, and some answer is better
-/// than none (Envoy's panic threshold, a half).
+/// With less than one of so many healthy, all are asked: then it is most likely the checks that are
+/// wrong, and some answer is better than none (Envoy's panic threshold, a half).
 const PANIC_DIVISOR: usize = 2;
 
 /// The servers of a pool, and their health checks.

@@ -1,6 +1,7 @@
 //! Exports a proxy's spans by OTLP over gRPC, in batches, to a collector.
 //!
-//! A collector that is not there costs a counter, and what was to be exported: no request waits, and nothing is sent twice.
+//! A collector that is not there costs a counter, and what was to be exported: no request waits,
+//! and nothing is sent twice.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ impl FromStr for CollectorUrl {
 
 const NO_COLLECTOR: &str = "is no collector of traces: give http://HOST:PORT, where it takes OTLP over gRPC, such as http://127.0.0.1:4317";
 
-/// Starts to export to a collector, and returns the queue of its spans. Ends when nobody has the queue any more.
+/// Starts to export to a collector, and returns the queue of its spans. Ends when nobody has the
+/// queue any more.
 pub(super) fn start(CollectorUrl(url): &CollectorUrl, instance: String) -> SpanQueue {
     let endpoint = Endpoint::from_shared(url.clone()).expect("it was checked");
     let channel = endpoint.connect_timeout(EXPORT_WAIT).timeout(EXPORT_WAIT).connect_lazy();

@@ -71,7 +71,8 @@ pub(crate) fn admit<E: Effects>(
     }))
 }
 
-/// Records the route, and keeps what its headers need for any answer. Returns the ID of the request, if the route uses one.
+/// Records the route, and keeps what its headers need for any answer. Returns the ID of the
+/// request, if the route uses one.
 fn enter_route<E: Effects>(
     request: &mut IncomingRequest<E>,
     route: &Rc<RouteSetup>,
@@ -93,7 +94,8 @@ fn enter_route<E: Effects>(
     id
 }
 
-/// Finds the route of the request that a page wants to send, if a browser asks for leave and the route has rules for it.
+/// Finds the route of the request that a page wants to send, if a browser asks for leave and the
+/// route has rules for it.
 fn preflight_route<E: Effects>(
     request: &mut IncomingRequest<E>,
     host: &Host,
@@ -114,8 +116,8 @@ fn tunnel_permit(worker: &Worker, setup: &WorkerSetup) -> Result<Permit, ProxyEr
     permit.ok_or(ProxyError::TooManyTunnels)
 }
 
-/// Returns the longest allowed request body, if there is a limit. A gRPC stream has none, because it may last as long
-/// as both sides like.
+/// Returns the longest allowed request body, if there is a limit. A gRPC stream has none, because
+/// it may last as long as both sides like.
 fn body_bytes(route: &RouteSetup, setup: &WorkerSetup, head: &Parts) -> Option<u64> {
     let usual = setup.config.limits.body_bytes;
     match route.options().body_bytes {

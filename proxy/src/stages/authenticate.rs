@@ -1,4 +1,5 @@
-//! The stage `authenticate`: finds out who sends a request, and tells the task in headers that only the proxy sets.
+//! The stage `authenticate`: finds out who sends a request, and tells the task in headers that only
+//! the proxy sets.
 //!
 //! A request with the same credential header twice gets a 401. A known caller that lists a verified
 //! header in `Connection` gets a 400. Verified headers that a client or another proxy sends are
@@ -71,7 +72,8 @@ async fn find_caller<E: Effects>(
     if failed.keys.is_empty() || request.exchange.explanation().is_some() {
         return Err(failed.error);
     }
-    // The issuer may have begun to use a new key. It may even have come since the check, which then must be repeated.
+    // The issuer may have begun to use a new key. It may even have come since the check, which then
+    // must be repeated.
     failed.keys.iter_mut().for_each(TokenKeys::mark_seen);
     if let Ok(caller) = check(auth, &request.head, callers) {
         return Ok(caller);

@@ -76,12 +76,13 @@ struct Miss {
 pub(crate) enum Fetched {
     /// The task's own, and perhaps on its way into the cache.
     New(Box<Answer>, Option<Box<Recording>>),
-    /// The stored one, because the task has confirmed it or failed. The cookies are for this client.
+    /// The stored one, because the task has confirmed it or failed. The cookies are for this
+    /// client.
     Stored(Arc<StoredResponse>, Vec<HeaderValue>),
 }
 
-/// Headers that some servers obey, although they are no part of the key. One client could have a response stored that
-/// all others get.
+/// Headers that some servers obey, although they are no part of the key. One client could have a
+/// response stored that all others get.
 const UNKEYED: &[&str] = &[
     "front-end-https",
     "x-forwarded-path",
@@ -150,8 +151,8 @@ pub(crate) async fn ask_cache(
     CacheAnswer::Task(update)
 }
 
-/// Looks until the cache has a response that can be used, with a lead if somebody must renew it, or until the task has to be
-/// asked.
+/// Looks until the cache has a response that can be used, with a lead if somebody must renew it, or
+/// until the task has to be asked.
 async fn look(
     request: &mut IncomingRequest,
     admitted: &Admitted,
@@ -190,7 +191,8 @@ async fn look(
     Err(Miss { stale, is_passed, spelling: source[2].into(), lead })
 }
 
-/// Changes the headers of a request so that others may get its response, too. Returns those of the client.
+/// Changes the headers of a request so that others may get its response, too. Returns those of the
+/// client.
 fn ask_for_all(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
     let headers = &mut request.head.headers;
     let original = headers.clone();
@@ -252,7 +254,8 @@ fn is_whole(head: &Parts) -> bool {
     head.method == Method::GET && !head.headers.contains_key(header::RANGE)
 }
 
-/// Returns true if a header is only for this hop. It does not reach the task, although the client sent it.
+/// Returns true if a header is only for this hop. It does not reach the task, although the client
+/// sent it.
 fn has_own_hop(headers: &HeaderMap) -> bool {
     let is_usual = |token: &[u8]| {
         [&b"keep-alive"[..], b"close", b""].iter().any(|usual| token.eq_ignore_ascii_case(usual))
@@ -262,8 +265,8 @@ fn has_own_hop(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Returns the key of a request: what makes two requests ask for the same thing. A redirect from HTTP to HTTPS is only right
-/// for one of them.
+/// Returns the key of a request: what makes two requests ask for the same thing. A redirect from
+/// HTTP to HTTPS is only right for one of them.
 fn cache_key<E>(request: &IncomingRequest<E>, admitted: &Admitted, is_https: bool) -> CacheKey {
     let target = match &admitted.cache_key {
         Some(chosen) => chosen.as_slice().into(),
@@ -282,9 +285,9 @@ fn cache_key<E>(request: &IncomingRequest<E>, admitted: &Admitted, is_https: boo
     key.into()
 }
 
-/// Returns where the response to a request comes from. The last part is the target if it encodes characters that need no
-/// encoding, or the other way round. It is empty for most requests. Upper and lower case in a code are the same to every
-/// server.
+/// Returns where the response to a request comes from. The last part is the target if it encodes
+/// characters that need no encoding, or the other way round. It is empty for most requests. Upper
+/// and lower case in a code are the same to every server.
 fn source<'a>(uri: &'a Uri, admitted: &'a Admitted) -> ResponseSource<'a> {
     let target = target(uri);
     let is_usual = || normal_target(target.as_bytes()).eq_ignore_ascii_case(target.as_bytes());
@@ -406,7 +409,8 @@ impl Fetch {
                 lead.map(|lead| Box::new(Recording::new(lead, self.request, response)))
             }
             head => {
-                // After an error, or for a client with credentials, the next response may well be shared.
+                // After an error, or for a client with credentials, the next response may well be
+                // shared.
                 if head.is_some() || !(status.is_server_error() || self.has_credentials) {
                     self.pass();
                 }

@@ -1,5 +1,5 @@
-//! Control headers: what a task's response asks of the proxy. Routes that trust their tasks obey them. Clients never see
-//! them.
+//! Control headers: what a task's response asks of the proxy. Routes that trust their tasks obey
+//! them. Clients never see them.
 //!
 //! A header that is invalid, or that its route does not obey, is removed and counted in
 //! `mandoline_proxy_control_headers_ignored`. It is not logged, because any response may have one.

@@ -1,5 +1,6 @@
-//! The body of a response on its way to the client: the proxy's own few words, or what a task sends, with the connection it comes on.
-//! That is kept for the next request once the response has been read to its end.
+//! The body of a response on its way to the client: the proxy's own few words, or what a task
+//! sends, with the connection it comes on. That is kept for the next request once the response has
+//! been read to its end.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -203,8 +204,8 @@ impl Stream {
     }
 }
 
-/// How long a request's body may stand still once the answer is whole. Then its client is told that nobody wants the rest (RFC 9113, 8.1):
-/// some wait for as long as they have more to send.
+/// How long a request's body may stand still once the answer is whole. Then its client is told that
+/// nobody wants the rest (RFC 9113, 8.1): some wait for as long as they have more to send.
 const REST_WAIT: Duration = Duration::from_millis(500);
 
 /// Why an answer broke off.
@@ -268,14 +269,16 @@ impl Stream {
             }
         }
         match frame {
-            // The client sees its connection break too: an answer must not seem whole when it is not.
+            // The client sees its connection break too: an answer must not seem whole when it is
+            // not.
             Some(Err(failure)) => {
                 self.exchange.record.outcome = RequestOutcome::Failed;
                 self.recording = None;
                 if let Some(mut checkout) = self.checkout.take() {
                     checkout.broke();
                 }
-                // After a failure nothing more is sent on a stream of HTTP/2, so what has come is sent first.
+                // After a failure nothing more is sent on a stream of HTTP/2, so what has come is
+                // sent first.
                 self.failure = Some(failure);
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -286,8 +289,8 @@ impl Stream {
         Poll::Ready(frame)
     }
 
-    /// Is ready when nothing has come for too long. The timer is set when the first piece has to be waited for, and again
-    /// only when it has run out, so that a piece costs no more than a flag.
+    /// Is ready when nothing has come for too long. The timer is set when the first piece has to be
+    /// waited for, and again only when it has run out, so that a piece costs no more than a flag.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let limit = self.worker.setup().config.timeouts.stall;
         let until = self.checkout.as_ref().and_then(|checkout| checkout.until);

@@ -39,7 +39,8 @@ pub struct DryOutcome {
     pub tags: Vec<String>,
     /// Its headers after the script.
     pub headers: HeaderMap,
-    /// The response of the proxy or its script, or the task's after the script. `None` if the task would answer.
+    /// The response of the proxy or its script, or the task's after the script. `None` if the task
+    /// would answer.
     pub response: Option<Response<Bytes>>,
     /// The reason for the proxy's own response.
     pub reason: Option<String>,
@@ -48,7 +49,8 @@ pub struct DryOutcome {
 /// The explanation so far.
 #[derive(Default)]
 pub(crate) struct ExplanationDraft {
-    /// True in a running proxy. Without one, nobody knows of pauses, tasks, and what clients have used.
+    /// True in a running proxy. Without one, nobody knows of pauses, tasks, and what clients have
+    /// used.
     pub(crate) is_running: bool,
     /// The trusted proxy that sends the request, and the client it names.
     pub(crate) speaks_for: Option<(IpAddr, IpAddr)>,
@@ -292,7 +294,8 @@ impl ExplanationDraft {
         self.says(format!("it lies at {key}"));
     }
 
-    /// Explains what holds a request: pauses, its task, or the move of its slice. A pool has no slices.
+    /// Explains what holds a request: pauses, its task, or the move of its slice. A pool has no
+    /// slices.
     pub(crate) fn waits(
         &self,
         pauses: &ActivePauses,

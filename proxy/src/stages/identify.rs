@@ -1,4 +1,5 @@
-//! The stage `identify`: rejects unsafe requests. It also adds headers to identify the client and to detect loops.
+//! The stage `identify`: rejects unsafe requests. It also adds headers to identify the client and
+//! to detect loops.
 //!
 //! The head is valid HTTP by then, and every parser reads it alike.
 //!
@@ -40,8 +41,8 @@ pub(crate) fn identify<E: Effects>(request: &mut IncomingRequest<E>) -> Result<H
     Ok(host)
 }
 
-/// The headers that a request has, of those that the proxy asks for. One scan costs less than a look-up for each, and most
-/// requests have few of them.
+/// The headers that a request has, of those that the proxy asks for. One scan costs less than a
+/// look-up for each, and most requests have few of them.
 #[derive(Clone, Copy, Debug, Default)]
 struct HeaderSet {
     content_length: bool,
@@ -84,7 +85,8 @@ fn method(method: &Method) -> Result<(), ProxyError> {
 }
 
 fn framing(head: &mut Parts, has: HeaderSet) -> Result<(), ProxyError> {
-    // Gateway interfaces such as CGI replace `-` with `_`, so these would look like the real headers.
+    // Gateway interfaces such as CGI replace `-` with `_`, so these would look like the real
+    // headers.
     if has.lookalike {
         return Err(ProxyError::Malformed(
             "a header is named like Content-Length or Transfer-Encoding but with an underscore: remove it",
@@ -124,8 +126,8 @@ fn no_loop(headers: &HeaderMap, pseudonym: &str) -> Result<(), ProxyError> {
     if ours { Err(ProxyError::Loop) } else { Ok(()) }
 }
 
-/// Decrements `Max-Forwards` of an OPTIONS request, or answers here if it is zero (RFC 9110, 7.6.2). Other methods do
-/// not use it.
+/// Decrements `Max-Forwards` of an OPTIONS request, or answers here if it is zero (RFC 9110,
+/// 7.6.2). Other methods do not use it.
 fn count_hops(head: &mut Parts) -> Result<(), ProxyError> {
     if head.method != Method::OPTIONS {
         return Ok(());
@@ -141,7 +143,8 @@ fn count_hops(head: &mut Parts) -> Result<(), ProxyError> {
     }
 }
 
-/// Joins multiple `Cookie` headers into one. HTTP/2 allows several (RFC 9113, 8.2.3), HTTP/1.1 only one.
+/// Joins multiple `Cookie` headers into one. HTTP/2 allows several (RFC 9113, 8.2.3), HTTP/1.1 only
+/// one.
 fn join_cookies(head: &mut Parts) {
     if head.version != Version::HTTP_2 || head.headers.get_all(header::COOKIE).iter().count() < 2 {
         return;
@@ -225,7 +228,8 @@ fn origin_form(head: &mut Parts) -> Result<(), ProxyError> {
     if !head.uri.path().starts_with('/') && !asterisk {
         return Err(ProxyError::Malformed("the request target is not a path: begin it with /"));
     }
-    // Servers reject or misinterpret characters outside ASCII. Over HTTP/1.1 they are already encoded here.
+    // Servers reject or misinterpret characters outside ASCII. Over HTTP/1.1 they are already
+    // encoded here.
     let target = head.uri.path_and_query().map(PathAndQuery::as_str);
     if let Some(target) = target.filter(|target| !target.is_ascii()) {
         let mut encoded = String::with_capacity(target.len() + 16);

@@ -1,4 +1,5 @@
-//! A request on its way through the stages. Each stage returns what it has found out, as one of the types here.
+//! A request on its way through the stages. Each stage returns what it has found out, as one of the
+//! types here.
 //!
 //! A request that is only explained passes the same stages. It differs by its [`Effects`].
 
@@ -38,8 +39,8 @@ use crate::stages::taken_limits::TakenLimits;
 use crate::stages::tunnel::ProtocolSwitch;
 use crate::workers::{RouteSetup, Worker, WorkerJob, WorkerSetup};
 
-/// What a request does on its way, apart from finding its task. The compiler knows which of the two it is, so a real request
-/// spends nothing on explanations.
+/// What a request does on its way, apart from finding its task. The compiler knows which of the two
+/// it is, so a real request spends nothing on explanations.
 pub(crate) trait Effects: Sized {
     /// Returns the request if it is a real one, which may wait, ask others and be counted.
     fn real(request: &mut IncomingRequest<Self>) -> Option<&mut IncomingRequest>;
@@ -102,14 +103,15 @@ impl Effects for ExplanationDraft {
     }
 }
 
-/// What the client's connection knows of a request and can do for it, besides its head and body. The default is that of a
-/// request that the proxy makes itself.
+/// What the client's connection knows of a request and can do for it, besides its head and body.
+/// The default is that of a request that the proxy makes itself.
 #[derive(Default)]
 pub(crate) struct ClientLink {
     /// Set if the head is ambiguous: the reason, with what to change.
     pub(crate) ambiguity: Option<&'static str>,
     pub(crate) presence: Presence,
-    /// True if the client resets streams, and this may be one of them: the reset may have come already.
+    /// True if the client resets streams, and this may be one of them: the reset may have come
+    /// already.
     pub(crate) may_be_reset: bool,
     /// Set if the client understands interim responses.
     pub(crate) interims: Option<InterimSender>,
@@ -194,7 +196,8 @@ impl Translated {
 }
 
 impl<E: Effects> IncomingRequest<E> {
-    /// Begins with a parsed head. The box moves from stage to stage, and its content stays in place.
+    /// Begins with a parsed head. The box moves from stage to stage, and its content stays in
+    /// place.
     pub(crate) fn begin(
         worker: Rc<Worker>,
         client: Rc<ClientInfo>,
@@ -243,7 +246,8 @@ impl<E: Effects> IncomingRequest<E> {
         }
     }
 
-    /// Translates a key. With `since`, older answers do not count. An explanation does not ask the table.
+    /// Translates a key. With `since`, older answers do not count. An explanation does not ask the
+    /// table.
     pub(crate) async fn look_up(
         &self,
         lookup: &Lookup,
@@ -258,8 +262,8 @@ impl<E: Effects> IncomingRequest<E> {
 }
 
 impl IncomingRequest {
-    /// Holds the request for some time. It counts against the limits for held requests, and ends if its client
-    /// disconnects.
+    /// Holds the request for some time. It counts against the limits for held requests, and ends if
+    /// its client disconnects.
     pub(crate) async fn hold_for(&mut self, length: Duration) -> Result<(), ProxyError> {
         let worker = Rc::clone(&self.worker);
         let (mut held, _) = self.held();

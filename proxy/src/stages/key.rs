@@ -78,7 +78,8 @@ pub(crate) async fn key<E: Effects>(
     Ok(found(request, admitted, key, translated))
 }
 
-/// Returns true if a request to a model server has no JSON body, such as that for the list of models.
+/// Returns true if a request to a model server has no JSON body, such as that for the list of
+/// models.
 fn has_no_prompt<E: Effects>(request: &IncomingRequest<E>) -> bool {
     let is_empty = match request.exchange.explanation() {
         None => request.body.is_empty(),
@@ -129,8 +130,9 @@ fn found<E: Effects>(
     Keyed { key: Some(key), translated }
 }
 
-/// Translates a key through a lookup. A negative answer ends the request, so it must be newer than the last pause that
-/// may have covered the request. A positive answer is compared with pauses later.
+/// Translates a key through a lookup. A negative answer ends the request, so it must be newer than
+/// the last pause that may have covered the request. A positive answer is compared with pauses
+/// later.
 async fn translate<E: Effects>(
     request: &IncomingRequest<E>,
     host: &Host,

@@ -38,7 +38,8 @@ pub(crate) struct KeyBody {
 }
 
 impl KeyBody {
-    /// Finds a key in a request with this body. A long body is parsed on another thread, so the worker goes on.
+    /// Finds a key in a request with this body. A long body is parsed on another thread, so the
+    /// worker goes on.
     pub(crate) async fn search<T: Send + 'static>(
         self,
         key: &KeyFrom,
@@ -130,7 +131,8 @@ pub(crate) async fn read_body<E: Effects>(
     Ok(KeyBody { content, fault, turn, _memory: DecodedMemory { budget, bytes } })
 }
 
-/// Runs long work on another thread. A worker has one such thread at a time, since no budget counts its memory.
+/// Runs long work on another thread. A worker has one such thread at a time, since no budget counts
+/// its memory.
 async fn off_worker<T: Send + 'static>(
     turn: &Arc<Mutex<()>>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -140,8 +142,8 @@ async fn off_worker<T: Send + 'static>(
     done.map(|(result, _turn)| result)
 }
 
-/// Reads a body and keeps it for forwarding. It has a separate memory limit, so long bodies do not use up the memory
-/// for retries. Returns `None` for a body of more than `most` bytes.
+/// Reads a body and keeps it for forwarding. It has a separate memory limit, so long bodies do not
+/// use up the memory for retries. Returns `None` for a body of more than `most` bytes.
 async fn gather<E>(
     request: &IncomingRequest<E>,
     most: usize,
@@ -176,8 +178,10 @@ async fn gather<E>(
 /// The longest result of a decompression on the worker's own thread. It takes some milliseconds.
 const DECODE_INLINE_BYTES: usize = 1 << 20;
 
-/// The longest body that the worker parses itself. `llm-session` reads it six times, which takes some milliseconds.
+/// The longest body that the worker parses itself. `llm-session` reads it six times, which takes
+/// some milliseconds.
 const PARSE_INLINE_BYTES: usize = 1 << 20;
 
-/// The part of a body that a client must send within `timeouts.header`. A longer body thus gets more time.
+/// The part of a body that a client must send within `timeouts.header`. A longer body thus gets
+/// more time.
 const STEP_BYTES: usize = 64 << 10;

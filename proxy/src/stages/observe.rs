@@ -1,5 +1,5 @@
-//! The stage `observe`: follows a request from its head to the last byte of the response. The exchange counts the end
-//! exactly once, when it is dropped, with the latest known state.
+//! The stage `observe`: follows a request from its head to the last byte of the response. The
+//! exchange counts the end exactly once, when it is dropped, with the latest known state.
 //!
 //! Details for logs and trusted clients are collected only if somebody will read them.
 
@@ -99,7 +99,8 @@ impl Exchange {
             info
         });
         let debug_header = setup.config.debug.as_ref().and_then(|debug| {
-            // Remove the header in any case, because tasks must not see it. Untrusted clients get no answer to it.
+            // Remove the header in any case, because tasks must not see it. Untrusted clients get
+            // no answer to it.
             head.headers.remove(&debug.header)?;
             debug.trusts(client.address()).then(|| debug.header.clone())
         });
@@ -270,8 +271,8 @@ impl Exchange {
         self.set_reason(why);
     }
 
-    /// Records that the connection switches protocols. The request lasts as long as its tunnel, but pauses do not wait
-    /// for it, because it has its response.
+    /// Records that the connection switches protocols. The request lasts as long as its tunnel, but
+    /// pauses do not wait for it, because it has its response.
     pub(crate) fn begin_tunnel(&mut self, counts_as_socket: bool) {
         self.is_uncounted &= !counts_as_socket;
         if let Some(flight) = self.flight.take() {

@@ -1,5 +1,5 @@
-//! The stage `overload`: a task gets as many requests at a time as it can serve. Others wait, so that each client and each key has its
-//! share.
+//! The stage `overload`: a task gets as many requests at a time as it can serve. Others wait, so
+//! that each client and each key has its share.
 
 use std::num::NonZeroU32;
 use std::rc::Rc;
@@ -22,7 +22,8 @@ use crate::upstreams::target::{NextHop, RequestTarget};
 /// The name of this stage among the rules of the shield.
 const NAME: &str = "overload";
 
-/// How long a request waits for its turn, unless the operator has said so. People wait for two seconds without a complaint.
+/// How long a request waits for its turn, unless the operator has said so. People wait for two
+/// seconds without a complaint.
 const WAIT: Duration = Duration::from_secs(2);
 
 /// Waits until the task has time for the request. The proxies of another region do that there.
@@ -101,7 +102,8 @@ async fn wait(
     })
 }
 
-/// Returns what the request counts with: its sender and its key. The flag is true if it is one of a session, which goes first.
+/// Returns what the request counts with: its sender and its key. The flag is true if it is one of a
+/// session, which goes first.
 fn flows(request: &IncomingRequest, admitted: &Admitted, keyed: &Keyed) -> (Flows, bool) {
     let headers = &request.head.headers;
     // The proxy itself has added the cookie of a new session.

@@ -1,5 +1,5 @@
-//! The stage `pause`: a request waits while a pause covers it, and behind others for the same key while their slice
-//! moves.
+//! The stage `pause`: a request waits while a pause covers it, and behind others for the same key
+//! while their slice moves.
 
 use std::future::pending;
 
@@ -23,7 +23,8 @@ pub(crate) async fn pause<E: Effects>(
     admitted: &Admitted,
     keyed: &mut Keyed,
 ) -> Result<(), ProxyError> {
-    // A pool is not a job for pauses, which can still name its host or path. It has no moving slices either.
+    // A pool is not a job for pauses, which can still name its host or path. It has no moving
+    // slices either.
     let job = admitted.route.key().map(|_| &admitted.job);
     let name = job.map(|job| &job.name);
     let is_exempt = is_exempt(&request.setup.config.exempt, &mut request.head);
@@ -75,8 +76,8 @@ async fn retranslate_after_pauses<E: Effects>(
     Ok(())
 }
 
-/// Repeats the lookup after the end of a pause. The purpose of the pause may have been to move the key to another
-/// shard.
+/// Repeats the lookup after the end of a pause. The purpose of the pause may have been to move the
+/// key to another shard.
 async fn retranslate<E: Effects>(
     request: &mut IncomingRequest<E>,
     admitted: &Admitted,
@@ -125,7 +126,8 @@ async fn wait_for_pauses(
             WaitError::ClientGone(refusal) => refusal,
         })?;
         retranslate(request, admitted, keyed, facts, gate.release_began()).await?;
-        // Other pauses may have ended or begun meanwhile. There is no await between the last two checks.
+        // Other pauses may have ended or begun meanwhile. There is no await between the last two
+        // checks.
         retranslate_after_pauses(request, admitted, keyed, facts).await?;
     }
     if !waited_at.is_empty() {
@@ -140,7 +142,8 @@ fn refusal(gate: &ActivePause, why: PauseRefusalReason) -> ProxyError {
     ProxyError::Paused(PauseRefusal { pause, why, lasts_yet })
 }
 
-/// Returns true if no pause may hold the request. Removes the header that proves it, because tasks must not see it.
+/// Returns true if no pause may hold the request. Removes the header that proves it, because tasks
+/// must not see it.
 fn is_exempt(exempt: &PauseExemptions, head: &mut Parts) -> bool {
     let PauseExemptions { paths, header } = exempt;
     let is_probe = paths.iter().any(|path| **path == *head.uri.path());

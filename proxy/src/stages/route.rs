@@ -48,7 +48,8 @@ pub(crate) async fn route<E: Effects>(
     found
 }
 
-/// Finds the model server for a session: its owner, or another server of the same region if the owner's queue is too long.
+/// Finds the model server for a session: its owner, or another server of the same region if the
+/// owner's queue is too long.
 #[cold]
 fn model_server(
     request: &IncomingRequest,

@@ -114,8 +114,8 @@ fn parse_key(returned: &MultiValue) -> Result<Option<ScriptKey>, String> {
     }))
 }
 
-/// Calls `store(request, response)` or `respond(request, response)`, which may change the head of the response or answer in
-/// place of the task.
+/// Calls `store(request, response)` or `respond(request, response)`, which may change the head of
+/// the response or answer in place of the task.
 pub(crate) async fn respond<E: Effects, B>(
     request: &mut IncomingRequest<E>,
     admitted: &Admitted,
@@ -170,7 +170,8 @@ impl<'a, E: Effects> Call<'a, E> {
         Ok(Self { request, script, run, body: None, is_llm: admitted.route.is_llm })
     }
 
-    /// Runs the function to its end. Most do not ask for anything, and those need no memory for waiting.
+    /// Runs the function to its end. Most do not ask for anything, and those need no memory for
+    /// waiting.
     async fn run(&mut self) -> Result<MultiValue, ProxyError> {
         match self.run.begin() {
             Ok(ScriptStep::Returned(values)) => Ok(values),

@@ -53,8 +53,8 @@ use crate::stages::{control_headers, scripted, shield};
 use crate::upstreams::target::RequestTarget;
 use crate::workers::Worker;
 
-/// Answers one request and never fails. The state is created outside of the future and moved into it once, so that the
-/// future does not store it twice.
+/// Answers one request and never fails. The state is created outside of the future and moved into
+/// it once, so that the future does not store it twice.
 pub(crate) fn serve(
     worker: Rc<Worker>,
     client: Rc<ClientInfo>,
@@ -72,7 +72,8 @@ pub(crate) fn serve(
     let is_too_long = is_http2 && headers.len() >= most && fields(headers) > most;
     async move {
         if may_be_reset {
-            // Yield once, so that a request that was reset in the meantime is dropped before it costs a task anything.
+            // Yield once, so that a request that was reset in the meantime is dropped before it
+            // costs a task anything.
             yield_now().await;
         }
         let stopping = Rc::clone(&request.worker);
@@ -112,7 +113,8 @@ enum Passed {
     Stored(Response<Arc<StoredResponse>>),
 }
 
-/// Runs the stages in order. Each may end the request, and skips the steps that its route does not need.
+/// Runs the stages in order. Each may end the request, and skips the steps that its route does not
+/// need.
 async fn stages(request: &mut IncomingRequest) -> Result<(Box<Admitted>, Passed), ProxyError> {
     let admitted = enter(request).await?;
     if let Some(cache) = admitted.route.cache.clone() {
@@ -363,7 +365,8 @@ fn pass_on_task(
         let place = keyed.key.zip(checkout.upstream.task.as_ref());
         let socket = place.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));
         if switch.is_stream() {
-            // On HTTP/2 a tunnel begins with status 200, and there is no client key to confirm (RFC 8441, 5).
+            // On HTTP/2 a tunnel begins with status 200, and there is no client key to confirm (RFC
+            // 8441, 5).
             head.status = StatusCode::OK;
             head.headers.remove(header::SEC_WEBSOCKET_ACCEPT);
         } else {
@@ -440,13 +443,13 @@ fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Response<Downl
     exchange.begin_response(status, response.headers_mut());
     exchange.record.bytes_out = response.body().len() as u64;
     exchange.record.outcome = refusal.outcome();
-    // Without a text there must be no body at all, so that the head ends the stream. gRPC clients accept no other form
-    // of error.
+    // Without a text there must be no body at all, so that the head ends the stream. gRPC clients
+    // accept no other form of error.
     response.map(|text: Bytes| Download::Own(Some(text).filter(|text| !text.is_empty())))
 }
 
-/// Reads the rest of a request body for a moment. Closing a socket with unread bytes would reset it, and the client
-/// might lose the response.
+/// Reads the rest of a request body for a moment. Closing a socket with unread bytes would reset
+/// it, and the client might lose the response.
 fn linger(worker: &Worker, body: ClientBody) {
     if body.is_empty() {
         return;
@@ -457,6 +460,7 @@ fn linger(worker: &Worker, body: ClientBody) {
     });
 }
 
-/// The limits for reading an unwanted body: a few round trips' worth, so that rejecting a request stays cheap.
+/// The limits for reading an unwanted body: a few round trips' worth, so that rejecting a request
+/// stays cheap.
 pub(crate) const LINGER_WAIT: Duration = Duration::from_millis(500);
 pub(crate) const LINGER_BYTES: usize = 1 << 20;

@@ -1,4 +1,5 @@
-//! The first request of a session: the proxy makes the cookie that is its key, so that the second request has the same one.
+//! The first request of a session: the proxy makes the cookie that is its key, so that the second
+//! request has the same one.
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;

@@ -1,5 +1,5 @@
-//! The stage `shield`: refuses requests by rules and limits. Limits that count by the sender or the key follow when these
-//! are known.
+//! The stage `shield`: refuses requests by rules and limits. Limits that count by the sender or the
+//! key follow when these are known.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -88,8 +88,8 @@ pub(crate) async fn screen<E: Effects>(
     limit(request, admitted, None, LimitStage::Admitted).await
 }
 
-/// Asks `decides` about the rules that a request matches, in order, and then about its limits. Returns the rule that has
-/// decided.
+/// Asks `decides` about the rules that a request matches, in order, and then about its limits.
+/// Returns the rule that has decided.
 #[inline]
 pub(crate) fn deciding_rule<'a>(
     shield: &'a ShieldConfig,

@@ -26,7 +26,8 @@ pub(crate) struct LimitInput<'a> {
     pub(crate) caller: Option<&'a Caller>,
     /// Set once the key is known.
     pub(crate) key: Option<SliceKey>,
-    /// The latest hash, and what it was made of. Limits that count by the same parts follow each other.
+    /// The latest hash, and what it was made of. Limits that count by the same parts follow each
+    /// other.
     latest: Cell<Option<(&'a [LimitBy], u64)>>,
 }
 
@@ -58,8 +59,8 @@ impl<'a> LimitInput<'a> {
         *digest.as_ref().first_chunk().expect("a digest has 32 bytes")
     }
 
-    /// Writes what a limit counts by. If the request lacks a part, its network takes the place. Otherwise a client could leave
-    /// it out to pass.
+    /// Writes what a limit counts by. If the request lacks a part, its network takes the place.
+    /// Otherwise a client could leave it out to pass.
     fn write(&self, by: &[LimitBy], hash: &mut impl ClientParts) {
         for by in by {
             let is_there = match by {
@@ -99,8 +100,8 @@ pub(crate) struct LimitReached<'a> {
     pub(crate) retry_seconds: u64,
 }
 
-/// Returns how many requests a client may still send under a limit, and the seconds until the next one if there are none. For
-/// explanations. Returns `None` if only another proxy knows.
+/// Returns how many requests a client may still send under a limit, and the seconds until the next
+/// one if there are none. For explanations. Returns `None` if only another proxy knows.
 pub(crate) fn left<'a>(
     tables: &LimitTables,
     limit: &'a ShieldLimit,
@@ -123,7 +124,8 @@ pub(crate) fn left<'a>(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LimitState {
     New,
-    /// The request was taken from what a client has left. This is its number, mixed with that of the limit.
+    /// The request was taken from what a client has left. This is its number, mixed with that of
+    /// the limit.
     Taken(u64),
     /// The limit was reached, and the request took nothing. It may go on, such as in a dry run.
     Passed,
@@ -136,8 +138,8 @@ pub(crate) struct TakenLimits {
     limits: Vec<(usize, LimitState)>,
     /// True for the stages at which one of them counts.
     stages: [bool; LimitStage::Keyed as usize + 1],
-    /// The limit on a rate with the least left, if the client should know: its place, the requests, and the time until all of
-    /// it is there again.
+    /// The limit on a rate with the least left, if the client should know: its place, the requests,
+    /// and the time until all of it is there again.
     tightest: Option<(usize, u32, u64)>,
 }
 
@@ -166,9 +168,10 @@ impl TakenLimits {
         self.stages[stage as usize]
     }
 
-    /// Takes the request from all limits of a stage. `refuses` learns of each limit that is reached, and says whether the
-    /// request ends there. It then gets everything back. So the requests of one client that are refused use nothing of the
-    /// limits that it shares with others.
+    /// Takes the request from all limits of a stage. `refuses` learns of each limit that is
+    /// reached, and says whether the request ends there. It then gets everything back. So the
+    /// requests of one client that are refused use nothing of the limits that it shares with
+    /// others.
     ///
     /// Returns a question if the owner of a limit has to be asked. Call this again after `answer`.
     pub(crate) fn take<'a>(
@@ -255,7 +258,8 @@ impl TakenLimits {
         Err(LimitReached { limit, retry_seconds: seconds(retry_in) })
     }
 
-    /// Notes what is left of a limit, if the client should know. Returns the time until the next request if nothing is left.
+    /// Notes what is left of a limit, if the client should know. Returns the time until the next
+    /// request if nothing is left.
     fn note(&mut self, place: usize, limit: &ShieldLimit, taken: RateTaken) -> Option<u64> {
         let LimitAmount::Rate { limit: rate, .. } = &limit.amount else { return None };
         let (requests, full_in, retry_in) = match taken {
@@ -295,8 +299,8 @@ impl TakenLimits {
         }
     }
 
-    /// Tells the client what is left of the tightest limit, once half of it is used. The form is that of
-    /// draft-ietf-httpapi-ratelimit-headers-10.
+    /// Tells the client what is left of the tightest limit, once half of it is used. The form is
+    /// that of draft-ietf-httpapi-ratelimit-headers-10.
     pub(crate) fn announce(&self, shield: Option<&ShieldConfig>, headers: &mut HeaderMap) {
         let Some(((place, requests, full_in), shield)) = self.tightest.zip(shield) else { return };
         let limit = &shield.limits[place];

@@ -29,14 +29,16 @@ use crate::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use crate::upstreams::pool::dial::{Io, TaskSocket};
 use crate::workers::Worker;
 
-/// The client's side of a protocol switch. The tunnel is left here for the task that serves the client.
+/// The client's side of a protocol switch. The tunnel is left here for the task that serves the
+/// client.
 #[derive(Clone)]
 pub(crate) struct ProtocolSwitch {
     tunnel: Rc<RefCell<Option<Tunnel>>>,
     is_stream: bool,
 }
 
-/// A connection before its switch: the task's side with the bytes read ahead, and the request that began it.
+/// A connection before its switch: the task's side with the bytes read ahead, and the request that
+/// began it.
 pub(crate) struct Tunnel {
     pub(crate) worker: Rc<Worker>,
     pub(crate) task: (Io, Bytes),
@@ -92,8 +94,8 @@ impl TunnelEnd {
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
 impl Tunnel {
-    /// Copies bytes in both directions until the tunnel ends. `ahead` has the bytes that the client sent right after
-    /// its request.
+    /// Copies bytes in both directions until the tunnel ends. `ahead` has the bytes that the client
+    /// sent right after its request.
     pub(crate) async fn run(
         self,
         mut client: impl AsyncRead + AsyncWrite + Unpin,
@@ -145,7 +147,8 @@ impl Tunnel {
     }
 }
 
-/// Waits until the proxy stops, and then for most of the grace period. The rest is for closing the tunnel properly.
+/// Waits until the proxy stops, and then for most of the grace period. The rest is for closing the
+/// tunnel properly.
 async fn shutdown_deadline(worker: &Worker, stop: &CancellationToken) {
     stop.cancelled().await;
     let grace = worker.setup().config.timeouts.grace;

@@ -1,9 +1,10 @@
-//! Protocol upgrades. The proxy allows only protocols that the route lists, one at a time, and only if both sides
-//! agree.
+//! Protocol upgrades. The proxy allows only protocols that the route lists, one at a time, and only
+//! if both sides agree.
 //!
-//! If the proxy wrongly assumed a switch, the client could send requests that nobody checks ("request smuggling by
-//! upgrade"). So a connection switches only after the task's 101 with the requested protocol. An upgrade to HTTP/2
-//! without TLS (`h2c`) is ignored, because that protocol carries requests itself.
+//! If the proxy wrongly assumed a switch, the client could send requests that nobody checks
+//! ("request smuggling by upgrade"). So a connection switches only after the task's 101 with the
+//! requested protocol. An upgrade to HTTP/2 without TLS (`h2c`) is ignored, because that protocol
+//! carries requests itself.
 //!
 //! An upgrade with a body or without `Connection: upgrade` gets a 400. A WebSocket on a route that
 //! does not allow it gets a 501, and so does an offer of two allowed protocols. On HTTP/2, any
@@ -22,8 +23,9 @@ use rand_xoshiro::SplitMix64;
 use crate::config::upgrade::Upgrade;
 use crate::own_responses::proxy_error::ProxyError;
 
-/// Detects a WebSocket over HTTP/2, which is an extended CONNECT (RFC 8441), and rewrites it to the HTTP/1.1 form that
-/// tasks know. Returns true if it is one. Other CONNECT requests stay unchanged and are rejected later.
+/// Detects a WebSocket over HTTP/2, which is an extended CONNECT (RFC 8441), and rewrites it to the
+/// HTTP/1.1 form that tasks know. Returns true if it is one. Other CONNECT requests stay unchanged
+/// and are rejected later.
 pub(crate) fn from_http2_connect<B>(
     request: &mut Request<B>,
     protocol: Option<&HeaderValue>,
@@ -41,15 +43,15 @@ pub(crate) fn from_http2_connect<B>(
     true
 }
 
-/// Draws 16 random bytes in Base64. They prevent caches from replaying an old response (RFC 6455, 1.3), and are not
-/// secret.
+/// Draws 16 random bytes in Base64. They prevent caches from replaying an old response (RFC 6455,
+/// 1.3), and are not secret.
 fn key(prng: &mut SplitMix64) -> HeaderValue {
     let bytes = [prng.next_u64().to_ne_bytes(), prng.next_u64().to_ne_bytes()].concat();
     HeaderValue::try_from(BASE64_STANDARD.encode(bytes)).expect("digits fit a header")
 }
 
-/// Returns the protocol to switch to, which the client offers and the route allows. Other offers are ignored (RFC 9110,
-/// 7.8), except for WebSocket, whose clients cannot use a normal response.
+/// Returns the protocol to switch to, which the client offers and the route allows. Other offers
+/// are ignored (RFC 9110, 7.8), except for WebSocket, whose clients cannot use a normal response.
 pub(crate) fn accepted_upgrade<'a>(
     head: &Parts,
     has_body: bool,

@@ -1,5 +1,5 @@
-//! A table behind an HTTP service. The proxy sends a `GET` with the key in the URL, and the response is the
-//! translation.
+//! A table behind an HTTP service. The proxy sends a `GET` with the key in the URL, and the
+//! response is the translation.
 //!
 //! A 404, or a 200 with `null` in the field, means that the key does not exist. Any other status is
 //! an error, and so are HTML, XML, a compressed or overlong body, and JSON without the field.
@@ -26,8 +26,8 @@ use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
 use crate::tables::remote::{self, RemoteTable, down};
 use crate::upstreams::http_client::{HttpConnection, ServiceUrl, connect};
 
-/// The most concurrent queries to a service. One that hangs must not block the others, and the service may have other
-/// clients.
+/// The most concurrent queries to a service. One that hangs must not block the others, and the
+/// service may have other clients.
 const CONNECTIONS: usize = 16;
 /// The longest response to read. JSON responses may have more than the translation.
 const ANSWER_MAX_BYTES: usize = 64 << 10;
@@ -52,8 +52,8 @@ pub enum HttpTableError {
 }
 
 impl HttpTable {
-    /// Creates a table from its URL, the JSON field of the answer (such as `/shard`, or `None` for the whole response),
-    /// and the TLS settings.
+    /// Creates a table from its URL, the JSON field of the answer (such as `/shard`, or `None` for
+    /// the whole response), and the TLS settings.
     pub fn new(
         url: LookupUrl,
         field: Option<AnswerField>,
@@ -67,11 +67,13 @@ impl HttpTable {
     }
 }
 
-/// The URL of a service, such as `http://host:port/path/{key}`, with `{key}` in the path or the query.
+/// The URL of a service, such as `http://host:port/path/{key}`, with `{key}` in the path or the
+/// query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LookupUrl {
     service: ServiceUrl,
-    /// The text around the places of the key. `is_in_path` is true if the first place is in the path.
+    /// The text around the places of the key. `is_in_path` is true if the first place is in the
+    /// path.
     pieces: Vec<Box<str>>,
     is_in_path: bool,
 }
@@ -100,7 +102,8 @@ impl FromStr for LookupUrl {
 }
 
 impl LookupUrl {
-    /// Returns the request target. Returns `None` if the service could read the key as several parts of its path.
+    /// Returns the request target. Returns `None` if the service could read the key as several
+    /// parts of its path.
     fn target(&self, key: &[u8]) -> Option<String> {
         let climbs = matches!(key, b"." | b"..") || key.iter().any(|b| matches!(b, b'/' | b'\\'));
         if self.is_in_path && climbs {
@@ -197,7 +200,8 @@ fn line(body: &[u8]) -> TableAnswer {
     Ok(Some(line.to_vec()))
 }
 
-/// Returns true if a response is compressed, by its `content-encoding` or by the first bytes of gzip.
+/// Returns true if a response is compressed, by its `content-encoding` or by the first bytes of
+/// gzip.
 fn is_packed(coding: Option<&HeaderValue>, body: &[u8]) -> bool {
     let is_plain = |coding: &HeaderValue| {
         let coding = coding.as_bytes().trim_ascii();

@@ -1,5 +1,6 @@
-//! The tables for lookups: an SQLite file, PostgreSQL, or an HTTP service. Each database is a Cargo feature. The
-//! configuration can name one that is not built in, and is then rejected with an explanation.
+//! The tables for lookups: an SQLite file, PostgreSQL, or an HTTP service. Each database is a Cargo
+//! feature. The configuration can name one that is not built in, and is then rejected with an
+//! explanation.
 
 pub mod secret;
 mod remote;

@@ -27,9 +27,11 @@ pub struct PostgresTable {
     pub password: Option<Secret>,
     /// The name of the database.
     pub database: String,
-    /// A query with one parameter (the key) and one column, such as `select shard from shops where domain = $1`.
+    /// A query with one parameter (the key) and one column, such as `select shard from shops where
+    /// domain = $1`.
     pub query: String,
-    /// The channel for changes. A notification names one changed key; an empty one means that any key may have changed.
+    /// The channel for changes. A notification names one changed key; an empty one means that any
+    /// key may have changed.
     pub listen: Option<String>,
 }
 

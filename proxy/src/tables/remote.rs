@@ -1,5 +1,5 @@
-//! Queries a table over connections. A few queries run at a time, each on its own connection, so one that hangs does
-//! not block the others. Connections are reused.
+//! Queries a table over connections. A few queries run at a time, each on its own connection, so
+//! one that hangs does not block the others. Connections are reused.
 
 use std::cell::RefCell;
 use std::future::{Future, pending};
@@ -73,7 +73,8 @@ pub(super) async fn serve<R: RemoteTable>(remote: R, most: usize, queue: LookupQ
     }
 }
 
-/// Runs one query. If a reused connection turns out to be closed, it repeats the query on a new one.
+/// Runs one query. If a reused connection turns out to be closed, it repeats the query on a new
+/// one.
 async fn ask<R: RemoteTable>(
     remote: &R,
     kept: &RefCell<Vec<R::Connection>>,

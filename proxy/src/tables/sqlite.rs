@@ -1,4 +1,5 @@
-//! A table in an SQLite file. Other processes may change the file at any time, which clears the cache.
+//! A table in an SQLite file. Other processes may change the file at any time, which clears the
+//! cache.
 //!
 //! One query runs at a time. In WAL mode the proxy's user needs no write access to the file or its
 //! folder, but has to be able to read the files `-wal` and `-shm` while another program writes.
@@ -10,7 +11,8 @@ use std::path::PathBuf;
 pub struct SqliteTable {
     /// The path of the file.
     pub file: PathBuf,
-    /// A query with one parameter (the key) and one column, such as `select shard from shops where domain = ?1`.
+    /// A query with one parameter (the key) and one column, such as `select shard from shops where
+    /// domain = ?1`.
     pub query: String,
 }
 

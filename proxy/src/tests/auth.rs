@@ -42,7 +42,8 @@ fn keys_of(signer: &AssertionSigner) -> KeySet {
     KeySet::parse(signer.key_set().to_string().as_bytes(), KeySetOrigin::Url).unwrap()
 }
 
-/// Returns a new token for `alice` with some more claims. The proxy remembers those that it has seen.
+/// Returns a new token for `alice` with some more claims. The proxy remembers those that it has
+/// seen.
 fn token(signer: &AssertionSigner) -> String {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let claims = json!({
@@ -157,7 +158,8 @@ async fn nobody_passes_without_a_proof() {
     assert!(grpc.contains("\r\ngrpc-status: 16\r\n"), "{grpc}");
 }
 
-/// The client sends each verified header in other letter cases, twice, with `_` for `-`, and as a trailer.
+/// The client sends each verified header in other letter cases, twice, with `_` for `-`, and as a
+/// trailer.
 #[tokio::test]
 async fn a_verified_header_cannot_be_forged() {
     let task = Backend::echo("t1").await;
@@ -378,7 +380,8 @@ async fn a_service_that_does_not_answer_is_given_up() {
     assert_eq!(stage.stats().auth_unavailable, 1);
 }
 
-/// The parts of Envoy's messages that the test reads and writes, with the numbers of its `.proto` files.
+/// The parts of Envoy's messages that the test reads and writes, with the numbers of its `.proto`
+/// files.
 mod envoy {
     use std::collections::HashMap;
 

@@ -1,4 +1,5 @@
-//! Bodies stream in both directions at the pace of the slower side, and break off if the other side does.
+//! Bodies stream in both directions at the pace of the slower side, and break off if the other side
+//! does.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The cache of responses: what it answers, what reaches the task, and what is for one client alone.
+//! The cache of responses: what it answers, what reaches the task, and what is for one client
+//! alone.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -17,7 +18,8 @@ use crate::config::headers::HeaderKey;
 use crate::config::script::ScriptConfig;
 use crate::response_cache::{CacheLimits, ResponseCache};
 
-/// A task that counts its requests. It answers with the headers that the path names, and with the count.
+/// A task that counts its requests. It answers with the headers that the path names, and with the
+/// count.
 struct Scene {
     stage: Stage,
     asked: Arc<AtomicUsize>,

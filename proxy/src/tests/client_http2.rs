@@ -1,4 +1,5 @@
-//! HTTP/2 clients without TLS: the requests that tasks receive, floods, slow clients, and the end of connections.
+//! HTTP/2 clients without TLS: the requests that tasks receive, floods, slow clients, and the end
+//! of connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

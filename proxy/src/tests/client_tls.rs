@@ -211,7 +211,8 @@ async fn clients_show_certificates_where_they_are_asked_to() {
             config.routes[0].options.request =
                 Some(HeaderRules { set: set.into(), ..HeaderRules::default() });
         });
-        // With TLS 1.3 the client learns only from the first response whether its certificate was accepted.
+        // With TLS 1.3 the client learns only from the first response whether its certificate was
+        // accepted.
         let answer = async |shows| match dial(&stage, "first.example", &[], shows).await {
             Ok(stream) => ask(stream).await.ok(),
             Err(_) => None,

@@ -12,7 +12,8 @@ use super::harness::{Owners, Setup, Stage, until, within};
 use crate::config::timeouts::{TIMEOUT_MAX, Timeouts};
 use crate::request_record::RequestObserver;
 
-/// The length of the timeout under test. It is many steps, so sockets have their turn before it fires.
+/// The length of the timeout under test. It is many steps, so sockets have their turn before it
+/// fires.
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 /// The most time that passes at once. The worker polls its sockets and timers after each step.
 /// It is less than the second after which a held request asks its task again.

@@ -1,5 +1,5 @@
-//! An exclusive slice moves between tasks a thousand times under load. No request is lost or carried out twice, and two
-//! tasks never carry out requests at the same moment.
+//! An exclusive slice moves between tasks a thousand times under load. No request is lost or
+//! carried out twice, and two tasks never carry out requests at the same moment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -130,7 +130,8 @@ async fn a_slice_that_is_handed_over_a_thousand_times_under_load_loses_no_reques
     assert_eq!((stats.holds_released, stats.held, stats.held_bytes), (stats.holds, 0, 0));
 }
 
-/// Sends requests with and without a body, one after another, until the test stops it. Returns their number.
+/// Sends requests with and without a body, one after another, until the test stops it. Returns
+/// their number.
 async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(SeqCst) {

@@ -1,5 +1,5 @@
-//! The client's address: headers from untrusted clients are removed, and those of trusted proxies reach keys, logs and
-//! tasks.
+//! The client's address: headers from untrusted clients are removed, and those of trusted proxies
+//! reach keys, logs and tasks.
 
 use super::harness::{Backend, Owners, Setup, Stage, key_at};
 use crate::config::headers::HeaderRules;

@@ -1,5 +1,5 @@
-//! The boundaries between requests, in cases that the corpus cannot express: sequences of several exchanges, and
-//! clients with other HTTP versions.
+//! The boundaries between requests, in cases that the corpus cannot express: sequences of several
+//! exchanges, and clients with other HTTP versions.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Long gRPC streams between a client and a task that both use HTTP/2. Messages arrive at once, and a disconnect or a
-//! timeout on either side ends the call for both.
+//! Long gRPC streams between a client and a task that both use HTTP/2. Messages arrive at once, and
+//! a disconnect or a timeout on either side ends the call for both.
 
 use std::convert::Infallible;
 use std::sync::Arc;

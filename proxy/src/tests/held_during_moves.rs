@@ -1,4 +1,5 @@
-//! Requests for a moving slice: they wait in order, within limits, until the move ends or their client disconnects.
+//! Requests for a moving slice: they wait in order, within limits, until the move ends or their
+//! client disconnects.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -343,7 +344,8 @@ async fn a_client_that_leaves_is_forgotten() {
         until(what, || stage.stats().holds_left == n as u64 + 1).await;
         assert_eq!(stage.stats().held, 1);
     }
-    // This client's unread body fills the socket. A normal close would wait behind it in the client's kernel.
+    // This client's unread body fills the socket. A normal close would wait behind it in the
+    // client's kernel.
     let mut wire = stage.connect().await;
     wire.send(began).await;
     held(&stage, 2).await;

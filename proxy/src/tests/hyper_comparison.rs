@@ -1,4 +1,5 @@
-//! What the proxy takes for requests, hyper reads as the same ones: in the client's words, and in those for the task.
+//! What the proxy takes for requests, hyper reads as the same ones: in the client's words, and in
+//! those for the task.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -98,7 +99,8 @@ struct Reading {
     trailers: Option<HeaderMap>,
 }
 
-/// Returns the requests that the proxy reads, with each in the words for a task, and whether an ambiguous one follows.
+/// Returns the requests that the proxy reads, with each in the words for a task, and whether an
+/// ambiguous one follows.
 fn read_here(text: &[u8]) -> (Vec<(Reading, BytesMut)>, bool) {
     let mut heads = HeadReader::default();
     let mut buffer = BytesMut::from(text);

@@ -1,4 +1,5 @@
-//! Interim responses, and the end of streams. For HTTP/2 the tests check each frame, because libraries hide both.
+//! Interim responses, and the end of streams. For HTTP/2 the tests check each frame, because
+//! libraries hide both.
 
 use std::fmt::Write as _;
 

@@ -21,7 +21,8 @@ pub(super) fn owner(key: &[u8]) -> &'static str {
     if SliceKey::of(key).0 < 1 << 63 { "low" } else { "high" }
 }
 
-/// Sends the request from `request` for several keys. Each must reach the owner of the key from `key`.
+/// Sends the request from `request` for several keys. Each must reach the owner of the key from
+/// `key`.
 async fn check(from: &str, request: impl Fn(&str) -> String, key: impl Fn(&str) -> Vec<u8>) {
     let (owners, _tasks) = halves().await;
     let stage = Stage::with(owners, |config| key_at(config, from));

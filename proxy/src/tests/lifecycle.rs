@@ -80,8 +80,8 @@ async fn every_worker_serves_and_all_are_added_up() {
     }
     let stats = stage.stats();
     assert_eq!((stats.requests, stats.answered), (64, 64));
-    // The kernel distributes clients by their ports, so it is practically impossible that one of four workers gets them
-    // all.
+    // The kernel distributes clients by their ports, so it is practically impossible that one of
+    // four workers gets them all.
     assert!(stats.connects >= 2, "{stats:?}");
 }
 

@@ -48,7 +48,8 @@ async fn a_head_that_is_too_large_is_refused() {
     for (what, request, wanted) in cases {
         let stage = Stage::new(Owners::all(backend.address).await);
         let answer = stage.talk(&request).await;
-        // The proxy does not read the rest of a far too large head, so the reset may destroy the response.
+        // The proxy does not read the rest of a far too large head, so the reset may destroy the
+        // response.
         let fine = answer.starts_with(&format!("HTTP/1.1 {wanted} "));
         assert!(fine || (what.starts_with("far") && answer.is_empty()), "{what}: {answer}");
         assert_eq!(stage.stats().connects, 0, "{what}");

@@ -1,4 +1,5 @@
-//! Keys translated through a table behind an HTTP service, with valid answers, invalid answers and failures.
+//! Keys translated through a table behind an HTTP service, with valid answers, invalid answers and
+//! failures.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -378,7 +379,8 @@ async fn a_request_that_was_held_goes_to_where_its_key_stands_for_by_then() {
     let mut wire = stage.connect().await;
     wire.send(ask("a.org")).await;
     held(&stage, 1).await;
-    // The shop moves during the pause. The lookup is not notified, and its cached answer would be valid for long.
+    // The shop moves during the pause. The lookup is not notified, and its cached answer would be
+    // valid for long.
     service.set("a.org", &high);
     let request = ask("a.org");
     let others: Vec<_> = (0..20).map(|_| stage.talk(&request)).collect();

@@ -1,4 +1,5 @@
-//! Tasks that are killed or hang during a request. Requests that can be repeated go to the next owner.
+//! Tasks that are killed or hang during a request. Requests that can be repeated go to the next
+//! owner.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The proxy from the point of view of clients and tasks: real sockets, real hyper tasks, and raw bytes for framing.
+//! The proxy from the point of view of clients and tasks: real sockets, real hyper tasks, and raw
+//! bytes for framing.
 
 mod harness;
 mod clock;

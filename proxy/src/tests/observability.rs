@@ -1,4 +1,5 @@
-//! Information about requests: metrics by route, the access log, and the debug header for trusted clients.
+//! Information about requests: metrics by route, the access log, and the debug header for trusted
+//! clients.
 
 use std::sync::Arc;
 use std::time::Duration;

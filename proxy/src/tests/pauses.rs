@@ -1,5 +1,5 @@
-//! Requests that a pause holds: scopes, timeouts, limits, clients that disconnect, and the slow release in order to the
-//! current owners.
+//! Requests that a pause holds: scopes, timeouts, limits, clients that disconnect, and the slow
+//! release in order to the current owners.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -178,7 +178,8 @@ async fn a_pause_ends_by_the_proxys_own_clock_and_does_not_begin_anew() {
     let wire = send_held(&stage).await;
     clock.advance(LIMIT - STEP).await;
     assert_eq!(stage.stats().held, 1);
-    // The pause ends although nobody reports it: the source is gone, or its flags still list the pause.
+    // The pause ends although nobody reports it: the source is gone, or its flags still list the
+    // pause.
     let answer = clock.run_until(wire.rest()).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     operator.add(8, order("job=other", LONG));
@@ -299,7 +300,8 @@ async fn those_held_go_slowly_in_order_and_others_come_behind_them() {
     clock.advance(LIMIT * 43 / 100).await;
     assert!(released() < 41);
     clock.run_until(until("all to go", || released() == 41)).await;
-    // No request has an answer yet, so each has opened a connection, and they are accepted in order.
+    // No request has an answer yet, so each has opened a connection, and they are accepted in
+    // order.
     for (n, wire) in wires.into_iter().enumerate() {
         let mut task = accept().await;
         let head = task.head().await;
@@ -568,7 +570,8 @@ async fn a_client_of_grpc_is_held_for_as_long_as_it_waits() {
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("grpc-status: 4"), "{answer}");
     assert!(answer.contains("content-type: application/grpc"), "{answer}");
     assert_eq!((stats(&stage, 1).unwrap().late, stage.stats().failed), (1, 1));
-    // If the client's timeout is longer, its request is released, and the task gets the remaining time.
+    // If the client's timeout is longer, its request is released, and the task gets the remaining
+    // time.
     let mut wire = stage.connect().await;
     let began = Instant::now();
     wire.send(call("50S")).await;
@@ -716,7 +719,8 @@ async fn a_reload_may_tell_of_pauses_from_elsewhere() {
     let mut config = super::harness::config(&stage.owners, |config| config.services.flags = told);
     config.listeners = vec!["127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()];
     stage.proxy.reloader().reload(config.active()).await;
-    // The new source has not reported anything yet, so no pause has ended. Another request uses the new configuration.
+    // The new source has not reported anything yet, so no pause has ended. Another request uses the
+    // new configuration.
     let mut late = stage.connect().await;
     late.send(GET).await;
     held(&stage, 2).await;
@@ -730,8 +734,8 @@ async fn a_reload_may_tell_of_pauses_from_elsewhere() {
         assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
     }
 
-    // A pause that the new source does not list has ended, but only if that source is newer. It might be a week-old
-    // file.
+    // A pause that the new source does not list has ended, but only if that source is newer. It
+    // might be a week-old file.
     let (third, told) = Operator::new();
     let mut config = super::harness::config(&stage.owners, |config| config.services.flags = told);
     config.listeners = vec!["127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()];

@@ -275,7 +275,8 @@ async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
     })
     .await;
 
-    // While the server is down, cached answers are used. Changes from that time are noticed afterwards.
+    // While the server is down, cached answers are used. Changes from that time are noticed
+    // afterwards.
     becomes(&lookup, "a.org", Ok("8")).await;
     server.stop();
     assert_eq!(lookup.find(b"a.org").await.as_deref(), Ok(&b"8"[..]));
@@ -400,8 +401,8 @@ async fn a_table_may_change_its_types_while_it_is_asked() {
 #[ignore = "needs PostgreSQL"]
 async fn a_password_is_shown_as_the_server_has_prepared_it() {
     let server = Server::start().await;
-    // The Roman numeral nine as a single character, a no-break space and a soft hyphen. SASLprep turns this into "IX a"
-    // (RFC 4013).
+    // The Roman numeral nine as a single character, a no-break space and a soft hyphen. SASLprep
+    // turns this into "IX a" (RFC 4013).
     let password = "\u{2168}\u{a0}\u{ad}a";
     server.run(&format!(
         "create role other login password '{password}'; grant select on shops to other"
@@ -439,8 +440,8 @@ async fn a_shard_is_looked_up_in_postgresql() {
     .await;
 }
 
-/// An impostor that asks for a SCRAM password. After this many messages it accepts the client without having proved
-/// that it knows the password.
+/// An impostor that asks for a SCRAM password. After this many messages it accepts the client
+/// without having proved that it knows the password.
 async fn impostor(after: usize) -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

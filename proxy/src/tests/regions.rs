@@ -144,7 +144,8 @@ async fn a_lost_link_takes_only_the_keys_beyond_it() {
 async fn where_packets_vanish_one_request_finds_out_and_the_others_are_told() {
     const SOON: Duration = Duration::from_millis(200);
     let eu = Backend::echo("eu").await;
-    // Nobody accepts connections here. Once the queue is full, the kernel drops packets, as on a broken link.
+    // Nobody accepts connections here. Once the queue is full, the kernel drops packets, as on a
+    // broken link.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let hole = socket.listen(1).unwrap();

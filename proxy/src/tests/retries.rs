@@ -370,8 +370,8 @@ async fn a_connection_is_used_again_and_a_closed_one_is_not() {
 
 #[tokio::test]
 async fn a_kept_connection_that_breaks_when_used_costs_a_repeatable_request_nothing() {
-    // Answers the first request on a connection, reads the second and closes. This is what happens if a task closes an
-    // idle connection at the moment of its next use.
+    // Answers the first request on a connection, reads the second and closes. This is what happens
+    // if a task closes an idle connection at the moment of its next use.
     let backend = Backend::raw(|stream| async {
         let mut wire = Wire::of(stream);
         wire.head().await;

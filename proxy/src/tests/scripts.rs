@@ -1,4 +1,5 @@
-//! Scripts of routes, on real requests: what they change, what they ask for, and what happens if they fail.
+//! Scripts of routes, on real requests: what they change, what they ask for, and what happens if
+//! they fail.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Keys that move under load. Whichever party learns of a move first, no request fails and none is carried out by two
-//! tasks.
+//! Keys that move under load. Whichever party learns of a move first, no request fails and none is
+//! carried out by two tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ const REQUESTS_BETWEEN_NEWS: u64 = 4;
 /// A task's knowledge: the generation, and its parts of the key space by their first key.
 type Belief = (Generation, BTreeMap<u64, bool>);
 
-/// A task that serves its own parts by its current knowledge, and counts the requests it carried out.
+/// A task that serves its own parts by its current knowledge, and counts the requests it carried
+/// out.
 async fn task(belief: watch::Receiver<Belief>, done: Arc<AtomicU64>) -> Backend {
     Backend::serve(move |request| {
         let belief = belief.clone();
@@ -122,7 +123,8 @@ async fn go_on(done: &AtomicU64, more: u64) {
     until("requests to go on", || done.load(SeqCst) >= goal).await;
 }
 
-/// Sends requests with and without a body, one after another, until the test stops it. Returns their number.
+/// Sends requests with and without a body, one after another, until the test stops it. Returns
+/// their number.
 async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(SeqCst) {

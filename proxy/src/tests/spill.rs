@@ -1,4 +1,5 @@
-//! Spill: requests above the cap go to another task with a mark. If that task rejects them, they go to the owner.
+//! Spill: requests above the cap go to another task with a mark. If that task rejects them, they go
+//! to the owner.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

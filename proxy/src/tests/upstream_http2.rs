@@ -121,7 +121,8 @@ async fn a_stream_that_was_refused_is_tried_again() {
     })
     .await;
     let stage = before(&task).await;
-    // The request may be repeated although POST is not idempotent, because the task has not processed it.
+    // The request may be repeated although POST is not idempotent, because the task has not
+    // processed it.
     let post = GET.replace("GET", "POST");
     let first = stage.talk(&post).await;
     let second = stage.talk(&post).await;

@@ -1,4 +1,5 @@
-//! TLS with tasks: the task's certificate, the proxy's own certificate, and the negotiated protocol.
+//! TLS with tasks: the task's certificate, the proxy's own certificate, and the negotiated
+//! protocol.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,8 @@ fn chain(name: &str) -> Vec<CertificateDer<'static>> {
     vec![CertificateDer::from_pem_file(pem(&format!("{name}.pem"))).unwrap()]
 }
 
-/// A task with a certificate, which may require one from callers. It answers with the request and the caller's subject.
+/// A task with a certificate, which may require one from callers. It answers with the request and
+/// the caller's subject.
 async fn task(shows: &str, alpn: &[&str], asks: bool) -> Backend {
     let key = PrivateKeyDer::from_pem_file(pem(&format!("{shows}.key"))).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -1,4 +1,5 @@
-//! What web apps expect of a proxy: pages of other origins, other paths for tasks, and own texts for errors.
+//! What web apps expect of a proxy: pages of other origins, other paths for tasks, and own texts
+//! for errors.
 
 use super::auth::{by_api_key, require};
 use super::harness::{Backend, Owners, Setup, Stage, text};

@@ -1,7 +1,7 @@
 //! One direction of a tunnel: copies bytes, and ends them between two frames when the key moves.
 //!
-//! An idle tunnel needs no buffer. Bytes are read into a shared buffer, and copied only if the other side cannot take
-//! them at once.
+//! An idle tunnel needs no buffer. Bytes are read into a shared buffer, and copied only if the
+//! other side cannot take them at once.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -76,8 +76,8 @@ impl FlowDirection {
         (std::mem::take(&mut self.written), messages)
     }
 
-    /// Copies the available bytes. Ready when this direction has ended. A failed write alone is no error, because that
-    /// side may still be sending. A failed read shows that it has gone.
+    /// Copies the available bytes. Ready when this direction has ended. A failed write alone is no
+    /// error, because that side may still be sending. A failed read shows that it has gone.
     pub(super) fn poll(
         &mut self,
         context: &mut Context<'_>,

@@ -48,9 +48,11 @@ pub struct TunnelTraffic {
     pub messages: u64,
 }
 
-/// The longest idle time after one side has closed. The other side has nothing to wait for, and has most likely gone.
+/// The longest idle time after one side has closed. The other side has nothing to wait for, and has
+/// most likely gone.
 pub(super) const HALF_WAIT: Duration = Duration::from_secs(30);
-/// The time after a move in which frames may end and both sides may close. The room is split meanwhile.
+/// The time after a move in which frames may end and both sides may close. The room is split
+/// meanwhile.
 pub(super) const MOVE_WAIT: Duration = Duration::from_secs(1);
 
 /// The two directions of a tunnel: up to the task, and down to the client.
@@ -66,7 +68,8 @@ impl TunnelFlow {
         Self { up: direction(up), down: direction(down) }
     }
 
-    /// Copies bytes until the tunnel ends or is idle for `limit`. Calls `took` with what has passed.
+    /// Copies bytes until the tunnel ends or is idle for `limit`. Calls `took` with what has
+    /// passed.
     ///
     /// When `moved` returns, each side of a WebSocket gets a close frame after its current frame.
     /// Other protocols just end. The caller then drops both sides, which cuts what has not ended.
@@ -107,7 +110,8 @@ impl TunnelFlow {
             if active + limit < timer.deadline() {
                 timer.as_mut().reset(active + limit);
             }
-            // The timer is set again only when it expires, so each piece costs no more than a look at the clock.
+            // The timer is set again only when it expires, so each piece costs no more than a look
+            // at the clock.
             loop {
                 ready!(timer.as_mut().poll(context));
                 if active + limit <= Instant::now() {

@@ -48,7 +48,8 @@ impl fmt::Display for ServiceUrl {
     }
 }
 
-/// Splits a URL: whether it needs TLS, the address, the host as text, and the rest, which begins with `/`.
+/// Splits a URL: whether it needs TLS, the address, the host as text, and the rest, which begins
+/// with `/`.
 fn split_url(text: &str) -> Option<(bool, Endpoint, HeaderValue, String)> {
     let (scheme, rest) = text.split_once("://")?;
     let (is_secure, port) = match scheme {

@@ -17,12 +17,14 @@ use crate::config::transport::UpstreamTransport;
 use crate::upstreams::pool::ConnectionPool;
 use crate::upstreams::pool::upstream::Upstream;
 
-/// The time that a request waits for a newer assignment before a retry. Tasks and callers learn of a move at the same
-/// moment, so a caller is behind by one round trip. 200 ms covers many of those, and is still short.
+/// The time that a request waits for a newer assignment before a retry. Tasks and callers learn of
+/// a move at the same moment, so a caller is behind by one round trip. 200 ms covers many of those,
+/// and is still short.
 const FRESH_WAIT: Duration = Duration::from_millis(200);
 
-/// The time to wait if a task has named a newer assignment. It exists, and arrives as soon as the clerk's source has
-/// it. A clerk leaves a source that is behind after half a second, and the next one after another second.
+/// The time to wait if a task has named a newer assignment. It exists, and arrives as soon as the
+/// clerk's source has it. A clerk leaves a source that is behind after half a second, and the next
+/// one after another second.
 const NAMED_WAIT: Duration = Duration::from_secs(2);
 
 /// The cost of a request, unless its response names a higher one.
@@ -50,8 +52,8 @@ pub(crate) struct RequestTarget {
     pub(crate) call: RefCell<Option<Call>>,
     /// True if the task does not own the key, because the owners are loaded above the cap.
     pub(crate) is_spilled: bool,
-    /// True if the task is releasing the key's slice, so asking it is useless. For another region its gateway checks
-    /// this.
+    /// True if the task is releasing the key's slice, so asking it is useless. For another region
+    /// its gateway checks this.
     pub(crate) is_releasing: bool,
 }
 
@@ -85,8 +87,8 @@ impl OwnerLookup {
         self.clerk.offer_at(key, ONE).expect("1 is a valid cost");
     }
 
-    /// Counts the rest of a request's cost. Its first unit was counted when it came, because it might have got no
-    /// response.
+    /// Counts the rest of a request's cost. Its first unit was counted when it came, because it
+    /// might have got no response.
     pub(crate) fn count_cost(&self, key: SliceKey, cost: f64) {
         if cost > ONE {
             self.clerk.offer_at(key, cost - ONE).expect("the header's reader checks the cost");
@@ -98,13 +100,14 @@ impl OwnerLookup {
         self.clerk.failed_at(key, ONE).expect("1 is a valid cost");
     }
 
-    /// Finds the owner of a key, or another task if the owner is loaded above the cap. Returns `None` if no task serves
-    /// the key.
+    /// Finds the owner of a key, or another task if the owner is loaded above the cap. Returns
+    /// `None` if no task serves the key.
     pub(crate) fn route(&self, key: SliceKey, pool: &ConnectionPool) -> Option<RequestTarget> {
         self.router.borrow_mut().route_at(key).ok().map(|found| self.target(&found, pool, None))
     }
 
-    /// Finds the owner of a key, regardless of its load. Avoids a task that did not answer if there is another one.
+    /// Finds the owner of a key, regardless of its load. Avoids a task that did not answer if there
+    /// is another one.
     pub(crate) fn route_except(
         &self,
         key: SliceKey,
@@ -141,9 +144,9 @@ impl OwnerLookup {
         }
     }
 
-    /// Finds the owner for a retry. The task `tried` could not be reached, or rejected the key by an assignment of
-    /// generation `told`. Waits for a newer assignment for at most `FRESH_WAIT`, or `NAMED_WAIT` if the task has named
-    /// one.
+    /// Finds the owner for a retry. The task `tried` could not be reached, or rejected the key by
+    /// an assignment of generation `told`. Waits for a newer assignment for at most `FRESH_WAIT`,
+    /// or `NAMED_WAIT` if the task has named one.
     pub(crate) async fn wait_for_newer(
         &self,
         key: SliceKey,
@@ -175,7 +178,8 @@ impl OwnerLookup {
         }
     }
 
-    /// Returns true if no source of assignments answers, or none hears a leader, so the current one may be old.
+    /// Returns true if no source of assignments answers, or none hears a leader, so the current one
+    /// may be old.
     pub(crate) fn is_cut_off(&self) -> bool {
         matches!(self.clerk.state(), State::Stale { .. }) || !self.clerk.leaderless_for().is_zero()
     }

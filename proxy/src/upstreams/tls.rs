@@ -1,4 +1,5 @@
-//! TLS with clients: the certificates of a listener, checked as a whole and loaded again when their files change.
+//! TLS with clients: the certificates of a listener, checked as a whole and loaded again when their
+//! files change.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -92,8 +93,8 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
     };
     let mut config = builder.with_cert_resolver(Arc::new(by_name));
     config.alpn_protocols = if http2 { vec![H2.into(), H1.into()] } else { vec![H1.into()] };
-    // The ticket keys rotate every six hours. Each change of the files also gets new ones, so that no session outlives
-    // the authority of its client's certificate.
+    // The ticket keys rotate every six hours. Each change of the files also gets new ones, so that
+    // no session outlives the authority of its client's certificate.
     if let Ok(ticketer) = rustls::crypto::ring::Ticketer::new() {
         config.ticketer = ticketer;
     }

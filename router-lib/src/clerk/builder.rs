@@ -54,21 +54,22 @@ impl Builder {
         self
     }
 
-    /// Sets the zone of the clerk, as in the tasks' label `zone`. Replicas in this zone come first, unless they are
-    /// overloaded.
+    /// Sets the zone of the clerk, as in the tasks' label `zone`. Replicas in this zone come first,
+    /// unless they are overloaded.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.place.zone = Some(zone.into());
         self
     }
 
-    /// Sets the region of the clerk, as in the tasks' label `region`. Replicas in this region come after those in the
-    /// clerk's zone, and before all others.
+    /// Sets the region of the clerk, as in the tasks' label `region`. Replicas in this region come
+    /// after those in the clerk's zone, and before all others.
     pub fn region(mut self, region: impl Into<String>) -> Self {
         self.place.region = Some(region.into());
         self
     }
 
-    /// Sets how to connect, such as with TLS and a token. Clerks with clones of one connector share its connections.
+    /// Sets how to connect, such as with TLS and a token. Clerks with clones of one connector share
+    /// its connections.
     pub fn connector(mut self, connector: Connector) -> Self {
         self.connector = connector;
         self
@@ -80,7 +81,8 @@ impl Builder {
         self
     }
 
-    /// Keeps the last assignment in this file and starts from it. Use one file for each job and process.
+    /// Keeps the last assignment in this file and starts from it. Use one file for each job and
+    /// process.
     pub fn cache(mut self, path: impl Into<PathBuf>) -> Self {
         self.cache = Some(path.into());
         self
@@ -92,14 +94,16 @@ impl Builder {
         self
     }
 
-    /// Reports the load counted by [`Clerk::offer`] to the leader, so that it learns of requests that tasks refuse or
-    /// never see. Off by default. The reports go to those `sources` that are assigners.
+    /// Reports the load counted by [`Clerk::offer`] to the leader, so that it learns of requests
+    /// that tasks refuse or never see. Off by default. The reports go to those `sources` that are
+    /// assigners.
     pub const fn report_offered(mut self, report: bool) -> Self {
         self.report_offered = report;
         self
     }
 
-    /// Starts the clerk. At first it knows only the cached assignment, if any: see [`Clerk::ready`].
+    /// Starts the clerk. At first it knows only the cached assignment, if any: see
+    /// [`Clerk::ready`].
     pub fn start(mut self) -> Result<Clerk, StartError> {
         let job = JobName::new(&self.job).map_err(|error| StartError::Job(self.job, error))?;
         let parsed = |given: &[String]| given.iter().map(|text| text.parse()).collect();
@@ -155,7 +159,8 @@ impl Builder {
     }
 }
 
-/// Returns the warning while no assignment is known, and true if only the job is missing. `source` is the first one.
+/// Returns the warning while no assignment is known, and true if only the job is missing. `source`
+/// is the first one.
 fn startup_problem(
     job: JobName,
     source: Option<Address>,

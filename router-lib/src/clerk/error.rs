@@ -78,7 +78,8 @@ pub struct WaitTimeout {
 /// The reason why [`Clerk::wait_moved`](crate::Clerk::wait_moved) found no task.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WaitMovedError {
-    /// The hand-off of the slice was not over in time: no assignment newer than `told` shows it settled.
+    /// The hand-off of the slice was not over in time: no assignment newer than `told` shows it
+    /// settled.
     #[error(
         "the slice of key {key} was still moving after {waited:?}, by generation {told}: {state}"
     )]

@@ -1,11 +1,11 @@
 //! Reports the load that a caller offers to tasks, slice by slice, to the leader.
 //!
-//! A task counts only the requests it accepts. Refused or lost requests are known only to their callers. Counting costs
-//! as much as in a task (see `counters` and `hot`), and never waits.
+//! A task counts only the requests it accepts. Refused or lost requests are known only to their
+//! callers. Counting costs as much as in a task (see `counters` and `hot`), and never waits.
 //!
-//! When a slice is split, its counts are shared out as in a task: hot keys count where they lie, and the rest by
-//! width. Counts that a thread adds to a replaced view are lost. These are a few requests, and a count that is too low
-//! does no harm.
+//! When a slice is split, its counts are shared out as in a task: hot keys count where they lie,
+//! and the rest by width. Counts that a thread adds to a replaced view are lost. These are a few
+//! requests, and a count that is too low does no harm.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -34,8 +34,9 @@ use crate::sockets::SocketTable;
 const INITIAL_PERIOD: Duration = Duration::from_secs(1);
 /// The longest window of a report.
 const WINDOW_MAX: Duration = Duration::from_secs(3_600);
-/// The periods without a report after a refusal that only time can fix, since thousands of callers may get the same
-/// refusal. Also those after a report of nothing, while there is nothing to report.
+/// The periods without a report after a refusal that only time can fix, since thousands of callers
+/// may get the same refusal. Also those after a report of nothing, while there is nothing to
+/// report.
 const PERIODS_SKIPPED: u32 = 12;
 
 /// The counts of the offered load.
@@ -171,7 +172,8 @@ impl OfferReporter {
                 continue;
             }
             if is_idle {
-                // The leader forgets a caller after three windows, so the window covers the periods without a report.
+                // The leader forgets a caller after three windows, so the window covers the periods
+                // without a report.
                 offer.window = (self.every * PERIODS_SKIPPED).min(WINDOW_MAX);
             }
             let every = self.every;

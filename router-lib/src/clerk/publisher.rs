@@ -38,8 +38,9 @@ impl ClerkPublisher {
                     offered.install(Arc::clone(&snapshot));
                 }
                 self.sockets.install(assignment);
-                // Replace the snapshot under the lock of `current`. So a caller that was routed by the new assignment
-                // also finds it in `current`, and a watcher that was woken finds it in use.
+                // Replace the snapshot under the lock of `current`. So a caller that was routed by
+                // the new assignment also finds it in `current`, and a watcher that was woken finds
+                // it in use.
                 self.current.send_modify(|current| {
                     self.snapshot.store(snapshot);
                     *current = Some(Arc::clone(assignment));

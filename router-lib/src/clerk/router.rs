@@ -13,7 +13,8 @@ use crate::clerk::Clerk;
 use crate::snapshot::{NoTask, SendReceipt, Snapshot, Target};
 use crate::spill::{CallerSpill, ROUTER_LANE, TURN_STEP, Utilisation};
 
-/// A handle on a clerk for one thread or one connection. It caches the snapshot and checks only for a newer one.
+/// A handle on a clerk for one thread or one connection. It caches the snapshot and checks only for
+/// a newer one.
 ///
 /// An idle router keeps its last snapshot alive.
 pub struct Router {
@@ -47,8 +48,8 @@ impl Router {
         Ok(Target::new(snapshot, key, found))
     }
 
-    /// Finds the assigned task for a slice key, whatever its load. For the retry after a task refused a spilled
-    /// request.
+    /// Finds the assigned task for a slice key, whatever its load. For the retry after a task
+    /// refused a spilled request.
     #[inline]
     pub fn route_to_holder(&mut self, key: SliceKey) -> Result<Target<&Snapshot>, NoTask> {
         let snapshot: &Snapshot = self.seen.load();
@@ -56,7 +57,8 @@ impl Router {
         Ok(Target::new(snapshot, key, found))
     }
 
-    /// Records the load of a task from its answer to a request of this router: see [`Clerk::record_utilisation`].
+    /// Records the load of a task from its answer to a request of this router: see
+    /// [`Clerk::record_utilisation`].
     pub fn record_utilisation(&mut self, sent: SendReceipt, told: Utilisation) {
         if let Some(spill) = &mut self.spill {
             spill.record(sent, told);

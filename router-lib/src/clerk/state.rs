@@ -65,7 +65,8 @@ pub(super) fn initial_state(known: bool) -> WatchState {
 #[derive(Debug)]
 pub(super) struct LastContact(AtomicU64);
 
-/// The values: [`NEVER_IN_CONTACT`], [`IN_CONTACT`], or the time of the last contact in nanoseconds.
+/// The values: [`NEVER_IN_CONTACT`], [`IN_CONTACT`], or the time of the last contact in
+/// nanoseconds.
 const NEVER_IN_CONTACT: u64 = 0;
 const IN_CONTACT: u64 = u64::MAX;
 
@@ -84,7 +85,8 @@ impl LastContact {
         }
     }
 
-    /// Returns the time since the last contact, if there was one. Zero while a source sends updates.
+    /// Returns the time since the last contact, if there was one. Zero while a source sends
+    /// updates.
     pub(super) fn age(&self, now: Time) -> Option<Duration> {
         match self.0.load(Ordering::Relaxed) {
             NEVER_IN_CONTACT => None,

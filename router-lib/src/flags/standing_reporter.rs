@@ -93,7 +93,8 @@ impl StandingReporter {
         drop(timeout(LEAVE_TIMEOUT, self.report(None)).await);
     }
 
-    /// Sends a report. Returns the time until the next one: the leader's choice, or a pause if no assigner accepted it.
+    /// Sends a report. Returns the time until the next one: the leader's choice, or a pause if no
+    /// assigner accepted it.
     async fn report(&mut self, standing: Option<&PauseReport>) -> Result<Duration, Duration> {
         let mut message = pause_report_message(self.proxy, standing);
         message.rejected.clone_from(&self.rejected.borrow_and_update());
@@ -118,8 +119,8 @@ impl StandingReporter {
     }
 }
 
-/// Returns true if an operator may wait for this change: a new version, a new or ended pause, or the first or last
-/// request in flight.
+/// Returns true if an operator may wait for this change: a new version, a new or ended pause, or
+/// the first or last request in flight.
 fn is_urgent(told: &PauseReport, now: &PauseReport) -> bool {
     let is_quiet = |count: &PauseCounts| count.in_flight == 0;
     told.version != now.version

@@ -1,4 +1,5 @@
-//! Guards while slices come, split, leave and return: with a real lease holder, a manual clock, and no leader.
+//! Guards while slices come, split, leave and return: with a real lease holder, a manual clock, and
+//! no leader.
 
 use std::pin::pin;
 use std::sync::Mutex;
@@ -29,7 +30,8 @@ fn slice(first: u64, last: u64) -> Slice {
     Slice::new(SliceKey(first), SliceKey(last)).unwrap()
 }
 
-/// Returns an assignment of slices that begin at these keys, each with its owner, its start and its hand-off.
+/// Returns an assignment of slices that begin at these keys, each with its owner, its start and its
+/// hand-off.
 fn assignment(
     generation: u64,
     runs: &[(u64, SessionId, u64, Option<SessionId>)],

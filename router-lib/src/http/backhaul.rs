@@ -1,21 +1,24 @@
-//! Serves the keys of this task and forwards other requests to their owners: routing in the application, for clients
-//! that use any nearby task.
+//! Serves the keys of this task and forwards other requests to their owners: routing in the
+//! application, for clients that use any nearby task.
 //!
-//! Forwarded requests stream both ways: bodies of any length, trailers, and after an upgrade (WebSocket) all bytes. If
-//! one side disconnects, so does the other. A request for a moving slice waits for the end of its hand-off.
+//! Forwarded requests stream both ways: bodies of any length, trailers, and after an upgrade
+//! (WebSocket) all bytes. If one side disconnects, so does the other. A request for a moving slice
+//! waits for the end of its hand-off.
 //!
 //! A forwarded body needs less than 1 MiB of memory, however long it is. The server's own buffers
 //! come on top: in hyper, limit them with `max_buf_size` and the windows of HTTP/2. In axum, put
 //! the layer around the outermost router, because `nest` cuts off the beginning of the forwarded
 //! path.
 //!
-//! The header `mandoline-hops` limits the forwarding. From a task to the owner it is 0. If that task is not the owner
-//! either, it answers 421, and the sender looks up the owner again. `Via` names each forwarding task. A task that finds
-//! its own name there has found a loop, and answers 502.
+//! The header `mandoline-hops` limits the forwarding. From a task to the owner it is 0. If that
+//! task is not the owner either, it answers 421, and the sender looks up the owner again. `Via`
+//! names each forwarding task. A task that finds its own name there has found a loop, and
+//! answers 502.
 //!
-//! With gateways (`Routing::by_gateways`), a request for another region goes to one of that region's gateways, with 1
-//! hop left. The gateway looks up the owner and forwards to it. If no gateway accepts a connection, the answer is 503
-//! with the region's name; while the link is known to be down, it comes at once.
+//! With gateways (`Routing::by_gateways`), a request for another region goes to one of that
+//! region's gateways, with 1 hop left. The gateway looks up the owner and forwards to it. If no
+//! gateway accepts a connection, the answer is 503 with the region's name; while the link is known
+//! to be down, it comes at once.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -69,7 +72,8 @@ use crate::slicelet::Slicelet;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which an idle HTTP/1.1 connection is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a connection to a gateway. If the link drops packets, an idle connection does not notice.
+/// The same for a connection to a gateway. If the link drops packets, an idle connection does not
+/// notice.
 const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 type ForwardBody = UnsyncBoxBody<Bytes, BoxError>;
@@ -85,8 +89,9 @@ struct Backhaul {
 }
 
 impl BackhaulLayer {
-    /// Serves the keys of `slicelet` and forwards other requests with the help of `clerk`. `key` says where a request
-    /// has its key. `name` is the unique name of this task in the `Via` header.
+    /// Serves the keys of `slicelet` and forwards other requests with the help of `clerk`. `key`
+    /// says where a request has its key. `name` is the unique name of this task in the `Via`
+    /// header.
     pub fn new(name: &str, slicelet: Arc<Slicelet>, clerk: Clerk, key: KeyFrom) -> Self {
         Self::routed(name, slicelet, Routing::new(clerk, key))
     }
@@ -220,8 +225,8 @@ impl ForwardError {
     }
 }
 
-/// Formats a task's name as a list item of a header field. A name that begins with a digit needs quotes (RFC 8941,
-/// 3.3).
+/// Formats a task's name as a list item of a header field. A name that begins with a digit needs
+/// quotes (RFC 8941, 3.3).
 fn structured_item(name: &str) -> Cow<'_, str> {
     let is_token = name.starts_with(|first: char| first.is_ascii_alphabetic())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~".contains(&b));

@@ -1,12 +1,13 @@
-//! A gRPC channel to all tasks of a job: each call goes to its key's owner. It replaces tonic's own channel.
+//! A gRPC channel to all tasks of a job: each call goes to its key's owner. It replaces tonic's own
+//! channel.
 //!
 //! ```ignore
 //! let kv = KvClient::new(clerk.channel(KeyFrom::metadata("x-shard-key")));
 //! ```
 //!
-//! A connection opens at the first call that needs it, has TCP keep-alive, and closes when its task leaves the job. All
-//! four kinds of calls are routed alike. A streaming call can be sent again to another task while little has been
-//! streamed.
+//! A connection opens at the first call that needs it, has TCP keep-alive, and closes when its task
+//! leaves the job. All four kinds of calls are routed alike. A streaming call can be sent again to
+//! another task while little has been streamed.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -47,7 +48,8 @@ pub struct Channel {
 }
 
 impl Clerk {
-    /// Makes a channel for gRPC clients. Each call goes to its key's owner; `key` says where a call has its key.
+    /// Makes a channel for gRPC clients. Each call goes to its key's owner; `key` says where a call
+    /// has its key.
     pub fn channel(&self, key: KeyFrom) -> Channel {
         Channel::builder(self.clone(), key).build()
     }
@@ -65,7 +67,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Sets how long a call looks for a task that accepts it, unless its own deadline is earlier. The default is 10 s.
+    /// Sets how long a call looks for a task that accepts it, unless its own deadline is earlier.
+    /// The default is 10 s.
     pub const fn timeout(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
@@ -77,20 +80,22 @@ impl Builder {
         self.timeout(patience)
     }
 
-    /// Fails calls while the assignment may be older than this: see [`Routing::max_staleness`]. By default any age is
-    /// accepted.
+    /// Fails calls while the assignment may be older than this: see [`Routing::max_staleness`]. By
+    /// default any age is accepted.
     pub const fn max_staleness(mut self, most: Duration) -> Self {
         self.max_staleness = Some(most);
         self
     }
 
-    /// Uses TLS to the tasks. Their certificates must match their addresses, unless `tls` sets a domain name.
+    /// Uses TLS to the tasks. Their certificates must match their addresses, unless `tls` sets a
+    /// domain name.
     pub fn tls(mut self, tls: ClientTlsConfig) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Configures tonic's endpoint, such as its windows and limits. Set TLS by [`Builder::tls`] instead.
+    /// Configures tonic's endpoint, such as its windows and limits. Set TLS by [`Builder::tls`]
+    /// instead.
     pub fn endpoint(mut self, set: impl Fn(Endpoint) -> Endpoint + Send + Sync + 'static) -> Self {
         self.configure = Box::new(set);
         self

@@ -1,7 +1,9 @@
-//! Hashes the beginning of a conversation with a language model: the system prompt and the first user message.
+//! Hashes the beginning of a conversation with a language model: the system prompt and the first
+//! user message.
 //!
-//! Each turn sends both again, but not always in the same form. Clients turn a text into a list of parts, and move
-//! their `cache_control` marks. So only the texts count, and not the structure around them.
+//! Each turn sends both again, but not always in the same form. Clients turn a text into a list of
+//! parts, and move their `cache_control` marks. So only the texts count, and not the structure
+//! around them.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,7 +29,8 @@ fn parse(json: &[u8]) -> serde_json::Result<Result<SliceKey, KeyError>> {
     reader.end().map(|()| found)
 }
 
-/// Turns each `\ud..` into `\u0..`. Valid JSON can have half of an emoji, which is no Unicode, but the same in all turns.
+/// Turns each `\ud..` into `\u0..`. Valid JSON can have half of an emoji, which is no Unicode, but
+/// the same in all turns.
 fn without_surrogates(json: &[u8]) -> Vec<u8> {
     let mut copy = json.to_vec();
     for (start, escape) in json.windows(3).enumerate() {
@@ -167,8 +170,9 @@ fn chain(before: SliceKey, next: SliceKey) -> SliceKey {
     SliceKey::of([before.0.to_le_bytes(), next.0.to_le_bytes()].as_flattened())
 }
 
-/// The fields with a prompt in the APIs of OpenAI and Anthropic, and how many bytes of each count. A raw `prompt` has no
-/// messages and grows with each turn. About 1,000 tokens of it count: a shorter prompt is cheap to compute again.
+/// The fields with a prompt in the APIs of OpenAI and Anthropic, and how many bytes of each count.
+/// A raw `prompt` has no messages and grows with each turn. About 1,000 tokens of it count: a
+/// shorter prompt is cheap to compute again.
 const PROMPT_FIELDS: [(&str, usize); 8] = [
     ("system", usize::MAX),
     ("instructions", usize::MAX),

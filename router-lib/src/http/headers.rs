@@ -4,27 +4,29 @@ use http::header;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use mandoline_proto::metadata;
 
-/// In a 421 answer: the address of the key's owner, as far as the sender knows. It is for people; no program connects
-/// to an address from a response.
+/// In a 421 answer: the address of the key's owner, as far as the sender knows. It is for people;
+/// no program connects to an address from a response.
 pub const OWNER: HeaderName = HeaderName::from_static(metadata::OWNER);
 /// In a 421 answer: the generation of the sender's assignment, as `incarnation.number`.
 pub const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION);
-/// In a 503 answer: the id of the hand-off (`HandOffId`) by which the task is releasing the key's slice. The task has
-/// done nothing. `mandoline-generation` is the generation of its assignment; a newer one names the next owner.
+/// In a 503 answer: the id of the hand-off (`HandOffId`) by which the task is releasing the key's
+/// slice. The task has done nothing. `mandoline-generation` is the generation of its assignment; a
+/// newer one names the next owner.
 pub const TRANSIT: HeaderName = HeaderName::from_static("mandoline-transit");
 
-/// In a request: the proxy spilled it to another task, since the key's owners are above the load cap. The value is the
-/// generation of the proxy's assignment, as `incarnation.number`. The proxy removes this field from clients' requests.
+/// In a request: the proxy spilled it to another task, since the key's owners are above the load
+/// cap. The value is the generation of the proxy's assignment, as `incarnation.number`. The proxy
+/// removes this field from clients' requests.
 pub const SPILL: HeaderName = HeaderName::from_static("mandoline-spill");
-/// In an answer: the load that the task has served since it began, as `requests=5120, units=5120.5`. The proxy does not
-/// pass it on.
+/// In an answer: the load that the task has served since it began, as
+/// `requests=5120, units=5120.5`. The proxy does not pass it on.
 pub const LOAD: HeaderName = HeaderName::from_static("mandoline-load");
-/// In an answer: the cost of this request in the job's units of load, such as `50`. The proxy counts it, and does not pass
-/// it on.
+/// In an answer: the cost of this request in the job's units of load, such as `50`. The proxy
+/// counts it, and does not pass it on.
 pub const COST: HeaderName = HeaderName::from_static("mandoline-cost");
 
-/// In a request: the number of hops left. A task without the key answers 421 at 0 hops. So does a gateway at 1 hop, if
-/// the key lives in another region.
+/// In a request: the number of hops left. A task without the key answers 421 at 0 hops. So does a
+/// gateway at 1 hop, if the key lives in another region.
 pub const HOPS: HeaderName = HeaderName::from_static("mandoline-hops");
 
 /// The reason for a response that the proxy made itself (RFC 9209).
@@ -64,7 +66,8 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Looks for a header that few messages have. To compare it with the others costs less than to hash it.
+/// Looks for a header that few messages have. To compare it with the others costs less than to hash
+/// it.
 #[inline]
 pub fn has_rare(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers.keys().any(|present| present == name)

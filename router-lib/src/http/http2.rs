@@ -1,7 +1,7 @@
 //! HTTP/2 connections to other tasks, one for each task and shared by all requests.
 //!
-//! A request keeps its client's authority. hyper-util's client cannot do this: it selects the connection by the
-//! authority, which would have to be the task's address.
+//! A request keeps its client's authority. hyper-util's client cannot do this: it selects the
+//! connection by the authority, which would have to be the task's address.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -25,13 +25,14 @@ use crate::sync::lock;
 
 /// The time for which an idle connection is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The buffer of a connection for request data that the task has not accepted: a few reads of a socket.
+/// The buffer of a connection for request data that the task has not accepted: a few reads of a
+/// socket.
 pub(super) const BUFFER_BYTES: usize = 64 * 1_024;
-/// The window of one response: the data that a task may send ahead of a slow client. It bounds the memory for one body,
-/// and the speed over a long distance: 12 MiB/s over 40 ms.
+/// The window of one response: the data that a task may send ahead of a slow client. It bounds the
+/// memory for one body, and the speed over a long distance: 12 MiB/s over 40 ms.
 const WINDOW_BYTES: u32 = 512 * 1_024;
-/// The window of a whole connection: the maximum of the protocol. With less, a few slow clients would block all other
-/// responses from the task.
+/// The window of a whole connection: the maximum of the protocol. With less, a few slow clients
+/// would block all other responses from the task.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// The error for a failed connection: the task has not seen the request.

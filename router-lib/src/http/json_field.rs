@@ -1,5 +1,6 @@
-//! Reads one field of a JSON text, for keys in bodies and tokens. A duplicate field is refused, because parsers
-//! disagree about it. The path is a JSON pointer (RFC 6901), in which digits are an index into an array.
+//! Reads one field of a JSON text, for keys in bodies and tokens. A duplicate field is refused,
+//! because parsers disagree about it. The path is a JSON pointer (RFC 6901), in which digits are an
+//! index into an array.
 
 use std::fmt;
 

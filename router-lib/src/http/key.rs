@@ -1,4 +1,5 @@
-//! Where a request has its key: a header, the path, gRPC metadata, or the extensions of a typed call.
+//! Where a request has its key: a header, the path, gRPC metadata, or the extensions of a typed
+//! call.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,10 +29,11 @@ impl Key {
     }
 }
 
-/// The place of the key in a request. A duplicate, empty or too long key is refused, because two programs might read it
-/// differently. So is a key with a broken `%` code.
+/// The place of the key in a request. A duplicate, empty or too long key is refused, because two
+/// programs might read it differently. So is a key with a broken `%` code.
 ///
-/// `json(/items/0/id)` takes a pointer of RFC 6901, and needs the feature `json`. `prefix(.., N)` takes 1B to 8KiB. `first(..)` fails if a part is empty or ambiguous.
+/// `json(/items/0/id)` takes a pointer of RFC 6901, and needs the feature `json`. `prefix(.., N)`
+/// takes 1B to 8KiB. `first(..)` fails if a part is empty or ambiguous.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyFrom(KeyRule);
 
@@ -47,7 +49,8 @@ impl KeyFrom {
     ///
     /// # Panics
     ///
-    /// If the header name is invalid. For names from outside the source code, parse `header:NAME` instead.
+    /// If the header name is invalid. For names from outside the source code, parse `header:NAME`
+    /// instead.
     pub fn metadata(name: &'static str) -> Self {
         Self::header(name)
     }
@@ -56,12 +59,14 @@ impl KeyFrom {
     ///
     /// # Panics
     ///
-    /// If the header name is invalid. For names from outside the source code, parse `header:NAME` instead.
+    /// If the header name is invalid. For names from outside the source code, parse `header:NAME`
+    /// instead.
     pub fn header(name: &'static str) -> Self {
         format!("header:{name}").parse().expect("the source code names a header")
     }
 
-    /// Takes the key from a segment of the path, counted from 0: segment 1 of `/kv/apple` is `apple`.
+    /// Takes the key from a segment of the path, counted from 0: segment 1 of `/kv/apple` is
+    /// `apple`.
     ///
     /// # Panics
     ///
@@ -70,8 +75,8 @@ impl KeyFrom {
         format!("path:{segment}").parse().expect("the source code names a valid segment")
     }
 
-    /// Takes the key from the request's extensions, as a [`Key`]. Extensions are not sent, so this works for clients
-    /// and not for servers.
+    /// Takes the key from the request's extensions, as a [`Key`]. Extensions are not sent, so this
+    /// works for clients and not for servers.
     pub const fn typed() -> Self {
         Self(KeyRule::Typed)
     }
@@ -94,7 +99,8 @@ impl KeyFrom {
         self.find_of(head, host(head))
     }
 
-    /// Finds a request's key, with the host from elsewhere, such as from a target that was absolute before.
+    /// Finds a request's key, with the host from elsewhere, such as from a target that was absolute
+    /// before.
     pub fn find_of(&self, head: &Parts, host: Option<&str>) -> Result<SliceKey, KeyError> {
         self.find_in(&KeyInput { head, host, client: None, body: None })
     }
@@ -115,12 +121,14 @@ impl KeyFrom {
         }
     }
 
-    /// Returns true if the key is a single run of bytes, usable for other look-ups: neither typed nor grouped.
+    /// Returns true if the key is a single run of bytes, usable for other look-ups: neither typed
+    /// nor grouped.
     pub const fn is_whole(&self) -> bool {
         matches!(self.0, KeyRule::Part(_))
     }
 
-    /// Returns true if the key is the host or a segment of the path. Other parts of a request often hold secrets.
+    /// Returns true if the key is the host or a segment of the path. Other parts of a request often
+    /// hold secrets.
     pub const fn is_public(&self) -> bool {
         use KeySource::{Host, Path};
         matches!(self.0, KeyRule::Part(KeyRecipe::Part(Path(_) | Host) | KeyRecipe::Pattern(_)))
@@ -140,7 +148,8 @@ impl KeyFrom {
         self.bytes_in(&KeyInput { head, host: host(head), client: None, body: None })
     }
 
-    /// Returns true if the key is in the request's body, which must then be read first. Only a proxy does so.
+    /// Returns true if the key is in the request's body, which must then be read first. Only a
+    /// proxy does so.
     pub fn reads_body(&self) -> bool {
         match &self.0 {
             KeyRule::Typed => false,
@@ -149,13 +158,15 @@ impl KeyFrom {
         }
     }
 
-    /// Returns true if the head of this request does not decide its key, so that its body must be read.
+    /// Returns true if the head of this request does not decide its key, so that its body must be
+    /// read.
     pub fn needs_body(&self, asked: &KeyInput<'_>) -> bool {
         // An empty body is invalid JSON, so a recipe fails if it gets as far as the body.
         self.reads_body() && self.find_in(&KeyInput { body: Some(b""), ..*asked }).is_err()
     }
 
-    /// Returns true if the key names a session with a language model: it has `llm-session` or `conversation` in it.
+    /// Returns true if the key names a session with a language model: it has `llm-session` or
+    /// `conversation` in it.
     pub fn reads_conversation(&self) -> bool {
         match &self.0 {
             KeyRule::Typed => false,
@@ -238,8 +249,8 @@ pub enum KeyFromError {
     Json(String),
 }
 
-/// Parses `header:x-shard-key`, `path:1`, `first(cookie:s, client)` and so on, as in flags and configuration.
-/// `header:tenant/header:user` is a grouped key.
+/// Parses `header:x-shard-key`, `path:1`, `first(cookie:s, client)` and so on, as in flags and
+/// configuration. `header:tenant/header:user` is a grouped key.
 impl FromStr for KeyFrom {
     type Err = KeyFromError;
 

@@ -1,6 +1,6 @@
-//! Counts the cost of requests by their keys' slices, so that the assigner can balance them. For servers that accept
-//! every request. [`crate::http::ownership::OwnershipLayer`] refuses requests for other tasks' keys, and counts as
-//! well.
+//! Counts the cost of requests by their keys' slices, so that the assigner can balance them. For
+//! servers that accept every request. [`crate::http::ownership::OwnershipLayer`] refuses requests
+//! for other tasks' keys, and counts as well.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -30,7 +30,8 @@ use crate::http::headers::LOAD;
 use crate::http::key::KeyFrom;
 use crate::slicelet::Slicelet;
 
-/// The cost of a request, in units of load. A handler puts it into its response's extensions; the default is 1.
+/// The cost of a request, in units of load. A handler puts it into its response's extensions; the
+/// default is 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Cost(pub f64);
 
@@ -42,8 +43,8 @@ pub struct LoadLayer {
 }
 
 impl LoadLayer {
-    /// Makes a layer for this task. `key` says where a request has its key; requests without a usable key are not
-    /// counted.
+    /// Makes a layer for this task. `key` says where a request has its key; requests without a
+    /// usable key are not counted.
     pub const fn new(slicelet: Arc<Slicelet>, key: KeyFrom) -> Self {
         Self { slicelet, key }
     }
@@ -127,8 +128,8 @@ impl RequestCost {
         first.then(|| Self { slicelet: Arc::clone(slicelet), key, cost: 1.0 })
     }
 
-    /// Takes the cost from the handler's response. Then adds the task's total load to the response, so that callers of a
-    /// job with spill know it.
+    /// Takes the cost from the handler's response. Then adds the task's total load to the response,
+    /// so that callers of a job with spill know it.
     pub(crate) fn answered<R>(mut self, answer: &mut Response<R>) {
         if let Some(Cost(cost)) = answer.extensions().get() {
             self.cost = *cost;
@@ -144,7 +145,8 @@ impl RequestCost {
 
 impl Drop for RequestCost {
     fn drop(&mut self) {
-        // An invalid cost counts as 1, so that a handler's mistake hides no request from the balancer.
+        // An invalid cost counts as 1, so that a handler's mistake hides no request from the
+        // balancer.
         if self.slicelet.count_at(self.key, self.cost).is_err() {
             let _counted = self.slicelet.count_at(self.key, 1.0);
         }

@@ -8,7 +8,8 @@
 //! | a server | [`load::LoadLayer`] | counts the cost of requests, for the task's report |
 //! | a server that forwards | [`backhaul::BackhaulLayer`] | serves its own keys and forwards other requests |
 //!
-//! All find the key by the same [`key::KeyFrom`], and send and read refusals as a [`rejection::Rejection`].
+//! All find the key by the same [`key::KeyFrom`], and send and read refusals as a
+//! [`rejection::Rejection`].
 //!
 //! # Errors
 //!

@@ -1,9 +1,9 @@
-//! Accepts requests for this task's keys and refuses others: 421 in HTTP, `FAILED_PRECONDITION` in gRPC. The refusal
-//! names the owner.
+//! Accepts requests for this task's keys and refuses others: 421 in HTTP, `FAILED_PRECONDITION` in
+//! gRPC. The refusal names the owner.
 //!
-//! The request's guard is held until the last byte of the response is read, so a hand-off waits for the request. The
-//! handler finds the guard in the request's extensions as a [`KeyGuard`]. It can check there if the key is still owned,
-//! and pass the fencing token to storage.
+//! The request's guard is held until the last byte of the response is read, so a hand-off waits for
+//! the request. The handler finds the guard in the request's extensions as a [`KeyGuard`]. It can
+//! check there if the key is still owned, and pass the fencing token to storage.
 //!
 //! A handler may find that its key is gone before it has done anything. It can then reject the
 //! request as the layer does: with `Rejection::answer`, or in tonic with
@@ -46,7 +46,8 @@ use crate::http::load::{RequestCost, find_key};
 use crate::http::rejection::{Rejection, is_grpc, strip_rejection_headers};
 use crate::slicelet::Slicelet;
 
-/// The guard of a request's key, in the extensions of each accepted request. A spilled request has none.
+/// The guard of a request's key, in the extensions of each accepted request. A spilled request has
+/// none.
 #[derive(Clone, Debug)]
 pub struct KeyGuard(pub Arc<Guard>);
 
@@ -58,8 +59,8 @@ pub struct OwnershipLayer {
 }
 
 impl OwnershipLayer {
-    /// Makes a layer for the keys of `slicelet`, and counts accepted requests as load. `key` says where a request has
-    /// its key.
+    /// Makes a layer for the keys of `slicelet`, and counts accepted requests as load. `key` says
+    /// where a request has its key.
     pub const fn new(slicelet: Arc<Slicelet>, key: KeyFrom) -> Self {
         Self { slicelet, key }
     }
@@ -107,7 +108,8 @@ pub(crate) fn accept(
 }
 
 impl AcceptedRequest {
-    /// Makes the final response. It carries the task's load, and holds the guard until its last byte.
+    /// Makes the final response. It carries the task's load, and holds the guard until its last
+    /// byte.
     pub(crate) fn answer<R>(self, mut answer: Response<R>) -> Response<ResponseBody<R>> {
         if let Some(count) = self.count {
             count.answered(&mut answer);

@@ -1,6 +1,6 @@
-//! Refusals: how a task rejects a request, and how a caller reads that. In HTTP a refusal is a status with two fields.
-//! In gRPC it is a status with the same two metadata entries, and a `google.rpc.ErrorInfo` for callers without
-//! Mandoline.
+//! Refusals: how a task rejects a request, and how a caller reads that. In HTTP a refusal is a
+//! status with two fields. In gRPC it is a status with the same two metadata entries, and a
+//! `google.rpc.ErrorInfo` for callers without Mandoline.
 //!
 //! | reason | HTTP | gRPC | `ErrorInfo` reason |
 //! |---|---|---|---|
@@ -9,9 +9,10 @@
 //! | this task has no lease | 503 | `UNAVAILABLE` | `NO_LEASE` |
 //! | the request has no usable key | 400, or 431 for one too long | `INVALID_ARGUMENT` | `NO_KEY` |
 //!
-//! The first three guarantee that nothing was done, so the caller retries: see [`crate::retry::Attempts`]. A task can
-//! guarantee this only for itself. If a handler passes on a refusal from another job, `strip_rejection_headers` removes
-//! its fields. Otherwise the caller would repeat the handler's work.
+//! The first three guarantee that nothing was done, so the caller retries: see
+//! [`crate::retry::Attempts`]. A task can guarantee this only for itself. If a handler passes on a
+//! refusal from another job, `strip_rejection_headers` removes its fields. Otherwise the caller
+//! would repeat the handler's work.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -41,8 +42,8 @@ pub enum Rejection {
     /// Another task owns the key.
     #[error("this task does not own the key{}", describe_owner(owner.as_ref()))]
     NotOwner {
-        /// The address of the owner, if it is known. It is for people; no program connects to an address from a
-        /// response.
+        /// The address of the owner, if it is known. It is for people; no program connects to an
+        /// address from a response.
         owner: Option<Address>,
         /// The generation of this task's assignment.
         generation: Generation,
@@ -78,8 +79,8 @@ impl From<NotOwner> for Rejection {
 }
 
 impl Rejection {
-    /// Makes the response: a gRPC status without a body, or an HTTP response with a text. A handler must return it
-    /// unchanged; its fields are removed from any other response.
+    /// Makes the response: a gRPC status without a body, or an HTTP response with a text. A handler
+    /// must return it unchanged; its fields are removed from any other response.
     pub fn answer(&self, is_grpc: bool) -> Response<Bytes> {
         if is_grpc {
             return Status::from(self).into_http();
@@ -180,7 +181,8 @@ impl From<&Rejection> for Status {
 #[error("this task refused the request")]
 struct LocalRejection;
 
-/// Removes the fields of a refusal from a handler's response, unless the handler refused the request itself.
+/// Removes the fields of a refusal from a handler's response, unless the handler refused the
+/// request itself.
 pub(crate) fn strip_rejection_headers<B>(answer: &mut Response<B>) {
     let extensions = answer.extensions();
     let source = extensions.get::<Status>().and_then(std::error::Error::source);

@@ -1,8 +1,8 @@
 //! A request body for several attempts: the sent part is buffered while it is small.
 //!
-//! If a task refuses a request, another task gets it, with its body. The first attempt streams, and the buffer keeps
-//! the sent part up to a limit. A second attempt starts from the buffer and streams on. Beyond the limit nothing is
-//! buffered, and the body can be sent only once.
+//! If a task refuses a request, another task gets it, with its body. The first attempt streams, and
+//! the buffer keeps the sent part up to a limit. A second attempt starts from the buffer and
+//! streams on. Beyond the limit nothing is buffered, and the body can be sent only once.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -74,8 +74,9 @@ impl<B> BodyBuffer<B> {
         ReplayBody { inner: Arc::clone(&self.0), attempt: inner.attempt, at: 0 }
     }
 
-    /// Ends the current attempt if another one can start, and returns true then. Both must happen at once. Otherwise
-    /// the current attempt might read beyond the buffer first, and the next one would start in the middle.
+    /// Ends the current attempt if another one can start, and returns true then. Both must happen
+    /// at once. Otherwise the current attempt might read beyond the buffer first, and the next one
+    /// would start in the middle.
     pub(crate) fn rewind(&self) -> bool {
         let mut inner = lock(&self.0);
         inner.attempt += u64::from(inner.is_whole);
@@ -254,7 +255,8 @@ mod tests {
         let mut first = reel.start_attempt();
         first.frame().await.unwrap().unwrap();
         assert!(reel.rewind());
-        // The connection to the refusing task would read on while the caller waits for the next owner.
+        // The connection to the refusing task would read on while the caller waits for the next
+        // owner.
         while first.frame().await.is_some_and(|frame| frame.is_ok()) {}
         assert_eq!(
             read(reel.start_attempt()).await,

@@ -1,9 +1,10 @@
 //! Limits retries to a fifth of the requests, so that they do not multiply an overload.
 //!
-//! This is a token bucket, in thousandths: each request adds a fifth of a token, and each retry takes one. The bucket
-//! starts with ten, so that a client with few requests may retry too. It holds at most a hundred, so that a busy client
-//! cannot save up for a storm. gRPC's retry throttling (gRFC A6) works alike. A request that a task *refused*, or that
-//! reached no task, costs nothing: it caused no work.
+//! This is a token bucket, in thousandths: each request adds a fifth of a token, and each retry
+//! takes one. The bucket starts with ten, so that a client with few requests may retry too. It
+//! holds at most a hundred, so that a busy client cannot save up for a storm. gRPC's retry
+//! throttling (gRFC A6) works alike. A request that a task *refused*, or that reached no task,
+//! costs nothing: it caused no work.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -1,14 +1,16 @@
-//! Sends each request to its key's owner, and retries with the next owner after a refusal. gRPC channels, HTTP clients
-//! and forwarding applications share this loop.
+//! Sends each request to its key's owner, and retries with the next owner after a refusal. gRPC
+//! channels, HTTP clients and forwarding applications share this loop.
 //!
-//! A request is sent again only if no task has acted on it: a task refused it ([`Rejection`]), or none was reached. A
-//! request that broke off may have had an effect. It is sent again only if it is idempotent: by its method (RFC 9110,
-//! 9.2.2), or by [`Idempotent`] in its extensions.
+//! A request is sent again only if no task has acted on it: a task refused it ([`Rejection`]), or
+//! none was reached. A request that broke off may have had an effect. It is sent again only if it
+//! is idempotent: by its method (RFC 9110, 9.2.2), or by [`Idempotent`] in its extensions.
 //!
-//! Only retries of this last kind need the retry budget, since the others caused no work. An unreachable task is tried
-//! again after growing pauses. Every retry needs the body, of which the first 64 KiB are buffered.
+//! Only retries of this last kind need the retry budget, since the others caused no work. An
+//! unreachable task is tried again after growing pauses. Every retry needs the body, of which the
+//! first 64 KiB are buffered.
 //!
-//! A lost task may never answer. When the leader declares a task lost, its idempotent requests go to the next owner.
+//! A lost task may never answer. When the leader declares a task lost, its idempotent requests go
+//! to the next owner.
 //!
 //! [`Rejection`]: crate::http::rejection::Rejection
 
@@ -41,10 +43,12 @@ pub use crate::http::route::error::RouteError;
 
 type RouteFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
-/// How long a request looks for a task that accepts it. The owner of a crashed task's slice is replaced within a lease.
+/// How long a request looks for a task that accepts it. The owner of a crashed task's slice is
+/// replaced within a lease.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The mark of an idempotent request, in its extensions. Such a request may be sent again after it broke off.
+/// The mark of an idempotent request, in its extensions. Such a request may be sent again after it
+/// broke off.
 #[derive(Clone, Copy, Debug)]
 pub struct Idempotent;
 
@@ -111,8 +115,9 @@ impl Routing {
         Self::with_timeout(clerk, key, patience)
     }
 
-    /// Fails requests with [`RouteError::TooOld`] while the assignment may be older than this. Without a limit the
-    /// clerk uses its last assignment, however old. Most of that is still right, and a wrong task refuses the request.
+    /// Fails requests with [`RouteError::TooOld`] while the assignment may be older than this.
+    /// Without a limit the clerk uses its last assignment, however old. Most of that is still
+    /// right, and a wrong task refuses the request.
     #[must_use]
     pub fn max_staleness(self, most: Duration) -> Self {
         self.with(|rules| rules.max_staleness = Some(most))
@@ -223,7 +228,8 @@ impl Routing {
     }
 }
 
-/// A layer for any HTTP client: it sends each request to its key's owner. Give it requests with only a path.
+/// A layer for any HTTP client: it sends each request to its key's owner. Give it requests with
+/// only a path.
 ///
 /// ```no_run
 /// use http::Request;

@@ -1,9 +1,9 @@
-//! The result of a request by its response. gRPC channels, HTTP clients, forwarding applications and the proxy share
-//! it.
+//! The result of a request by its response. gRPC channels, HTTP clients, forwarding applications
+//! and the proxy share it.
 //!
-//! As in Envoy's outlier detection, a 5xx is a failure. So are the corresponding gRPC statuses in the head of a
-//! response, where a failed handler puts them. An unimplemented method says nothing about the task: another task would
-//! not have it either.
+//! As in Envoy's outlier detection, a 5xx is a failure. So are the corresponding gRPC statuses in
+//! the head of a response, where a failed handler puts them. An unimplemented method says nothing
+//! about the task: another task would not have it either.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};

@@ -1,6 +1,7 @@
 //! The borders of a job's slices, with a task's counter for each.
 //!
-//! Most changes of an assignment move no border. The next view then shares this, and no count has to move.
+//! Most changes of an assignment move no border. The next view then shares this, and no count has
+//! to move.
 
 use std::sync::Arc;
 

@@ -13,9 +13,9 @@ use crate::sync::lock;
 /// The current view. No count gets lost when it is replaced.
 pub(super) struct CurrentView {
     current: ArcSwap<OwnershipView>,
-    // Replaced counters that a thread may still add to. Their counts move to the current view. They are dropped at the
-    // next assignment or report after their last thread has left. A thread uses a view for one lookup only, so there are
-    // never more of them than threads.
+    // Replaced counters that a thread may still add to. Their counts move to the current view. They
+    // are dropped at the next assignment or report after their last thread has left. A thread uses
+    // a view for one lookup only, so there are never more of them than threads.
     retired: Mutex<Vec<Arc<CountedSlices>>>,
 }
 
@@ -72,7 +72,8 @@ fn merge_retired(retired: &mut Vec<Arc<CountedSlices>>, now: &OwnershipView) {
     // Read only if a slice was split, mostly around a hot key.
     let hot = LazyCell::new(|| now.hot.so_far());
     retired.retain(|old| {
-        // Check this before the counts are taken. Without a view, no thread can add to them afterwards.
+        // Check this before the counts are taken. Without a view, no thread can add to them
+        // afterwards.
         let in_use = Arc::strong_count(old) > 1;
         for (slice, late) in old.take_counts() {
             let split = slices.index_of(slice.first()) < slices.index_of(slice.last());

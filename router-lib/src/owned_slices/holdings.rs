@@ -21,8 +21,8 @@ pub(crate) struct Holding {
     /// Its fencing token.
     pub(crate) token: Generation,
     pub(crate) gates: Gates,
-    /// The hand-off that releases it, and the end of the ownership even with guards inside, in nanoseconds of the lease
-    /// clock.
+    /// The hand-off that releases it, and the end of the ownership even with guards inside, in
+    /// nanoseconds of the lease clock.
     pub(crate) release: Option<(HandOffId, u64)>,
 }
 
@@ -46,7 +46,8 @@ pub(crate) struct Holdings {
 const NOT_HELD: u32 = u32::MAX;
 
 impl Holdings {
-    /// Takes over the holdings of an older view, with their guards. They must be held without a break, and be `ready`.
+    /// Takes over the holdings of an older view, with their guards. They must be held without a
+    /// break, and be `ready`.
     pub(crate) fn carry_over(
         lease_end: &Arc<LeaseEnd>,
         old: Option<(&Self, &Assignment)>,
@@ -101,8 +102,8 @@ impl Holdings {
             && self.lease_end.may_serve(u64::MAX)
     }
 
-    /// Closes the gates of released slices, and redirects new guards from replaced gates to the new ones. Call it after
-    /// the view with these holdings is published.
+    /// Closes the gates of released slices, and redirects new guards from replaced gates to the new
+    /// ones. Call it after the view with these holdings is published.
     pub(crate) fn apply_gates(&self, old: Option<&Self>) {
         let kept: BTreeSet<*const Gate> =
             self.iter().map(|holding| Arc::as_ptr(holding.gates.own())).collect();
@@ -127,7 +128,8 @@ impl Holdings {
     /// Returns true if a slice being released has no guard left.
     pub(crate) fn is_drained(&self, id: HandOffId) -> bool {
         let released = |holding: &&Holding| holding.release.is_some_and(|(own, _)| own == id);
-        // A slice that is missing here is still being prepared, and cannot be passed on before that.
+        // A slice that is missing here is still being prepared, and cannot be passed on before
+        // that.
         self.iter().find(released).is_some_and(|holding| holding.gates.is_drained())
     }
 

@@ -1,4 +1,5 @@
-//! The end of a session's lease, as every check reads it. It can be extended until it has passed, and never after that.
+//! The end of a session's lease, as every check reads it. It can be extended until it has passed,
+//! and never after that.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -47,8 +48,8 @@ impl LeaseEnd {
         self.until.store(ENDED, Ordering::Release);
     }
 
-    /// Returns true if the session may serve now, and `limit` has not passed either. The first check after the end of
-    /// the lease ends it for good, so that later checks agree.
+    /// Returns true if the session may serve now, and `limit` has not passed either. The first
+    /// check after the end of the lease ends it for good, so that later checks agree.
     pub(crate) fn may_serve(&self, limit: u64) -> bool {
         let mut until = self.until.load(Ordering::Acquire);
         loop {

@@ -1,4 +1,5 @@
-//! The report of a task to the leader: the load of each slice, the hot keys, and the sizes from the application.
+//! The report of a task to the leader: the load of each slice, the hot keys, and the sizes from the
+//! application.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::owned_slices::view::OwnershipView;
 use crate::owned_slices::{OwnedSlices, SliceMeter};
 use crate::sync::lock;
 
-/// The most entries of a report (some 3 MB of the 4 MiB limit for messages). Beyond it neighbours are reported
-/// together, as if their load were even.
+/// The most entries of a report (some 3 MB of the 4 MiB limit for messages). Beyond it neighbours
+/// are reported together, as if their load were even.
 const REPORT_MAX_SLICES: usize = 100_000;
 /// The bytes for slices and sizes in a report, at 31 bytes a slice, to stay below 4 MiB.
 const REPORT_MAX_BYTES: usize = 3_900_000;
@@ -84,7 +85,8 @@ impl ReportPeriod {
         report.texts =
             view.hot.key_texts.of(hot.iter().filter(|hot| !hot.is_group).map(|hot| hot.key));
         report.hot = hot;
-        // Samples are estimates, and a request between the two reads is counted in only one of them.
+        // Samples are estimates, and a request between the two reads is counted in only one of
+        // them.
         report.clamp();
         report.sockets = owned.sockets.counts(view.assignment(), Some(session));
         report.misrouting = lock(&owned.misrouting).callers(now);
@@ -149,7 +151,8 @@ fn merge_neighbours(mut slices: Vec<(Slice, Load)>, max: usize) -> Vec<(Slice, L
         }
         slices = fewer;
         if slices.len() == before {
-            // No neighbours are left. Slices beyond the limit are not reported, and keep their last stored load.
+            // No neighbours are left. Slices beyond the limit are not reported, and keep their last
+            // stored load.
             slices.truncate(max);
         }
     }

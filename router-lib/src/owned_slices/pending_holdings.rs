@@ -26,8 +26,9 @@ pub(super) struct PendingHoldings {
     gone: Vec<Slice>,
     /// Slices from hand-offs, with their state still staged.
     arrived: Vec<ArrivedSlice>,
-    /// Slices that the application retains after the end of the lease, with the generation since which each was held.
-    /// If the next assignment shows the same generation, no other task has owned the slice.
+    /// Slices that the application retains after the end of the lease, with the generation since
+    /// which each was held. If the next assignment shows the same generation, no other task has
+    /// owned the slice.
     retained: Option<SliceMap<Option<Generation>>>,
 }
 
@@ -68,7 +69,8 @@ pub(crate) enum StagedAction {
 }
 
 impl PendingHoldings {
-    /// Replaces the holdings by those of an assignment. New ones are not ready before they are announced.
+    /// Replaces the holdings by those of an assignment. New ones are not ready before they are
+    /// announced.
     pub(super) fn replace(
         &mut self,
         lease_end: Option<Arc<LeaseEnd>>,
@@ -119,7 +121,8 @@ impl PendingHoldings {
         }
     }
 
-    /// Keeps the retained slices that an assignment still shows as held. The others went to other tasks, or may have.
+    /// Keeps the retained slices that an assignment still shows as held. The others went to other
+    /// tasks, or may have.
     fn reclaim(&mut self, held: &[HeldSlice]) {
         let Some(before) = self.retained.take() else { return };
         let memory = still_held(&before, held);
@@ -145,8 +148,8 @@ impl PendingHoldings {
         !(self.gone.is_empty() && self.arrived.is_empty() && self.unannounced().is_empty())
     }
 
-    /// Takes the changes that the application has yet to hear of. `known` is the generation in force. Returns `None` if
-    /// there are no changes.
+    /// Takes the changes that the application has yet to hear of. `known` is the generation in
+    /// force. Returns `None` if there are no changes.
     pub(super) fn take_announcement(&mut self, known: Generation) -> Option<Announcement> {
         let gone = std::mem::take(&mut self.gone);
         let held: Vec<_> = self.held.iter().map(|held| (held.slice, held.since)).collect();
@@ -184,8 +187,9 @@ impl PendingHoldings {
         self.held.iter().filter(|held| !is_ready(held)).copied().collect()
     }
 
-    /// Removes the slices that have arrived by an assignment, and decides about their staged state. If a part of a
-    /// slice has left again, the rest starts empty: the state of the lost part would stay behind here.
+    /// Removes the slices that have arrived by an assignment, and decides about their staged state.
+    /// If a part of a slice has left again, the rest starts empty: the state of the lost part would
+    /// stay behind here.
     pub(super) fn settle_arrived(
         &mut self,
         known: Generation,

@@ -19,8 +19,8 @@ pub(super) fn number(number: u64) -> Generation {
     Generation { incarnation: 1, number }
 }
 
-/// Returns an assignment with the tasks 1 and 2. Each run has a first key, an owner (0: none) and the generation
-/// since which it is owned.
+/// Returns an assignment with the tasks 1 and 2. Each run has a first key, an owner (0: none) and
+/// the generation since which it is owned.
 pub(crate) fn assignment(generation: u64, runs: &[(u64, u64, u64)]) -> Arc<Assignment> {
     let task = |id: u64| {
         let address = format!("127.0.0.1:{id}").parse().unwrap();

@@ -51,7 +51,8 @@ impl OwnershipView {
         Self { session, lapsed, assignment, mine, holdings: None, slices, hot }
     }
 
-    /// Returns this view of an affinity job before the application is ready for the slices in `added`.
+    /// Returns this view of an affinity job before the application is ready for the slices in
+    /// `added`.
     pub(super) fn without(&self, added: &[Slice]) -> Self {
         let mut view = self.next(self.session, Arc::clone(&self.assignment));
         for (mine, (slice, _)) in view.mine.iter_mut().zip(self.assignment.slices.iter()) {
@@ -159,8 +160,9 @@ impl OwnershipView {
 
     /// Returns the generation to name when the task refuses `key`.
     ///
-    /// A new slice may not be ready here. Callers that know the new assignment must retry, so this is the generation
-    /// before it. A slice that the task holds is on its way to another task: callers wait for a newer assignment.
+    /// A new slice may not be ready here. Callers that know the new assignment must retry, so this
+    /// is the generation before it. A slice that the task holds is on its way to another task:
+    /// callers wait for a newer assignment.
     pub(crate) fn refusing_generation(&self, key: SliceKey) -> Generation {
         let (_, assigned) = self.assignment().get(key);
         let own = self.session.and_then(|session| assigned.replicas.of(session));

@@ -14,7 +14,8 @@ use crate::session::fallback_watch::FallbackWatch;
 /// An assignment from the leader, with the delta that led to it, if any.
 type NextAssignment = (Arc<Assignment>, Option<Delta>);
 
-/// The newest assignment. It comes from the leader or, in an affinity job without a leader, from other sources.
+/// The newest assignment. It comes from the leader or, in an affinity job without a leader, from
+/// other sources.
 pub(super) struct AssignmentFeed {
     /// The assignment from before any update. It has no tasks.
     start: Arc<Assignment>,
@@ -37,7 +38,8 @@ impl AssignmentFeed {
         std::mem::replace(&mut self.known, Arc::clone(&self.start))
     }
 
-    /// Takes a newer assignment. Returns false if it is of another job, or older: the leader will soon catch up.
+    /// Takes a newer assignment. Returns false if it is of another job, or older: the leader will
+    /// soon catch up.
     pub(super) fn advance(&mut self, next: &Arc<Assignment>) -> bool {
         let is_newer = next.job == self.start.job && next.generation >= self.known.generation;
         if is_newer {
@@ -52,8 +54,8 @@ impl AssignmentFeed {
         self.fallback = None;
     }
 
-    /// Reads a message of the leader. Returns the next assignment if it is complete. After an error only a full
-    /// assignment helps.
+    /// Reads a message of the leader. Returns the next assignment if it is complete. After an error
+    /// only a full assignment helps.
     pub(super) fn read(
         &mut self,
         message: &Bytes,
@@ -79,7 +81,8 @@ impl AssignmentFeed {
         }
     }
 
-    /// Waits for the next assignment from another source. Returns `None` if none is watched. Cancel safe.
+    /// Waits for the next assignment from another source. Returns `None` if none is watched. Cancel
+    /// safe.
     pub(super) async fn next_from_others(&mut self) -> Option<Arc<Assignment>> {
         self.fallback.as_mut()?.next().await
     }

@@ -72,8 +72,9 @@ impl Session {
         if let Request::Register(register) = &mut first {
             register.has_two_clusters = self.clusters.conflict().is_some();
         }
-        // A new leader ends a session that does not come back within three heartbeats, and a node that is just starting may
-        // accept the connection without an answer. So there must be time to ask the next one.
+        // A new leader ends a session that does not come back within three heartbeats, and a node
+        // that is just starting may accept the connection without an answer. So there must be time
+        // to ask the next one.
         let patience = match self.registration.session() {
             // A TLS handshake takes its time, however short the heartbeats are.
             Some(_) => {
@@ -95,8 +96,8 @@ impl Session {
         self.dial();
     }
 
-    /// Looks for a better way to the leader, beside the connection: for a relay if a heartbeat is overdue, and now and then
-    /// for the leader itself if a node relays.
+    /// Looks for a better way to the leader, beside the connection: for a relay if a heartbeat is
+    /// overdue, and now and then for the leader itself if a node relays.
     pub(super) fn look_for_other_way(&mut self, now: Instant) {
         let is_overdue = self.is_heartbeat_overdue(now);
         let LeaderLink::Attached(connection) = &mut self.link else { return };
@@ -122,7 +123,8 @@ impl Session {
         }
     }
 
-    /// Handles the failure of an attempt beside the connection. A refusal does not count: the connection will tell.
+    /// Handles the failure of an attempt beside the connection. A refusal does not count: the
+    /// connection will tell.
     fn second_failed(&mut self, address: Address, error: AttachError) {
         match error {
             AttachError::NotLeader(redirect) => {
@@ -137,8 +139,8 @@ impl Session {
         }
     }
 
-    /// Serves the slices of the previous process while no assigner answers. The callers still have the last assignment,
-    /// and send their requests here.
+    /// Serves the slices of the previous process while no assigner answers. The callers still have
+    /// the last assignment, and send their requests here.
     fn serve_for_predecessor(&mut self) {
         let is_unreachable = matches!(
             &*self.setup.state.borrow(),
@@ -181,8 +183,8 @@ impl Session {
         self.dial();
     }
 
-    /// Warns that an assigner refuses this process, now and then: the task tries again many times a minute. The reason says
-    /// what to do.
+    /// Warns that an assigner refuses this process, now and then: the task tries again many times a
+    /// minute. The reason says what to do.
     fn warn_of_refusal(&mut self, assigner: &Address, why: &str) {
         if self.refusal_warned_at.is_some_and(|at| at.elapsed() < REFUSAL_WARNING_EVERY) {
             return;
@@ -254,7 +256,8 @@ impl Session {
         self.dial();
     }
 
-    /// Tells the dialer of the leader in a redirect, and returns it. Returns `None` if the redirect names none.
+    /// Tells the dialer of the leader in a redirect, and returns it. Returns `None` if the redirect
+    /// names none.
     fn follow_redirect(&mut self, redirect: &pb::Redirect) -> Option<NodeId> {
         let leader = NodeId(redirect.node);
         self.dialer.redirected(leader, redirect.address.parse().ok()?);
@@ -306,8 +309,8 @@ impl Session {
     pub(super) fn lapsed(&mut self, session: SessionId) {
         tracing::warn!(job = %self.setup.job, %session, "The lease has expired; registering a new session");
         self.registration = Registration::Lapsed(session);
-        // No other task owns the slices before the leader ends this session too. Until then this task may get them
-        // back.
+        // No other task owns the slices before the leader ends this session too. Until then this
+        // task may get them back.
         let stays = self.setup.retains_slices && self.drain == DrainState::No;
         self.drop_slices(if stays { AfterSession::Retain } else { AfterSession::Release });
         self.detach(SessionProblem::Lapsed(session));
@@ -319,8 +322,8 @@ impl Session {
         self.registration.end();
         self.feed.fallback = None;
         self.steps.forget_releases();
-        // If the leader does not know the session, it may belong to a new cluster with lower generations. So accept its
-        // next assignment, whatever was known before.
+        // If the leader does not know the session, it may belong to a new cluster with lower
+        // generations. So accept its next assignment, whatever was known before.
         let known = self.feed.reset();
         // Stop the exports before the application releases the state that others may be reading.
         self.steps.update_outgoing(&self.setup.owned, &self.feed.known);
@@ -342,7 +345,8 @@ impl Session {
         self.redial();
     }
 
-    /// Records a problem and keeps the start of the outage. In an affinity job, starts to watch other sources.
+    /// Records a problem and keeps the start of the outage. In an affinity job, starts to watch
+    /// other sources.
     pub(super) fn detach(&mut self, why: SessionProblem) {
         let is_registered = self.registration.session().is_some();
         if is_registered && !self.lease.exists() && why != SessionProblem::Hung {
@@ -363,7 +367,8 @@ const ATTACH_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The shortest time between two warnings that an assigner refuses this process.
 const REFUSAL_WARNING_EVERY: Duration = Duration::from_secs(30);
 
-/// Returns an interval of a job's spec. An invalid one from an assigner must not make the loop spin.
+/// Returns an interval of a job's spec. An invalid one from an assigner must not make the loop
+/// spin.
 fn interval(millis: u64, otherwise: Duration) -> Duration {
     if (10..=3_600_000).contains(&millis) { Duration::from_millis(millis) } else { otherwise }
 }

@@ -1,7 +1,8 @@
 //! Checks that a task's assigners are of one cluster, before it registers.
 //!
-//! Tasks with a list of two clusters would spread over both, and each cluster would give the same key an owner. The task
-//! does not know yet whether its job is exclusive. So it tells the leader, which then refuses it.
+//! Tasks with a list of two clusters would spread over both, and each cluster would give the same
+//! key an owner. The task does not know yet whether its job is exclusive. So it tells the leader,
+//! which then refuses it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub(crate) struct ClusterCheck {
 }
 
 impl ClusterCheck {
-    /// Asks all assigners for their cluster. Only those with a leader answer, since no other can give out keys.
+    /// Asks all assigners for their cluster. Only those with a leader answer, since no other can
+    /// give out keys.
     pub(super) async fn run(mut self, connector: Connector, assigners: Vec<Address>) -> Self {
         let ask = async |address: &Address| {
             let cluster = async { connector.share(address).await.ok()?.cluster().await };

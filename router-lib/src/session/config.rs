@@ -37,7 +37,8 @@ pub(crate) struct TaskControl {
     pub(crate) outlasts_drain: AtomicBool,
     /// The number of slices left behind because no other task could take them.
     pub(crate) unclaimed_slices: AtomicUsize,
-    /// True while the task serves the slices of its predecessor, because no assigner has answered yet.
+    /// True while the task serves the slices of its predecessor, because no assigner has answered
+    /// yet.
     pub(crate) serves_for_predecessor: AtomicBool,
 }
 
@@ -68,6 +69,7 @@ pub(crate) struct SessionConfig {
     pub(crate) transfers: Option<TransferDriver>,
     /// The last assignment of this task or its predecessor.
     pub(crate) cached: Option<Arc<Assignment>>,
-    /// True if the application retains its slices after the end of the lease, until another task may own them.
+    /// True if the application retains its slices after the end of the lease, until another task
+    /// may own them.
     pub(crate) retains_slices: bool,
 }

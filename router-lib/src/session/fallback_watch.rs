@@ -1,9 +1,10 @@
 //! The watch of a task that has lost its leader.
 //!
-//! After a leader's death, its last assignment may have reached the callers but not the tasks. The tasks would then
-//! refuse requests until there is a new leader. In an affinity job two tasks may serve a slice for a moment, so any
-//! assigner's assignment is good enough. The task therefore watches like a caller until it is attached again. The
-//! ownership of exclusive slices never comes from here.
+//! After a leader's death, its last assignment may have reached the callers but not the tasks. The
+//! tasks would then refuse requests until there is a new leader. In an affinity job two tasks may
+//! serve a slice for a moment, so any assigner's assignment is good enough. The task therefore
+//! watches like a caller until it is attached again. The ownership of exclusive slices never comes
+//! from here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::session::config::SessionConfig;
 
-/// The delay before the watch starts. A regular change of leaders takes less, and then no watch is needed.
+/// The delay before the watch starts. A regular change of leaders takes less, and then no watch is
+/// needed.
 const START_DELAY: Duration = Duration::from_millis(100);
 
 /// The most other tasks to ask.
@@ -36,7 +38,8 @@ impl FallbackWatch {
     pub(crate) fn begin(config: &SessionConfig, known: &Arc<Assignment>) -> Option<Self> {
         let task = &config.info.name;
         let connector = config.transport.connector()?;
-        // The fallbacks while no assigner answers. The callers' newest assignment has mostly reached other tasks too.
+        // The fallbacks while no assigner answers. The callers' newest assignment has mostly
+        // reached other tasks too.
         let others = known.tasks.values().filter(|other| other.info.name != *task);
         let upstream = WatchUpstreams {
             sources: config.assigners.clone(),
@@ -66,7 +69,8 @@ impl FallbackWatch {
         Some(Self { news, _watch: AbortOnDropHandle::new(watch) })
     }
 
-    /// Waits for the next assignment; older ones are skipped. Returns `None` after the end of the watch. Cancel safe.
+    /// Waits for the next assignment; older ones are skipped. Returns `None` after the end of the
+    /// watch. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Arc<Assignment>> {
         self.news.changed().await.ok()?;
         self.news.borrow_and_update().clone()

@@ -1,5 +1,5 @@
-//! The application's part in hand-offs. Each callback runs on a thread of its own, and the session hears when it is
-//! done.
+//! The application's part in hand-offs. Each callback runs on a thread of its own, and the session
+//! hears when it is done.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -55,8 +55,8 @@ impl HandOffSteps {
         }
     }
 
-    /// Updates the outgoing slices from the view in force and the newest assignment. In an affinity job, the
-    /// installation of the assignment does it.
+    /// Updates the outgoing slices from the view in force and the newest assignment. In an affinity
+    /// job, the installation of the assignment does it.
     pub(crate) fn update_outgoing(&self, owned: &OwnedSlices, newest: &Assignment) {
         let view = owned.view();
         let is_affinity = view.session.is_some() && view.holdings().is_none();
@@ -392,7 +392,8 @@ mod tests {
         assert_eq!(app.0.load(Ordering::Relaxed), SLICES - 1);
     }
 
-    /// An application that notes whether its task still accepts requests for a slice whose last changes leave.
+    /// An application that notes whether its task still accepts requests for a slice whose last
+    /// changes leave.
     struct Witness {
         owned: OnceLock<Arc<OwnedSlices>>,
         last_passes: Mutex<std_mpsc::Sender<bool>>,

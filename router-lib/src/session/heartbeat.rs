@@ -58,7 +58,8 @@ impl Heartbeats {
     }
 }
 
-/// The time of the next heartbeat. If the application's runtime is watched, each one also starts a check of it.
+/// The time of the next heartbeat. If the application's runtime is watched, each one also starts a
+/// check of it.
 pub(crate) struct HeartbeatTimer {
     pub(crate) interval: Duration,
     next: Instant,
@@ -103,8 +104,8 @@ impl HeartbeatTimer {
     }
 }
 
-/// A check that the application's runtime still runs tasks. Each heartbeat spawns a task there. It must run before the
-/// next heartbeat.
+/// A check that the application's runtime still runs tasks. Each heartbeat spawns a task there. It
+/// must run before the next heartbeat.
 pub(crate) struct RuntimeProbe {
     runtime: Handle,
     asked: Instant,
@@ -118,8 +119,9 @@ impl RuntimeProbe {
         Self { runtime, asked: Instant::now(), has_answered: Arc::new(AtomicBool::new(true)) }
     }
 
-    /// Returns true if the last task was spawned this long ago and has not run. With less time the runtime may just be
-    /// busy: without this limit, a dial right after a heartbeat would find every runtime hung.
+    /// Returns true if the last task was spawned this long ago and has not run. With less time the
+    /// runtime may just be busy: without this limit, a dial right after a heartbeat would find
+    /// every runtime hung.
     pub(crate) fn is_hung(&self, patience: Duration) -> bool {
         !self.has_answered.load(Ordering::Relaxed) && self.asked.elapsed() >= patience
     }

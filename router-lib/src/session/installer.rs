@@ -11,12 +11,14 @@ use tokio_util::sync::CancellationToken;
 use crate::owned_slices::{OwnedSlices, TransferStep};
 use crate::session::transfer_driver::TransferDriver;
 
-/// The installer: puts one assignment at a time into force. Only the newest one waits; older ones are skipped.
+/// The installer: puts one assignment at a time into force. Only the newest one waits; older ones
+/// are skipped.
 pub(crate) struct Installer {
     running: Option<JoinHandle<()>>,
     newest: Option<InstallTask>,
     transfers: Option<TransferDriver>,
-    /// Ends the wait for those who fetch the last changes of lost slices, because there is a newer assignment.
+    /// Ends the wait for those who fetch the last changes of lost slices, because there is a newer
+    /// assignment.
     hurry: CancellationToken,
     /// The start of the first wait since the last one that was not cut short.
     waits_since: Option<Instant>,
@@ -26,7 +28,8 @@ pub(crate) struct Installer {
 pub(crate) enum InstallTask {
     /// Puts an assignment of an affinity job into force for a session, after the callbacks.
     Install(Option<SessionId>, Arc<Assignment>),
-    /// Announces new and lost slices of an exclusive job. Slices held so far stay in force meanwhile.
+    /// Announces new and lost slices of an exclusive job. Slices held so far stay in force
+    /// meanwhile.
     Announce,
 }
 
@@ -56,7 +59,8 @@ impl Installer {
         }
     }
 
-    /// Announces the changes of an exclusive job. Most assignments change nothing for this task, and need no thread.
+    /// Announces the changes of an exclusive job. Most assignments change nothing for this task,
+    /// and need no thread.
     pub(crate) fn announce(&mut self, owned: &Arc<OwnedSlices>) {
         // Work that still runs may leave changes behind.
         if !self.is_idle() || owned.has_changes() {
@@ -93,8 +97,9 @@ impl Installer {
     }
 }
 
-/// Does the work. The application keeps lost slices until their new owners have the last changes. If a newer assignment
-/// comes meanwhile, that is put into force first: others may be waiting for slices that it takes away.
+/// Does the work. The application keeps lost slices until their new owners have the last changes.
+/// If a newer assignment comes meanwhile, that is put into force first: others may be waiting for
+/// slices that it takes away.
 fn run(
     owned: &OwnedSlices,
     work: InstallTask,

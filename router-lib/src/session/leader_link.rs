@@ -1,6 +1,7 @@
 //! The connection to the leader: a pause, an attempt to attach, or an open session.
 //!
-//! An open session may have a second attempt beside it, by another way. The first connection stays until that one is attached.
+//! An open session may have a second attempt beside it, by another way. The first connection stays
+//! until that one is attached.
 //!
 //! The session's loop has a single branch for it, which asks for the next event.
 
@@ -29,13 +30,16 @@ use tonic::{Code, Status};
 
 use crate::session::cluster_check::ClusterCheck;
 
-/// The longest timeout to attach a session. A registration takes one commit, and at worst an election.
+/// The longest timeout to attach a session. A registration takes one commit, and at worst an
+/// election.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a connection; a dead host never answers.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The queue of requests. It fills only if the leader does not read; then the connection is dropped.
+/// The queue of requests. It fills only if the leader does not read; then the connection is
+/// dropped.
 const REQUESTS_MAX: usize = 64;
-/// The part of that queue that messages about hand-offs leave free, so that they never crowd out a heartbeat.
+/// The part of that queue that messages about hand-offs leave free, so that they never crowd out a
+/// heartbeat.
 const RESERVED_REQUESTS: usize = REQUESTS_MAX / 2;
 
 /// The way to the assigners.
@@ -118,7 +122,8 @@ pub(crate) struct LeaderConnection {
     pub(crate) leader: Address,
     pub(crate) requests: mpsc::Sender<pb::SessionRequest>,
     pub(crate) replies: LeaderReplies,
-    /// The notices that wait for room in the queue. Each waits once, so there are at most two for each slice.
+    /// The notices that wait for room in the queue. Each waits once, so there are at most two for
+    /// each slice.
     notices: BTreeSet<HandOffNotice>,
     /// An attempt to attach the session by another way.
     pub(crate) second: Option<Dialing>,
@@ -157,7 +162,8 @@ impl LeaderConnection {
         }
     }
 
-    /// Waits for the next reply or the end of the second attempt, and sends notices meanwhile. Cancel safe.
+    /// Waits for the next reply or the end of the second attempt, and sends notices meanwhile.
+    /// Cancel safe.
     async fn next_event(&mut self) -> LinkEvent {
         loop {
             self.send_notices();
@@ -188,7 +194,8 @@ pub(crate) enum AttachError {
     NotLeader(pb::Redirect),
     /// The assigner leads and refuses the task.
     Refused(pb::Refused),
-    /// The assigner refuses the token or the certificate of this process, or the process lacks a right.
+    /// The assigner refuses the token or the certificate of this process, or the process lacks a
+    /// right.
     Denied(String),
     /// The assigner was unreachable, or its answer was invalid.
     Failed(String),

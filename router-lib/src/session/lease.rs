@@ -61,8 +61,8 @@ impl Lease {
         actions
     }
 
-    /// Waits until the lease runs out. Returns `None` if there is none. Its clock counts suspend and timers do not, so
-    /// the checks themselves do not rely on this.
+    /// Waits until the lease runs out. Returns `None` if there is none. Its clock counts suspend
+    /// and timers do not, so the checks themselves do not rely on this.
     pub(super) async fn expired(&self) -> Option<()> {
         let ends = self.holder.deadline()?;
         sleep(ends.since(self.clock.now())).await;

@@ -23,7 +23,8 @@ pub(super) enum Registration {
         /// The last assignment that the process before this one knew.
         assignment: Arc<Assignment>,
     },
-    /// As in `Restarted`. This process serves the slices of that session, until an assigner answers.
+    /// As in `Restarted`. This process serves the slices of that session, until an assigner
+    /// answers.
     StandsIn(SessionId),
     /// By this process's session.
     Registered(SessionId),
@@ -32,7 +33,8 @@ pub(super) enum Registration {
 }
 
 impl Registration {
-    /// Finds the session of the process before this one in its last assignment. The job must not be exclusive.
+    /// Finds the session of the process before this one in its last assignment. The job must not be
+    /// exclusive.
     pub(super) fn of_restarted(info: &TaskInfo, cached: Option<Arc<Assignment>>) -> Self {
         let Some(assignment) = cached.filter(|cached| !cached.is_exclusive()) else {
             return Self::New;
@@ -65,7 +67,8 @@ impl Registration {
         matches!(self, Self::StandsIn(_))
     }
 
-    /// Starts to serve the slices of the process before this one, if there are any. Returns its last assignment.
+    /// Starts to serve the slices of the process before this one, if there are any. Returns its
+    /// last assignment.
     pub(super) fn stand_in(&mut self) -> Option<Arc<Assignment>> {
         let Self::Restarted { predecessor, assignment } = self else { return None };
         let predecessor = *predecessor;
@@ -140,7 +143,8 @@ mod tests {
         Arc::new(made)
     }
 
-    /// Returns the session that an assigner hears of, whether it has stopped, and the known generation.
+    /// Returns the session that an assigner hears of, whether it has stopped, and the known
+    /// generation.
     fn first_request(registration: &Registration) -> (u64, bool, bool) {
         let known = Generation { incarnation: 1, number: 3 };
         let process = (&info("h:1"), &TaskSecret::random());

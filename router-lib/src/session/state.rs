@@ -67,7 +67,8 @@ pub enum SessionProblem {
     Refused(String),
 }
 
-/// The beginning of the problem of an assigner that answers, but refuses the token, the certificate or a right of the task.
+/// The beginning of the problem of an assigner that answers, but refuses the token, the certificate
+/// or a right of the task.
 pub(super) const REFUSES_TASK: &str = "it refuses this task: ";
 
 impl State {

@@ -1,9 +1,10 @@
 //! Moves a slice's state during a hand-off. The session drives both sides of the transfer from here
 //! (docs/state-transfer.md).
 //!
-//! Each incoming hand-off has a task. It pulls the bulk pass, waits until the old owner accepts no more work, and pulls
-//! the last pass. Then it keeps the staged state until the slice arrives or the hand-off is aborted. On the other side,
-//! the exports answer by the assignment and by the set of idle slices.
+//! Each incoming hand-off has a task. It pulls the bulk pass, waits until the old owner accepts no
+//! more work, and pulls the last pass. Then it keeps the staged state until the slice arrives or
+//! the hand-off is aborted. On the other side, the exports answer by the assignment and by the set
+//! of idle slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -35,10 +36,11 @@ use crate::transfer::{HandOff, Party, Pass, State};
 const PASS_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an arrived slice waits for the rest of its state before it starts empty.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the new owner of a slice in an affinity job waits for the last changes, and the old one for the new one to
-/// fetch them. Callers retry for over two seconds meanwhile.
+/// How long the new owner of a slice in an affinity job waits for the last changes, and the old one
+/// for the new one to fetch them. Callers retry for over two seconds meanwhile.
 pub(crate) const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a released slice waits for the other side to pull the last pass. No task serves the slice meanwhile.
+/// How long a released slice waits for the other side to pull the last pass. No task serves the
+/// slice meanwhile.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The next goal of a pull.
@@ -107,8 +109,9 @@ impl TransferDriver {
 
     /// Updates the outgoing slices from the view in force and the newest known assignment.
     ///
-    /// A slice that has arrived but is not in use yet is left out, and a pull of it waits. If `newest` shows a hand-off
-    /// as over, it is left out too, because the application may be releasing its state.
+    /// A slice that has arrived but is not in use yet is left out, and a pull of it waits. If
+    /// `newest` shows a hand-off as over, it is left out too, because the application may be
+    /// releasing its state.
     pub(crate) fn update_outgoing(&self, view: &OwnershipView, newest: &Assignment) {
         let Some(session) = view.session else {
             self.0.outgoing.send_replace(PendingExports::default());
@@ -140,7 +143,8 @@ impl TransferDriver {
         self.0.outgoing.send_replace(outgoing);
     }
 
-    /// Returns the slices of an affinity job that have switched to a task with their bulk pass. It needs the last one.
+    /// Returns the slices of an affinity job that have switched to a task with their bulk pass. It
+    /// needs the last one.
     fn switched(&self, view: &OwnershipView) -> BTreeMap<HandOffId, PendingExport> {
         let mut switched = self.0.outgoing.borrow().hand_offs.clone();
         switched.retain(|id, leaving| {
@@ -165,8 +169,8 @@ impl TransferDriver {
         }
     }
 
-    /// Waits until the new owners have the last changes of the slices that have switched. Returns false if `hurry` was
-    /// cancelled before. Blocks, so it needs a thread of its own.
+    /// Waits until the new owners have the last changes of the slices that have switched. Returns
+    /// false if `hurry` was cancelled before. Blocks, so it needs a thread of its own.
     pub(crate) fn finish_switched(&self, hurry: &CancellationToken) -> bool {
         let mut switched = self.0.outgoing.borrow().hand_offs.clone();
         switched.retain(|_, leaving| leaving.due == Pass::Last);
@@ -193,13 +197,13 @@ impl TransferDriver {
         Party { session, incarnation: self.0.incarnation }
     }
 
-    /// Pulls the state of an incoming slice, once the application is `ready`. The returned future ends with the bulk
-    /// pass, or with its failure.
+    /// Pulls the state of an incoming slice, once the application is `ready`. The returned future
+    /// ends with the bulk pass, or with its failure.
     ///
     /// The hand-off is registered at once, since it may end before the application is ready.
     ///
-    /// The old owner of an exclusive slice releases it before the last pass. In an affinity job, the last pass begins when
-    /// the slice has switched.
+    /// The old owner of an exclusive slice releases it before the last pass. In an affinity job,
+    /// the last pass begins when the slice has switched.
     pub(crate) fn prepare<R: Future<Output = ()> + Send + 'static>(
         &self,
         me: SessionId,
@@ -268,7 +272,8 @@ impl TransferDriver {
         drop(lock(&self.0.pulls).remove(&id));
     }
 
-    /// Commits the staged state, now that this hand-off has brought the slice. Blocks, so it needs a thread of its own.
+    /// Commits the staged state, now that this hand-off has brought the slice. Blocks, so it needs
+    /// a thread of its own.
     pub(crate) fn commit(&self, id: HandOffId) {
         let Some(pull) = lock(&self.0.pulls).remove(&id) else { return };
         let kept = Handle::current().block_on(async {
@@ -283,7 +288,8 @@ impl TransferDriver {
         }
     }
 
-    /// Sends the last pass of an idle slice. Returns when the other side has it or does not want it.
+    /// Sends the last pass of an idle slice. Returns when the other side has it or does not want
+    /// it.
     pub(crate) async fn send_last_pass(&self, owned: &OwnedSlices, id: HandOffId) {
         lock(&self.0.idle).insert(id);
         let view = owned.view();
@@ -301,8 +307,8 @@ impl TransferDriver {
     }
 }
 
-/// Returns true if a task of an affinity job sends and fetches the last changes of a slice. Versions without secrets do
-/// not, and waiting for them would leave the slice without an owner.
+/// Returns true if a task of an affinity job sends and fetches the last changes of a slice.
+/// Versions without secrets do not, and waiting for them would leave the slice without an owner.
 pub(crate) const fn moves_last_changes(task: &Task) -> bool {
     task.info.secret_digest.is_some()
 }

@@ -97,36 +97,39 @@ impl Builder {
         self
     }
 
-    /// Opens a port for other tasks and callers. They watch assignments there, so they can start without an assigner.
-    /// Other tasks fetch the state of moving slices there ([`Builder::state`]). Port 0 selects a free one.
+    /// Opens a port for other tasks and callers. They watch assignments there, so they can start
+    /// without an assigner. Other tasks fetch the state of moving slices there
+    /// ([`Builder::state`]). Port 0 selects a free one.
     pub fn watch_address(mut self, address: &str) -> Self {
         self.watch_address = Some(address.to_owned());
         self
     }
 
-    /// Advertises this host instead of the one in [`Builder::watch_address`]. Needed if that is `0.0.0.0`, to which
-    /// nobody can connect.
+    /// Advertises this host instead of the one in [`Builder::watch_address`]. Needed if that is
+    /// `0.0.0.0`, to which nobody can connect.
     pub fn watch_host(mut self, host: &str) -> Self {
         self.watch_host = Some(host.to_owned());
         self
     }
 
-    /// Uses TLS on the port of [`Builder::watch_address`], with a certificate for the advertised host. Calls over TLS
-    /// need the token of [`Builder::connector`], if it has one. On loopback, plain connections are accepted too.
+    /// Uses TLS on the port of [`Builder::watch_address`], with a certificate for the advertised
+    /// host. Calls over TLS need the token of [`Builder::connector`], if it has one. On loopback,
+    /// plain connections are accepted too.
     pub fn peer_tls(mut self, tls: ServerTlsConfig) -> Self {
         self.peer_tls = Some(tls);
         self
     }
 
-    /// Lets callers prove by a certificate of this authority that they may watch, besides by a token. The assigners' access
-    /// file has the names in their certificates. Over TLS only: see [`Builder::peer_tls`].
+    /// Lets callers prove by a certificate of this authority that they may watch, besides by a
+    /// token. The assigners' access file has the names in their certificates. Over TLS only: see
+    /// [`Builder::peer_tls`].
     pub fn client_authority(mut self, authority: Certificate) -> Self {
         self.client_authority = Some(authority);
         self
     }
 
-    /// Also checks the certificates of callers by `check`, such as against a revocation list. Its error tells a refused caller
-    /// what is wrong.
+    /// Also checks the certificates of callers by `check`, such as against a revocation list. Its
+    /// error tells a refused caller what is wrong.
     pub fn client_check(
         mut self,
         check: impl Fn(&[CertificateDer<'_>]) -> Result<(), &'static str> + Send + Sync + 'static,
@@ -141,80 +144,87 @@ impl Builder {
         self
     }
 
-    /// Calls this with the ranges of new slices, sorted, before the task accepts their requests: load the data they
-    /// need. The session continues meanwhile; other changes wait.
+    /// Calls this with the ranges of new slices, sorted, before the task accepts their requests:
+    /// load the data they need. The session continues meanwhile; other changes wait.
     pub fn on_added(mut self, call: impl Fn(&[Slice]) + Send + Sync + 'static) -> Self {
         self.added = Some(Box::new(call));
         self
     }
 
-    /// Calls this with an incoming slice while another task still serves it: fetch the data it needs. Callers keep
-    /// using the other task until this returns, or for the job's `prepare_within`.
+    /// Calls this with an incoming slice while another task still serves it: fetch the data it
+    /// needs. Callers keep using the other task until this returns, or for the job's
+    /// `prepare_within`.
     pub fn on_prepare(mut self, call: impl Fn(Slice) + Send + Sync + 'static) -> Self {
         self.calls.prepare = Some(Arc::new(call));
         self
     }
 
-    /// Moves the application's state together with its slices: see [`crate::transfer`]. Other tasks pull it from this
-    /// task's port, so set a [`Builder::watch_address`]. Without one, slices from here start empty elsewhere.
+    /// Moves the application's state together with its slices: see [`crate::transfer`]. Other tasks
+    /// pull it from this task's port, so set a [`Builder::watch_address`]. Without one, slices from
+    /// here start empty elsewhere.
     pub fn state(mut self, state: impl Movable) -> Self {
         self.movable = Some(Arc::new(state));
         self
     }
 
-    /// Keeps the last assignment in this file, for affinity jobs. A task may restart while no assigner answers. With
-    /// the same name and address it then serves its former slices, because callers still send it their requests. A task
-    /// of an exclusive job serves nothing without a lease. Use one file for each task.
+    /// Keeps the last assignment in this file, for affinity jobs. A task may restart while no
+    /// assigner answers. With the same name and address it then serves its former slices, because
+    /// callers still send it their requests. A task of an exclusive job serves nothing without a
+    /// lease. Use one file for each task.
     pub fn cache(mut self, path: impl Into<PathBuf>) -> Self {
         self.cache = Some(path.into());
         self
     }
 
-    /// Retains the application's slices after the end of the lease, for example during a long outage of the assigners.
-    /// For exclusive jobs.
+    /// Retains the application's slices after the end of the lease, for example during a long
+    /// outage of the assigners. For exclusive jobs.
     ///
-    /// Without this, [`Builder::on_removed`] is called as soon as the lease ends. With it, the call comes only when
-    /// another task may own a slice.
+    /// Without this, [`Builder::on_removed`] is called as soon as the lease ends. With it, the call
+    /// comes only when another task may own a slice.
     ///
-    /// If no other task has owned a slice, it comes back: [`Builder::on_added`] is called again, without a removal
-    /// before, so that storage learns the new fencing token. Keep the slice's data then. In between,
-    /// [`Slicelet::acquire`] refuses its keys. Work without a guard must stop by itself.
+    /// If no other task has owned a slice, it comes back: [`Builder::on_added`] is called again,
+    /// without a removal before, so that storage learns the new fencing token. Keep the slice's
+    /// data then. In between, [`Slicelet::acquire`] refuses its keys. Work without a guard must
+    /// stop by itself.
     pub fn keep_memory(mut self) -> Self {
         self.keeps_memory = true;
         self
     }
 
-    /// Calls this with an outgoing slice of an exclusive job, once no request is using it: write its data to storage.
-    /// No task serves the slice meanwhile. If the hand-off is aborted, requests come again at once, even before this
-    /// has returned.
+    /// Calls this with an outgoing slice of an exclusive job, once no request is using it: write
+    /// its data to storage. No task serves the slice meanwhile. If the hand-off is aborted,
+    /// requests come again at once, even before this has returned.
     pub fn on_release(mut self, call: impl Fn(Slice) + Send + Sync + 'static) -> Self {
         self.calls.release = Some(Arc::new(call));
         self
     }
 
-    /// Calls this with a slice that stays, because its hand-off was aborted during the release. It comes after
-    /// [`Builder::on_release`] has returned. If guards were still held, it comes without that call.
+    /// Calls this with a slice that stays, because its hand-off was aborted during the release. It
+    /// comes after [`Builder::on_release`] has returned. If guards were still held, it comes
+    /// without that call.
     pub fn on_resume(mut self, call: impl Fn(Slice) + Send + Sync + 'static) -> Self {
         self.calls.resume = Some(Arc::new(call));
         self
     }
 
-    /// Calls this with the ranges of lost slices, sorted, once the task refuses their requests: release their data.
+    /// Calls this with the ranges of lost slices, sorted, once the task refuses their requests:
+    /// release their data.
     pub fn on_removed(mut self, call: impl Fn(&[Slice]) + Send + Sync + 'static) -> Self {
         self.removed = Some(Box::new(call));
         self
     }
 
-    /// Asks this for the sizes of the task's slices, for each report. A size has the load by the metrics of the job's
-    /// spec, and the cost of moving the slice. The call runs on the session's thread and delays heartbeats, so return
-    /// known figures within milliseconds. Slices without a size are planned by their requests.
+    /// Asks this for the sizes of the task's slices, for each report. A size has the load by the
+    /// metrics of the job's spec, and the cost of moving the slice. The call runs on the session's
+    /// thread and delays heartbeats, so return known figures within milliseconds. Slices without a
+    /// size are planned by their requests.
     pub fn meter(mut self, call: impl Fn(&[Slice]) -> Vec<Size> + Send + Sync + 'static) -> Self {
         self.meter = Some(Box::new(call));
         self
     }
 
-    /// Watches the application's runtime. While it hangs, the session sends no heartbeats, so that the leader does not
-    /// take the task for alive.
+    /// Watches the application's runtime. While it hangs, the session sends no heartbeats, so that
+    /// the leader does not take the task for alive.
     pub fn probe(mut self, runtime: Handle) -> Self {
         self.probe = Some(runtime);
         self
@@ -242,7 +252,8 @@ impl Builder {
         Ok(slicelet)
     }
 
-    /// Makes a slicelet and its session, with another transport and lease clock. The caller runs the session.
+    /// Makes a slicelet and its session, with another transport and lease clock. The caller runs
+    /// the session.
     #[cfg(feature = "testing")]
     pub(crate) fn start_by(
         self,
@@ -267,7 +278,8 @@ impl Builder {
         }
         let mut info = self.task_info(task)?;
         let secret = TaskSecret::random();
-        // The digest and the key travel as labels. Earlier versions refuse a task with more labels than this.
+        // The digest and the key travel as labels. Earlier versions refuse a task with more labels
+        // than this.
         let free = LABELS_MAX - info.labels.len();
         info.secret_digest = (free > 0).then(|| secret.digest());
         info.pull_key =

@@ -14,8 +14,9 @@ debug_as_text!(NotReady, NotReadyWithin, StartError);
 /// The reason why a task is not ready: the leader refuses it, or it was shut down.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// The leader refuses this task, because its name or address is taken or its description is invalid. The slicelet
-    /// retries every second. If a dead process had the name, the leader soon finds it lost.
+    /// The leader refuses this task, because its name or address is taken or its description is
+    /// invalid. The slicelet retries every second. If a dead process had the name, the leader soon
+    /// finds it lost.
     #[error("the leader refuses this task: {0}")]
     Refused(#[source] SessionProblem),
     /// The slicelet was shut down.

@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::session::State;
 use crate::slicelet::Slicelet;
 
-/// The wait for the last callbacks and messages after the grace period. With the default grace period, a task ends
-/// within the 30 s after which Kubernetes kills it.
+/// The wait for the last callbacks and messages after the grace period. With the default grace
+/// period, a task ends within the 30 s after which Kubernetes kills it.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of a shutdown.
@@ -20,7 +20,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Shutdown {
     /// Every slice moved to another task.
     Drained,
-    /// Some slices were still here, because the grace period ended or no other task could take them.
+    /// Some slices were still here, because the grace period ended or no other task could take
+    /// them.
     GraceOver {
         /// The number of these slices.
         slices: usize,
@@ -28,10 +29,10 @@ pub enum Shutdown {
 }
 
 impl Slicelet {
-    /// Drains the task and ends the session. The task serves until its last slice has moved to another task, or until
-    /// the grace period ends. Call this on SIGTERM, and stop accepting requests when it returns, at most two seconds
-    /// after the grace period. If a callback still blocks then, the session is abandoned, and the leader finds the task
-    /// lost.
+    /// Drains the task and ends the session. The task serves until its last slice has moved to
+    /// another task, or until the grace period ends. Call this on SIGTERM, and stop accepting
+    /// requests when it returns, at most two seconds after the grace period. If a callback still
+    /// blocks then, the session is abandoned, and the leader finds the task lost.
     pub async fn shutdown(&self) -> Shutdown {
         let deadline = self.deadline();
         self.control.drain.notify_one();
@@ -39,9 +40,9 @@ impl Slicelet {
         self.end(has_stopped).await
     }
 
-    /// Shuts down as [`Slicelet::shutdown`] does, and awaits `last` between the drain and the end of
-    /// the session. The task still owns the slices that no other task has taken, so `last` can store
-    /// their state.
+    /// Shuts down as [`Slicelet::shutdown`] does, and awaits `last` between the drain and the end
+    /// of the session. The task still owns the slices that no other task has taken, so `last` can
+    /// store their state.
     pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
         let control = &self.control;
         let deadline = self.deadline();
@@ -54,8 +55,8 @@ impl Slicelet {
         self.end(timeout_at(deadline, self.stopped()).await.is_ok()).await
     }
 
-    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before or
-    /// during the shutdown of a task that cannot serve meanwhile.
+    /// Lets the drain move all slices at once, even if that closes many sockets. Call this before
+    /// or during the shutdown of a task that cannot serve meanwhile.
     pub fn hurry_drain(&self) {
         self.control.is_hurried.store(true, Ordering::Relaxed);
         self.control.hurry.notify_one();
@@ -93,8 +94,8 @@ impl Slicelet {
         }
     }
 
-    /// Waits for SIGTERM or Ctrl-C, and then shuts down as [`Slicelet::shutdown`] does. `kill`, systemd and Kubernetes
-    /// send SIGTERM. A second signal ends the wait for other tasks at once.
+    /// Waits for SIGTERM or Ctrl-C, and then shuts down as [`Slicelet::shutdown`] does. `kill`,
+    /// systemd and Kubernetes send SIGTERM. A second signal ends the wait for other tasks at once.
     ///
     /// Returns an error if the process cannot listen for signals.
     pub async fn shutdown_on_signal(&self) -> io::Result<Shutdown> {

@@ -1,11 +1,14 @@
-//! The port of a task for other processes. They watch assignments there, and pull the state of moving slices.
+//! The port of a task for other processes. They watch assignments there, and pull the state of
+//! moving slices.
 //!
-//! With a certificate the port uses TLS. Without one, or on loopback, it accepts plain connections too. One port serves
-//! both: the first byte of a TLS handshake never begins an HTTP/2 connection. The guard of the port admits watches
-//! (`port_guard`), and pulls of state prove themselves (`transfer::serve`).
+//! With a certificate the port uses TLS. Without one, or on loopback, it accepts plain connections
+//! too. One port serves both: the first byte of a TLS handshake never begins an HTTP/2 connection.
+//! The guard of the port admits watches (`port_guard`), and pulls of state prove themselves
+//! (`transfer::serve`).
 //!
-//! The port asks clients for certificates only once the leader has told callers that have some. A client whose certificate
-//! is of another authority, or only for servers, cannot finish such a handshake.
+//! The port asks clients for certificates only once the leader has told callers that have some. A
+//! client whose certificate is of another authority, or only for servers, cannot finish such a
+//! handshake.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -33,7 +36,8 @@ use tower::Service;
 use crate::port_guard::{Admitted, PortGuard};
 use crate::transfer::serve::Exports;
 
-/// The delay before open connections are cut at the end, so that the others notice the end of their streams.
+/// The delay before open connections are cut at the end, so that the others notice the end of their
+/// streams.
 const SHUTDOWN_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for the first byte of a connection.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,7 +125,8 @@ impl PortServices {
         served.await.map_err(io::Error::other)
     }
 
-    /// Serves TLS, and plain connections too if they are accepted. The second configuration asks clients for certificates.
+    /// Serves TLS, and plain connections too if they are accepted. The second configuration asks
+    /// clients for certificates.
     async fn serve_both(
         &self,
         listener: tokio::net::TcpListener,
@@ -215,7 +220,8 @@ struct PortQueues {
 }
 
 impl PortQueues {
-    /// Passes each connection to its server, by its first byte. A connection of an unserved kind is closed.
+    /// Passes each connection to its server, by its first byte. A connection of an unserved kind is
+    /// closed.
     async fn fill(&self, listener: tokio::net::TcpListener, guard: &PortGuard) {
         let mut silent = JoinSet::new();
         loop {
@@ -236,7 +242,8 @@ impl PortQueues {
                                 _ => None,
                             };
                             if let Some(queue) = queue {
-                                // Without this, a small answer waits 40 ms. A stopped server accepts nothing.
+                                // Without this, a small answer waits 40 ms. A stopped server
+                                // accepts nothing.
                                 let _slower = stream.set_nodelay(true);
                                 let _gone = queue.send(Ok(stream)).await;
                             }
@@ -278,7 +285,8 @@ mod tests {
         std::fs::read(folder.join(name)).unwrap()
     }
 
-    /// Returns a client with this token, and over TLS with the certificate of this caller, if there is one.
+    /// Returns a client with this token, and over TLS with the certificate of this caller, if there
+    /// is one.
     fn client(token: &str, tls: Option<&str>) -> Connector {
         let connector = Connector::default().with_token(token).unwrap();
         let Some(caller) = tls else { return connector };

@@ -1,7 +1,7 @@
 //! The control plane of a test service: core's state and leader, and a log on a single node.
 //!
-//! Every call runs to its end under one lock. Commands are applied and plans are made at once. So all consequences are
-//! decided when a call returns, and only time and tasks cause new events.
+//! Every call runs to its end under one lock. Commands are applied and plans are made at once. So
+//! all consequences are decided when a call returns, and only time and tasks cause new events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,7 +43,8 @@ struct LeaderState {
     leader: Leader,
     /// The last report of each session.
     reports: BTreeMap<SessionId, CheckedReport>,
-    /// The newest connection of each session. Its queue holds no more than the answers to the session's own requests.
+    /// The newest connection of each session. Its queue holds no more than the answers to the
+    /// session's own requests.
     connections: BTreeMap<SessionId, mpsc::UnboundedSender<Reply>>,
 }
 

@@ -1,9 +1,10 @@
-//! A whole sharded service in one process with its own clock, for tests of applications with this library.
+//! A whole sharded service in one process with its own clock, for tests of applications with this
+//! library.
 //!
-//! The leader, the planner, the leases and the sessions are the real ones. Only the network and the other nodes of the
-//! log are missing. Time stands still until the test advances it ([`TestService::advance`]). So a minute of leases and
-//! reports passes quickly, and nothing happens unexpectedly. Needs the feature `testing`, and a tokio runtime,
-//! paused or not.
+//! The leader, the planner, the leases and the sessions are the real ones. Only the network and the
+//! other nodes of the log are missing. Time stands still until the test advances it
+//! ([`TestService::advance`]). So a minute of leases and reports passes quickly, and nothing
+//! happens unexpectedly. Needs the feature `testing`, and a tokio runtime, paused or not.
 //!
 //! Heartbeats, leases, grace, reports, balancing rounds, the backoff of sessions and `still_owned`
 //! of a guard follow the service's clock, which moves in steps of 50 ms. Callbacks and clerks have
@@ -166,8 +167,8 @@ impl Builder {
         self
     }
 
-    /// Uses this spec, with the service's own name. The default spec has no brake on missing tasks, so that a test may
-    /// kill one of two.
+    /// Uses this spec, with the service's own name. The default spec has no brake on missing tasks,
+    /// so that a test may kill one of two.
     pub fn spec(mut self, spec: JobSpec) -> Self {
         self.spec = Some(spec);
         self
@@ -206,8 +207,9 @@ impl TestService {
         self.add(name, |builder| builder).await
     }
 
-    /// Adds a task with its own configuration: labels, capacity, callbacks. A name can be used again after its task was
-    /// killed or drained; this then waits until the old task is found lost.
+    /// Adds a task with its own configuration: labels, capacity, callbacks. A name can be used
+    /// again after its task was killed or drained; this then waits until the old task is found
+    /// lost.
     pub async fn add(
         &self,
         name: &str,
@@ -247,8 +249,8 @@ impl TestService {
         Ok(clerk)
     }
 
-    /// Kills a task, as `kill -9` does: it stops serving, and its connection breaks. The leader finds it lost as time
-    /// advances: after a heartbeat, or after its lease in an exclusive job.
+    /// Kills a task, as `kill -9` does: it stops serving, and its connection breaks. The leader
+    /// finds it lost as time advances: after a heartbeat, or after its lease in an exclusive job.
     pub async fn kill(&self, name: &str) -> Result<(), Error> {
         let slicelet = self.living(name, |member| {
             member.is_dead = true;
@@ -261,7 +263,8 @@ impl TestService {
         Ok(())
     }
 
-    /// Stops a task, as `SIGSTOP` does: it keeps its connection and sends nothing. Its lease continues to run.
+    /// Stops a task, as `SIGSTOP` does: it keeps its connection and sends nothing. Its lease
+    /// continues to run.
     pub fn pause(&self, name: &str) -> Result<(), Error> {
         self.living(name, |member| member.switch.pause())
     }
@@ -273,7 +276,8 @@ impl TestService {
         Ok(())
     }
 
-    /// Drains a task, as [`Slicelet::shutdown`] does. Waits until it is gone and other tasks serve its slices.
+    /// Drains a task, as [`Slicelet::shutdown`] does. Waits until it is gone and other tasks serve
+    /// its slices.
     pub async fn drain(&self, name: &str) -> Result<(), Error> {
         let slicelet = self.slicelet(name)?;
         slicelet.ask_to_drain();
@@ -285,8 +289,8 @@ impl TestService {
         self.advance_until("other tasks serve its slices", || is_empty() || self.is_settled()).await
     }
 
-    /// Assigns ranges to tasks by name, and freezes them until [`TestService::unfreeze`]. Waits until the tasks serve
-    /// them. If such a task dies later, others take over its ranges.
+    /// Assigns ranges to tasks by name, and freezes them until [`TestService::unfreeze`]. Waits
+    /// until the tasks serve them. If such a task dies later, others take over its ranges.
     pub async fn set_and_freeze<'a>(
         &self,
         ranges: impl IntoIterator<Item = (Slice, &'a str)>,
@@ -336,8 +340,8 @@ impl TestService {
         Ok(self.generation())
     }
 
-    /// Adds up the load that living tasks last reported to the leader for keys in a range. Tasks report every five
-    /// seconds of the service's time, unless the spec has another interval.
+    /// Adds up the load that living tasks last reported to the leader for keys in a range. Tasks
+    /// report every five seconds of the service's time, unless the spec has another interval.
     pub fn attributed_load(&self, range: Slice) -> Load {
         self.control_plane.attributed(range)
     }
@@ -360,8 +364,8 @@ impl TestService {
         .await
     }
 
-    /// Advances the clock of the leader, the leases, the heartbeats and the reports, without sleeping. When this
-    /// returns, everything due has happened, and every clerk knows the result.
+    /// Advances the clock of the leader, the leases, the heartbeats and the reports, without
+    /// sleeping. When this returns, everything due has happened, and every clerk knows the result.
     pub async fn advance(&self, by: Duration) {
         let mut left = by;
         loop {

@@ -1,7 +1,7 @@
 //! The thread of a test service: a runtime with a paused clock.
 //!
-//! If nothing else runs, tokio moves a paused clock on to the next timer. A running blocking task prevents this, so one
-//! waits here until the end.
+//! If nothing else runs, tokio moves a paused clock on to the next timer. A running blocking task
+//! prevents this, so one waits here until the end.
 
 use std::io;
 use std::pin::pin;
@@ -15,7 +15,8 @@ use tokio::task::JoinHandle;
 
 use crate::testing::control_plane::ControlPlane;
 
-/// The number of turns for ready tasks before time advances. A heartbeat with all its consequences takes about ten.
+/// The number of turns for ready tasks before time advances. A heartbeat with all its consequences
+/// takes about ten.
 const TURNS: usize = 64;
 
 /// The runtime of a service, with its own time.
@@ -72,7 +73,8 @@ async fn turn() {
     }
 }
 
-/// A switch that pauses a task's session, as if the process were stopped: the connection stays open but silent.
+/// A switch that pauses a task's session, as if the process were stopped: the connection stays open
+/// but silent.
 #[derive(Default)]
 pub(super) struct PauseSwitch {
     paused: AtomicBool,

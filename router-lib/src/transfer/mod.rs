@@ -1,12 +1,13 @@
 //! Moves a slice's state from its old task to its new one, before the new one serves it.
 //!
-//! Implement [`State`] and pass it to your slicelets; docs/state-transfer.md has the details. The new task pulls the
-//! state in two passes. The *bulk* pass brings everything while the old task still serves. The *last* pass brings the
-//! changes since then, after the old task has stopped serving. Each transfer needs at most [`AHEAD_MAX_BYTES`] of
-//! memory on either side, however large the state is.
+//! Implement [`State`] and pass it to your slicelets; docs/state-transfer.md has the details. The
+//! new task pulls the state in two passes. The *bulk* pass brings everything while the old task
+//! still serves. The *last* pass brings the changes since then, after the old task has stopped
+//! serving. Each transfer needs at most [`AHEAD_MAX_BYTES`] of memory on either side, however large
+//! the state is.
 //!
-//! In an affinity job the old task stops serving when the slice belongs to the new one. If it does not send the changes
-//! within a second, the slice starts empty.
+//! In an affinity job the old task stops serving when the slice belongs to the new one. If it does
+//! not send the changes within a second, the slice starts empty.
 //!
 //! The new task uses a pass only if it ends with a marker that has the right hand-off, pass, length
 //! and XXH3-64 of all bytes. A last pass names the attempt of the bulk pass that it adds to, and
@@ -89,34 +90,37 @@ pub use crate::transfer::source::Source;
 
 /// The state of an application's slices, which moves together with them.
 ///
-/// Each call has a thread of its own and may block. The calls for one hand-off come one after the other. If a call
-/// panics or never returns, only its thread and this transfer are lost, and the slice starts empty.
+/// Each call has a thread of its own and may block. The calls for one hand-off come one after the
+/// other. If a call panics or never returns, only its thread and this transfer are lost, and the
+/// slice starts empty.
 pub trait State: Send + Sync + 'static {
     /// Writes the state of a slice.
     ///
-    /// * [`Pass::Bulk`]: write everything, while requests go on. The pass may be repeated from the start.
-    /// * [`Pass::Last`]: write all changes since the start of the newest bulk pass of this hand-off. No request is in
-    ///   progress, or in an affinity job, none whose guard is still owned. The pass may be repeated, and adds to the same
-    ///   bulk pass.
+    /// * [`Pass::Bulk`]: write everything, while requests go on. The pass may be repeated from the
+    ///   start.
+    /// * [`Pass::Last`]: write all changes since the start of the newest bulk pass of this
+    ///   hand-off. No request is in progress, or in an affinity job, none whose guard is still
+    ///   owned. The pass may be repeated, and adds to the same bulk pass.
     ///
-    /// Writing blocks while the other side is [`AHEAD_MAX_BYTES`] behind, so hold no lock. It fails if the rest is not
-    /// needed any more: return that error.
+    /// Writing blocks while the other side is [`AHEAD_MAX_BYTES`] behind, so hold no lock. It fails
+    /// if the rest is not needed any more: return that error.
     fn export(&self, hand_off: &HandOff, pass: Pass, out: &mut Sink) -> io::Result<()>;
 
-    /// Notes the end of a hand-off on the exporting side, whatever its result. You need not record changes for it any
-    /// longer.
+    /// Notes the end of a hand-off on the exporting side, whatever its result. You need not record
+    /// changes for it any longer.
     fn exported(&self, hand_off: &HandOff) {
         let _ = hand_off;
     }
 
     /// Reads a pass and stages it for this hand-off. No request may see it yet.
     ///
-    /// A repeated pass replaces its first version, and a last pass adds to the bulk pass. `bytes` ends only after every
-    /// byte has arrived unchanged. After an error from it, do not use the data of this call.
+    /// A repeated pass replaces its first version, and a last pass adds to the bulk pass. `bytes`
+    /// ends only after every byte has arrived unchanged. After an error from it, do not use the
+    /// data of this call.
     fn import(&self, hand_off: &HandOff, pass: Pass, bytes: &mut Source) -> io::Result<()>;
 
-    /// Puts the staged state into use: the slice belongs to this task. Called at most once for each hand-off, and
-    /// without a later `discard`.
+    /// Puts the staged state into use: the slice belongs to this task. Called at most once for each
+    /// hand-off, and without a later `discard`.
     fn keep(&self, hand_off: &HandOff);
 
     /// Discards the staged state, if any. The hand-off was aborted, or its transfer failed.
@@ -172,7 +176,8 @@ pub struct PassStats {
 /// The timeouts of transfers. Only tests need other values than the default.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// How long an export may write nothing while the other side waits, and how long a pull may wait in the queue.
+    /// How long an export may write nothing while the other side waits, and how long a pull may
+    /// wait in the queue.
     pub stall: Duration,
     /// How long an export waits for a puller after its connection broke.
     pub resume_within: Duration,
@@ -193,14 +198,15 @@ impl Default for Limits {
     }
 }
 
-/// The data that an export keeps until the other side acknowledges it. It fills a network with 10 ms latency at 100
-/// MB/s.
+/// The data that an export keeps until the other side acknowledges it. It fills a network with 10
+/// ms latency at 100 MB/s.
 const WINDOW_BYTES: usize = 4 * CHUNK_MAX_BYTES;
 
-/// The most bytes by which an export may be ahead of the import. Four chunks wait for an acknowledgement, one is being
-/// written, one is ready, and one is being read.
+/// The most bytes by which an export may be ahead of the import. Four chunks wait for an
+/// acknowledgement, one is being written, one is ready, and one is being read.
 pub const AHEAD_MAX_BYTES: usize = WINDOW_BYTES + 3 * CHUNK_MAX_BYTES;
-/// The most bulk passes that a task exports at once, and imports at once. Each needs a thread; more wait in a queue.
+/// The most bulk passes that a task exports at once, and imports at once. Each needs a thread; more
+/// wait in a queue.
 const BULK_MAX: usize = 8;
 /// The most last passes: more than bulk passes, since callers wait for them.
 const LAST_MAX: usize = 32;

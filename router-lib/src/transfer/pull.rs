@@ -1,8 +1,9 @@
 //! The new task's side of a transfer: pulls the state of a slice from its old task.
 //!
-//! Each hand-off has one [`Import`]. Its connection opens for the bulk pass and stays open for the last pass, because
-//! callers wait for that one. The application's import runs on a thread of its own, reads checked data, and survives
-//! broken connections. Its staged state is committed or discarded once, after its last call has returned.
+//! Each hand-off has one [`Import`]. Its connection opens for the bulk pass and stays open for the
+//! last pass, because callers wait for that one. The application's import runs on a thread of its
+//! own, reads checked data, and survives broken connections. Its staged state is committed or
+//! discarded once, after its last call has returned.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -36,11 +37,12 @@ mod incoming_pass;
 
 pub use crate::transfer::pull::error::PullError;
 
-/// The queue of messages. It has room for all chunks in transit, so it fills only if the other side does not read.
+/// The queue of messages. It has room for all chunks in transit, so it fills only if the other side
+/// does not read.
 const ASKS_MAX: usize = 16;
 
-/// The first pause after a fruitless connection. Each next pause is twice as long, up to `PAUSE_MAX`. All eight
-/// together take under two seconds: the price of a lost peer.
+/// The first pause after a fruitless connection. Each next pause is twice as long, up to
+/// `PAUSE_MAX`. All eight together take under two seconds: the price of a lost peer.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
@@ -139,8 +141,9 @@ impl Puller {
     }
 }
 
-/// The import of one slice's state. If it is dropped, its staged state is discarded on another thread, after the
-/// application's last call has returned. If the future of a pass is dropped, that pass is abandoned.
+/// The import of one slice's state. If it is dropped, its staged state is discarded on another
+/// thread, after the application's last call has returned. If the future of a pass is dropped, that
+/// pass is abandoned.
 #[must_use = "dropping it discards the staged state"]
 pub struct Import {
     shared: Arc<PullerInner>,
@@ -167,8 +170,8 @@ impl Import {
         Ok(moved)
     }
 
-    /// Pulls the changes since the bulk pass, after the other side has stopped serving. If this fails for good, the
-    /// bulk pass is useless too.
+    /// Pulls the changes since the bulk pass, after the other side has stopped serving. If this
+    /// fails for good, the bulk pass is useless too.
     pub async fn last(&mut self, until: Instant) -> Result<PassStats, PullError> {
         let after = self.bulk.take().ok_or(PullError::NoBulk)?;
         let moved = self.pass(PassRequest::Last { after }, until).await?;
@@ -177,7 +180,8 @@ impl Import {
         Ok(moved)
     }
 
-    /// Commits the staged state, once the assignment names this task as the owner. The last pass must be complete.
+    /// Commits the staged state, once the assignment names this task as the owner. The last pass
+    /// must be complete.
     pub async fn keep(self) -> Result<(), PullError> {
         if self.is_complete { self.keep_bulk().await } else { Err(PullError::NoBulk) }
     }
@@ -222,8 +226,8 @@ impl Import {
         pulled
     }
 
-    /// Pulls over as many connections as needed. The pass starts again only if the other side no longer has the missing
-    /// bytes.
+    /// Pulls over as many connections as needed. The pass starts again only if the other side no
+    /// longer has the missing bytes.
     async fn connections(
         &mut self,
         wanted: PassRequest,
@@ -349,7 +353,8 @@ impl Import {
         let connector = &self.shared.connector;
         let channel = match connector.connect(address).await {
             Ok(channel) => channel,
-            // A task on loopback without a certificate accepts plain connections, even if it uses TLS to the assigners.
+            // A task on loopback without a certificate accepts plain connections, even if it uses
+            // TLS to the assigners.
             Err(_) if connector.is_secured() && is_loopback(address) => {
                 let connected = connector.plain().connect(address).await;
                 connected.map_err(|error| StreamError::Resumable(chain(&error)))?

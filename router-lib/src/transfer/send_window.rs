@@ -1,7 +1,9 @@
-//! The window between an export and its connection. It is bounded, and keeps data until the other side acknowledges it.
+//! The window between an export and its connection. It is bounded, and keeps data until the other
+//! side acknowledges it.
 //!
-//! One limit has two effects. An export that is too far ahead waits. After a broken connection, all unacknowledged data
-//! is still here, so the other side can resume. Older data is gone; nothing is written to disk.
+//! One limit has two effects. An export that is too far ahead waits. After a broken connection, all
+//! unacknowledged data is still here, so the other side can resume. Older data is gone; nothing is
+//! written to disk.
 
 use std::collections::VecDeque;
 use std::io;
@@ -72,8 +74,8 @@ impl SendWindow {
         Arc::new(Self { limits, inner: Mutex::new(inner), room, news })
     }
 
-    /// Starts to read at `offset`, and replaces the former reader. Returns `None` if that data is gone or not there
-    /// yet.
+    /// Starts to read at `offset`, and replaces the former reader. Returns `None` if that data is
+    /// gone or not there yet.
     pub(crate) fn read_from(self: &Arc<Self>, offset: u64) -> Option<WindowReader> {
         let mut inner = lock(&self.inner);
         if !(inner.start..=inner.end).contains(&offset) {
@@ -245,8 +247,8 @@ impl Drop for WindowReader {
 
 /// The writer for an export.
 ///
-/// It sends chunks of 256 KiB; flushing does nothing. Writing blocks while the other side is far behind, and fails if
-/// the rest is not needed any more.
+/// It sends chunks of 256 KiB; flushing does nothing. Writing blocks while the other side is far
+/// behind, and fails if the rest is not needed any more.
 pub struct Sink {
     window: Arc<SendWindow>,
     buffer: BytesMut,

@@ -1,9 +1,10 @@
 //! The old task's side of a transfer: answers pulls, on the task's port for other tasks.
 //!
-//! Every pull is checked against the slicelet's knowledge. There must be such a hand-off, from this very process to the
-//! pulling one, and at the right step. The pulling process proves itself by its signature, or by this task's token if it
-//! has no key in its labels. The application's export runs on a thread of its own, and writes into a bounded
-//! window. The connection sends from that window. If the connection breaks, the export and its window wait for a while.
+//! Every pull is checked against the slicelet's knowledge. There must be such a hand-off, from this
+//! very process to the pulling one, and at the right step. The pulling process proves itself by its
+//! signature, or by this task's token if it has no key in its labels. The application's export runs
+//! on a thread of its own, and writes into a bounded window. The connection sends from that window.
+//! If the connection breaks, the export and its window wait for a while.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -69,7 +70,8 @@ pub enum NotSent {
 }
 
 impl Exports {
-    /// Makes the exports. They answer by the current value of `outgoing`. Without a `state` every pull is refused.
+    /// Makes the exports. They answer by the current value of `outgoing`. Without a `state` every
+    /// pull is refused.
     pub fn new(
         job: JobName,
         state: Option<Arc<dyn State>>,
@@ -106,8 +108,9 @@ impl Exports {
         TransfersServer::new(self.clone())
     }
 
-    /// Waits until the other side has imported the last pass, or cannot. Then the release may be acknowledged. Without
-    /// a complete bulk pass this returns at once. Otherwise it waits as long as the hand-off lasts, so add a timeout.
+    /// Waits until the other side has imported the last pass, or cannot. Then the release may be
+    /// acknowledged. Without a complete bulk pass this returns at once. Otherwise it waits as long
+    /// as the hand-off lasts, so add a timeout.
     pub async fn sent(&self, id: HandOffId) -> Result<PassStats, NotSent> {
         let mut outgoing = self.shared.outgoing.clone();
         loop {
@@ -138,8 +141,8 @@ impl Exports {
         lock(&self.shared.slots).get(&id).is_some_and(|slot| slot.bulk.is_some())
     }
 
-    /// Ends the exports of finished hand-offs, and tells the application. Run it beside [`Exports::service`]; it ends
-    /// with the slicelet.
+    /// Ends the exports of finished hand-offs, and tells the application. Run it beside
+    /// [`Exports::service`]; it ends with the slicelet.
     pub async fn clear(&self) {
         let mut outgoing = self.shared.outgoing.clone();
         loop {
@@ -248,8 +251,8 @@ impl ExportsInner {
         }
     }
 
-    /// Checks that a pull comes from the task that its hand-off names. Sessions and incarnations prove nothing, since
-    /// every watcher reads them.
+    /// Checks that a pull comes from the task that its hand-off names. Sessions and incarnations
+    /// prove nothing, since every watcher reads them.
     fn check_puller(&self, pull: &PullStart, has_token: bool) -> Result<(), PullRefusal> {
         let id = pull.hand_off;
         let Some(leaving) = self.outgoing.borrow().hand_offs.get(&id).copied() else {
@@ -314,7 +317,8 @@ impl ExportsInner {
         drop(slots);
         tracing::debug!(%hand_off, pass = %wanted.pass(), attempt, to = %pull.puller, "Export began");
         let reader = window.read_from(0).expect("a new window begins at 0");
-        // Nothing joins the thread: the window has the result. A call that never returns is abandoned.
+        // Nothing joins the thread: the window has the result. A call that never returns is
+        // abandoned.
         drop(tokio::task::spawn_blocking(move || {
             let mut sink = Sink::new(window);
             let result = state.export(&hand_off, wanted.pass(), &mut sink);
@@ -353,8 +357,8 @@ impl ExportsInner {
         })
     }
 
-    /// Returns the slot of a current hand-off, and creates it if needed. One lock covers both, so that none is created
-    /// after `take_finished` has looked.
+    /// Returns the slot of a current hand-off, and creates it if needed. One lock covers both, so
+    /// that none is created after `take_finished` has looked.
     fn slot<'a>(
         &self,
         slots: &'a mut BTreeMap<HandOffId, ExportSlot>,

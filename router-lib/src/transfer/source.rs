@@ -12,7 +12,8 @@ pub(crate) enum SourcePart {
     End,
 }
 
-/// Makes the channel. The connection waits while a chunk is ready. If it drops the sender, the source fails.
+/// Makes the channel. The connection waits while a chunk is ready. If it drops the sender, the
+/// source fails.
 pub(crate) fn source_channel() -> (mpsc::Sender<SourcePart>, Source) {
     let (sender, feed) = mpsc::channel(1);
     (sender, Source { feed, chunk: Bytes::new(), is_whole: false })
@@ -20,8 +21,8 @@ pub(crate) fn source_channel() -> (mpsc::Sender<SourcePart>, Source) {
 
 /// The reader for an import.
 ///
-/// It ends only after every byte has arrived unchanged. Otherwise it fails with an error of kind `ConnectionAborted`:
-/// return that error.
+/// It ends only after every byte has arrived unchanged. Otherwise it fails with an error of kind
+/// `ConnectionAborted`: return that error.
 pub struct Source {
     feed: mpsc::Receiver<SourcePart>,
     chunk: Bytes,

@@ -1,5 +1,5 @@
-//! Logs with named columns: the extended format of W3C, as written by IIS, and Amazon CloudFront. A line `#Fields: ...`
-//! names the columns.
+//! Logs with named columns: the extended format of W3C, as written by IIS, and Amazon CloudFront. A
+//! line `#Fields: ...` names the columns.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -19,7 +19,8 @@ enum Column {
     Time,
     Client,
     User,
-    /// The host in the request. The `cs(Host)` of CloudFront is not sure: it is the domain of the distribution.
+    /// The host in the request. The `cs(Host)` of CloudFront is not sure: it is the domain of the
+    /// distribution.
     Site {
         sure: bool,
     },
@@ -39,7 +40,8 @@ const CLOUDFRONT: &str = "#Fields: date time x-edge-location sc-bytes c-ip cs-me
      cs(User-Agent) cs-uri-query cs(Cookie) x-edge-result-type x-edge-request-id x-host-header";
 
 impl Columns {
-    /// Reads the names of the columns; `None` if there is no path, because such a log gives no keys.
+    /// Reads the names of the columns; `None` if there is no path, because such a log gives no
+    /// keys.
     pub(super) fn of(line: &str) -> Option<Self> {
         let names = line.strip_prefix(FIELDS)?;
         let columns: Vec<Column> = names.split_ascii_whitespace().map(Column::named).collect();

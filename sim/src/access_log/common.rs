@@ -62,7 +62,8 @@ pub(super) fn parse_bytes(text: &str) -> Result<Option<u64>, LogProblem> {
     }
 }
 
-/// Splits the line at the first brackets with a time. A prefix of docker or kubectl may have brackets, too.
+/// Splits the line at the first brackets with a time. A prefix of docker or kubectl may have
+/// brackets, too.
 fn split_at_time(line: &str) -> Result<(&str, Duration, &str), LogProblem> {
     let mut problem = LogProblem::Missing("[the time]");
     let mut from = 0;

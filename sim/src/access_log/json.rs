@@ -1,5 +1,5 @@
-//! Logs with one JSON object a line: those of the proxy, nginx, Caddy, Traefik, Envoy and load balancers, by the names
-//! of their fields.
+//! Logs with one JSON object a line: those of the proxy, nginx, Caddy, Traefik, Envoy and load
+//! balancers, by the names of their fields.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,7 +27,8 @@ pub(super) fn parse<'a>(line: &'a str, header: Option<&str>) -> Result<JsonLine<
     found.into_line()
 }
 
-/// The values found in an object. Of several values for one field, the one nearest to the client's request counts.
+/// The values found in an object. Of several values for one field, the one nearest to the client's
+/// request counts.
 #[derive(Default)]
 struct JsonFields<'a> {
     /// The request, without its target.
@@ -47,8 +48,8 @@ impl<'a> JsonFields<'a> {
     fn take_all(&mut self, fields: Fields<'a>, header: Option<&str>, in_headers: bool) {
         for (name, value) in fields {
             match (&*name, value) {
-                // Caddy and Google's load balancers put the request into an inner object, and Caddy its headers into
-                // another.
+                // Caddy and Google's load balancers put the request into an inner object, and Caddy
+                // its headers into another.
                 ("request" | "httpRequest" | "headers", Value::Object(inner)) if !in_headers => {
                     self.take_all(inner, header, name == "headers");
                 }
@@ -136,8 +137,9 @@ impl<'a> JsonFields<'a> {
     }
 }
 
-/// Returns true if a field has this header. Names differ: `header:x-user` (the proxy), `http_x_user` (nginx),
-/// `request_X-User` (Traefik), `x-user` among the headers (Caddy), `user_agent` (Envoy).
+/// Returns true if a field has this header. Names differ: `header:x-user` (the proxy),
+/// `http_x_user` (nginx), `request_X-User` (Traefik), `x-user` among the headers (Caddy),
+/// `user_agent` (Envoy).
 fn names_header(name: &str, wanted: &str, in_headers: bool) -> bool {
     let same = |name: &str| {
         name.len() == wanted.len()
@@ -236,7 +238,8 @@ impl<'de> Visitor<'de> for JsonValueVisitor {
         Ok(Value::Nothing)
     }
 
-    /// Caddy writes a list for each header. A list of one is its value; with more, no single value counts.
+    /// Caddy writes a list for each header. A list of one is its value; with more, no single value
+    /// counts.
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<Value<'de>, S::Error> {
         let first = list.next_element()?.unwrap_or(Value::Nothing);
         let mut more = false;

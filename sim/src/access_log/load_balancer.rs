@@ -6,7 +6,8 @@ use crate::access_log::request::{LoggedRequest, method_of, target_of};
 use crate::access_log::text::{field, quoted, unescape, word};
 use crate::access_log::time;
 
-/// Parses a line of Amazon's Application Load Balancer, or of the classic one without the type before the time:
+/// Parses a line of Amazon's Application Load Balancer, or of the classic one without the type
+/// before the time:
 ///
 /// ```text
 /// https 2018-07-02T22:23:00.186641Z app/my-lb/50dc6c495c0c9188 192.168.131.39:2817 10.0.0.1:80 0.086 0.048 0.037 200 200 0 57 "GET https://www.example.com:443/ HTTP/1.1" "curl/7.46.0" ...

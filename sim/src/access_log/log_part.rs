@@ -1,4 +1,5 @@
-//! What a reader wants of each line: a key, or the whole request. Where the proxy has the same key, both give the same.
+//! What a reader wants of each line: a key, or the whole request. Where the proxy has the same key,
+//! both give the same.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -36,8 +37,8 @@ pub enum KeyPart {
     User,
     /// `site`: the host in the request, if the log has it.
     Site,
-    /// `path:N`, `query:NAME`, `header:NAME`, `cookie:NAME`: the key as the proxy finds it. `referer` and `agent` are
-    /// headers, too.
+    /// `path:N`, `query:NAME`, `header:NAME`, `cookie:NAME`: the key as the proxy finds it.
+    /// `referer` and `agent` are headers, too.
     Request(KeySource),
 }
 
@@ -108,8 +109,8 @@ fn is_nothing(text: &str) -> bool {
     text.is_empty() || text == "-"
 }
 
-/// Decodes a path, so `/ann%40x` and `/ann@x` give one key. An encoded slash stays as it is: it does not separate
-/// segments.
+/// Decodes a path, so `/ann%40x` and `/ann@x` give one key. An encoded slash stays as it is: it
+/// does not separate segments.
 fn plain_path(path: &str) -> Cow<'_, str> {
     decode(path, '%', |rest| match rest {
         [b'%', high, low, ..] => Some((hex_byte(*high, *low).filter(|byte| *byte != b'/')?, 3)),

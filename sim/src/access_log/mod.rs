@@ -1,8 +1,8 @@
 //! Access logs of servers, proxies and load balancers, with one line for each request.
 //!
-//! `text` and `time` have the parts that formats share. `request` is the result of reading a line, and `log_part` finds
-//! the key in it. Then each family of formats has a file. Bytes outside UTF-8 are replaced, so a crawler's odd bytes
-//! cost one odd key, not the line.
+//! `text` and `time` have the parts that formats share. `request` is the result of reading a line,
+//! and `log_part` finds the key in it. Then each family of formats has a file. Bytes outside UTF-8
+//! are replaced, so a crawler's odd bytes cost one odd key, not the line.
 
 mod text;
 mod time;
@@ -31,7 +31,8 @@ pub use crate::access_log::template::{LogTemplate, LogTemplateError};
 /// The format of a log, as given by `--format`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessLogFormat {
-    /// `common`: Apache and nginx, also combined and `vhost_combined`, with or without a prefix of docker or kubectl.
+    /// `common`: Apache and nginx, also combined and `vhost_combined`, with or without a prefix of
+    /// docker or kubectl.
     Common,
     /// `json`: one object a line, from the proxy, nginx, Caddy, Traefik or Envoy.
     Json,
@@ -61,8 +62,8 @@ pub enum AccessLogFormatError {
 }
 
 impl AccessLogFormat {
-    /// The formats that a line can reveal, the most likely first. Templates are missing: a line does not show where
-    /// their fields end.
+    /// The formats that a line can reveal, the most likely first. Templates are missing: a line
+    /// does not show where their fields end.
     const KNOWN: [(&str, Self); 7] = [
         ("common", Self::Common),
         ("json", Self::Json),

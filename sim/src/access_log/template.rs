@@ -1,5 +1,5 @@
-//! Logs with a template, written like the proxy's `access_log.format`: names of fields stand in braces, and a literal
-//! brace is written twice.
+//! Logs with a template, written like the proxy's `access_log.format`: names of fields stand in
+//! braces, and a literal brace is written twice.
 //!
 //! ```text
 //! {time} {client} "{method} {path}" {status} {header:x-user}

@@ -35,8 +35,8 @@ pub(super) fn unescape(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// Replaces escapes, which begin with `mark`. `escape` returns the byte for the escape at the start of a text, and the
-/// length of the escape.
+/// Replaces escapes, which begin with `mark`. `escape` returns the byte for the escape at the start
+/// of a text, and the length of the escape.
 pub(super) fn decode(
     text: &str,
     mark: char,

@@ -14,16 +14,16 @@ pub(super) fn haproxy(text: &str) -> Option<Duration> {
     without_zone(text, "%d/%b/%Y:%H:%M:%S%.f")
 }
 
-/// Reads `2026-07-20T08:26:40.345Z` and its variants: a space in place of the `T`, a zone such as `+02:00`, or none
-/// (UTC).
+/// Reads `2026-07-20T08:26:40.345Z` and its variants: a space in place of the `T`, a zone such as
+/// `+02:00`, or none (UTC).
 pub(super) fn rfc3339(text: &str) -> Option<Duration> {
     let text = text.replacen(['t', ' '], "T", 1).replacen(',', ".", 1);
     with_zone(&text, "%Y-%m-%dT%H:%M:%S%.f%#z")
         .or_else(|| without_zone(&text, "%Y-%m-%dT%H:%M:%S%.f"))
 }
 
-/// Reads a number of seconds since 1970. Milli-, micro- and nanoseconds are recognised by their size: as seconds they
-/// would be thousands of years off.
+/// Reads a number of seconds since 1970. Milli-, micro- and nanoseconds are recognised by their
+/// size: as seconds they would be thousands of years off.
 pub(super) fn epoch(number: f64) -> Option<Duration> {
     let scale = match number {
         n if n < 1e11 => 1.0,

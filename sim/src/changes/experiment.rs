@@ -16,7 +16,8 @@ use crate::virtual_job::Reporters;
 
 /// The seconds between two steps of a rollout, and between two looks at what has moved.
 const STEP_SECONDS: u32 = 10;
-/// The task numbers of one seed. A ring places tasks by their numbers, so each seed has its own luck.
+/// The task numbers of one seed. A ring places tasks by their numbers, so each seed has its own
+/// luck.
 const NUMBERS_PER_SEED: u32 = 100;
 
 /// The settings for all cases.
@@ -33,7 +34,8 @@ pub struct ChangeExperiment {
 }
 
 impl ChangeExperiment {
-    /// Returns the figures of Mandoline, a ring and a bounded ring. Calls `progress` after each seed.
+    /// Returns the figures of Mandoline, a ring and a bounded ring. Calls `progress` after each
+    /// seed.
     pub fn run(&self, case: &ChangeCase, progress: &dyn Fn()) -> [ChangeFigures; 3] {
         let mut runs: [Vec<ChangeFigures>; 3] = Default::default();
         for seed in 0..self.seeds {

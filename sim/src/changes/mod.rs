@@ -1,4 +1,5 @@
-//! Ordinary events in the life of a small cache, and what each costs with Mandoline and with a ring.
+//! Ordinary events in the life of a small cache, and what each costs with Mandoline and with a
+//! ring.
 //!
 //! A run lasts twenty minutes, and its change comes after five.
 

@@ -16,7 +16,8 @@ pub struct Measures<T> {
     pub over: T,
     /// The coldest task's load below the mean, in relation to the hint.
     pub under: T,
-    /// The share of the load that is new on its task. In a slice with r replicas, each new one counts 1/r.
+    /// The share of the load that is new on its task. In a slice with r replicas, each new one
+    /// counts 1/r.
     pub churn: T,
     /// The time for the answer, in milliseconds of one processor.
     pub ms: T,
@@ -39,8 +40,9 @@ impl PlannerSummary {
     }
 }
 
-/// Measures the change from one assignment to another under a load, which lies evenly within its runs of keys. `hint`
-/// takes the mean load of a task, and returns the hint in thousandths of a unit.
+/// Measures the change from one assignment to another under a load, which lies evenly within its
+/// runs of keys. `hint` takes the mean load of a task, and returns the hint in thousandths of a
+/// unit.
 pub(in crate::chaos) fn measure(
     loads: &SliceMap<Load>,
     before: &Assignment,

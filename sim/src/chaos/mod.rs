@@ -1,10 +1,10 @@
-//! Dicer's chaos test with our planner in place of Dicer's: recorded rounds, each with a new load, other tasks and
-//! another spec.
+//! Dicer's chaos test with our planner in place of Dicer's: recorded rounds, each with a new load,
+//! other tasks and another spec.
 //!
-//! `spec_of` turns the `tolerance`, `max_load_hint`, `reservation_ratio`, `min_replicas` and `max_replicas` of a round
-//! into the job's spec. Nothing else about the planner is set. The rounds run through `ClusterState`, so a plan that
-//! the assigner would refuse is refused here, too. Our answers are measured on the load map of the round; Dicer's
-//! figures come from the recording.
+//! `spec_of` turns the `tolerance`, `max_load_hint`, `reservation_ratio`, `min_replicas` and
+//! `max_replicas` of a round into the job's spec. Nothing else about the planner is set. The rounds
+//! run through `ClusterState`, so a plan that the assigner would refuse is refused here, too. Our
+//! answers are measured on the load map of the round; Dicer's figures come from the recording.
 
 pub mod measures;
 mod recording;
@@ -38,8 +38,9 @@ pub struct ChaosReport {
     pub rounds: usize,
     /// Our planner, on the load maps given.
     pub mandoline: PlannerSummary,
-    /// The same answers on the load with the reservation added, in relation to the hint or the mean, whichever is
-    /// greater. The recorded means show that Dicer's figures are computed in this way.
+    /// The same answers on the load with the reservation added, in relation to the hint or the
+    /// mean, whichever is greater. The recorded means show that Dicer's figures are computed in
+    /// this way.
     pub reserved: PlannerSummary,
     /// Dicer, as recorded.
     pub dicer: PlannerSummary,
@@ -48,8 +49,8 @@ pub struct ChaosReport {
 /// The measures of one round, in the order of `ChaosReport`.
 type RoundAnswers = [Measures<f64>; 3];
 
-/// Replays a recording, plain or zstd. `clock` returns the processor time of this thread; `done` is called after each
-/// round.
+/// Replays a recording, plain or zstd. `clock` returns the processor time of this thread; `done` is
+/// called after each round.
 pub fn replay(
     path: &Path,
     clock: &mut dyn FnMut() -> Duration,
@@ -132,7 +133,8 @@ impl ReplayedJob {
         Ok(())
     }
 
-    /// Plans a round and applies the plan. Returns the time for planning. Without `recorded` there is no load.
+    /// Plans a round and applies the plan. Returns the time for planning. Without `recorded` there
+    /// is no load.
     fn plan(
         &mut self,
         recorded: Option<&RecordedRound>,
@@ -153,7 +155,8 @@ impl ReplayedJob {
             Some(recorded) => loads_of(&assignment, &recorded.loads),
             None => vec![Load::ZERO; assignment.slices.count()],
         };
-        // A run with a single key is a hot key. The planner gets it with its own load, as tasks report it.
+        // A run with a single key is a hot key. The planner gets it with its own load, as tasks
+        // report it.
         let hot = recorded.map_or_else(Vec::new, |recorded| {
             let keys = recorded.loads.iter().filter(|(slice, _)| slice.width() == 1);
             keys.map(|(slice, load)| HotKey::new(slice.first(), *load)).collect()
@@ -234,7 +237,8 @@ mod tests {
         let found = check(&text.join("\n")).unwrap();
         assert_eq!(found.rounds, 4);
         assert!(found.mandoline.over.max < 0.05, "{found:?}");
-        // In the third round a and b leave, and each slice is wanted twice: half of the load is new on c, half on d.
+        // In the third round a and b leave, and each slice is wanted twice: half of the load is new
+        // on c, half on d.
         assert!(found.mandoline.churn.max >= 0.5, "{found:?}");
         assert_eq!(found.dicer.churn.p50, 0.5);
     }

@@ -1,8 +1,9 @@
 //! A recorded round: one JSON object a line, with Dicer's input and the quality of its answer.
 //!
-//! Keys of the recording are byte strings; our slices begin at a `u64`. A string of up to eight bytes becomes that
-//! number. A longer one becomes the number after that of its first eight bytes. So a single hot key, recorded as the
-//! run from `k` to `k` and a zero byte, becomes a run of one key.
+//! Keys of the recording are byte strings; our slices begin at a `u64`. A string of up to eight
+//! bytes becomes that number. A longer one becomes the number after that of its first eight bytes.
+//! So a single hot key, recorded as the run from `k` to `k` and a zero byte, becomes a run of one
+//! key.
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
@@ -14,10 +15,11 @@ use serde::Deserialize;
 
 use crate::chaos::measures::Measures;
 
-/// Thousandths of a load unit for each unit of the recording: so fine that rounding changes no figure.
+/// Thousandths of a load unit for each unit of the recording: so fine that rounding changes no
+/// figure.
 const MILLI_PER_UNIT: f64 = 1e6;
-/// The greatest load of a run and the greatest hint, in units of the recording: the most that fits a `Load` at this
-/// precision.
+/// The greatest load of a run and the greatest hint, in units of the recording: the most that fits
+/// a `Load` at this precision.
 const UNITS_MAX: f64 = 1e6;
 
 /// One recorded round.
@@ -162,7 +164,8 @@ fn load_map(given: &[(String, f64)]) -> Result<SliceMap<Load>, RoundProblem> {
         if before.as_ref().is_some_and(|before| *before >= bytes) {
             return Err(order());
         }
-        // Two strings may give the same number ("" and "00"). Then the greater one begins at the next.
+        // Two strings may give the same number ("" and "00"). Then the greater one begins at the
+        // next.
         let last = runs.last().map(|(first, _)| *first);
         let place = place(&bytes).ok_or_else(order)?;
         let first = match last.filter(|last| *last >= place) {

@@ -10,8 +10,8 @@ use crate::check::{CheckResult, Inspection, Observation};
 
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "convergence";
-/// The longest time to converge after the last fault: a pause of five seconds, thirty seconds on a peer that may be cut
-/// off, and half-open streams.
+/// The longest time to converge after the last fault: a pause of five seconds, thirty seconds on a
+/// peer that may be cut off, and half-open streams.
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 /// How many generations a watcher may be behind: those that are on their way.
 const ON_ITS_WAY: u64 = 8;

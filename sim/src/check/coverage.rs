@@ -1,5 +1,5 @@
-//! Coverage: in every assignment, each key lies in exactly one slice. Each slice names only tasks of the assignment,
-//! none twice.
+//! Coverage: in every assignment, each key lies in exactly one slice. Each slice names only tasks
+//! of the assignment, none twice.
 
 use mandoline_core::key_hash::SliceKey;
 

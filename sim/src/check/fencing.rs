@@ -1,5 +1,5 @@
-//! Fencing: the token of a key grows each time the key changes hands. Once a new owner has read from storage, storage
-//! accepts no write of an earlier owner. Both hold however far clocks drift.
+//! Fencing: the token of a key grows each time the key changes hands. Once a new owner has read
+//! from storage, storage accepts no write of an earlier owner. Both hold however far clocks drift.
 
 use std::sync::Arc;
 

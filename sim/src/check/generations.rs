@@ -1,4 +1,5 @@
-//! Generations only grow: no process goes back to an older one, and no two different assignments have the same one.
+//! Generations only grow: no process goes back to an older one, and no two different assignments
+//! have the same one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

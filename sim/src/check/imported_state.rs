@@ -1,5 +1,5 @@
-//! Imported state belongs to the current hand-off: a new owner begins with the state that came by the hand-off of its
-//! slice. That state is the one that the old owner had at the release.
+//! Imported state belongs to the current hand-off: a new owner begins with the state that came by
+//! the hand-off of its slice. That state is the one that the old owner had at the release.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,8 @@ use crate::check::{CheckResult, Observation, ServiceView};
 
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "kept";
-/// How long the job must have been well before. Otherwise the leader may be about to end a session for an earlier fault.
+/// How long the job must have been well before. Otherwise the leader may be about to end a session
+/// for an earlier fault.
 const WELL_FOR: Duration = Duration::from_secs(15);
 
 /// The check that isolated tasks keep their keys.

@@ -1,5 +1,5 @@
-//! A leader emerges if a node has links to a majority, both ways. Raft also needs the log of that node to be as new as
-//! theirs. Among three nodes one of any linked pair has such a log.
+//! A leader emerges if a node has links to a majority, both ways. Raft also needs the log of that
+//! node to be as new as theirs. Among three nodes one of any linked pair has such a log.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::check::{CheckResult, Observation};
 
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "leader";
-/// The longest time without a leader. One without a majority may keep its followers for ten seconds.
+/// The longest time without a leader. One without a majority may keep its followers for ten
+/// seconds.
 const BOUND: Duration = Duration::from_secs(20);
 
 /// The check that a leader emerges.

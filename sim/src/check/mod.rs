@@ -1,5 +1,5 @@
-//! The properties that must always hold. Each has a file and a check; `observe` takes an observation and returns a
-//! violation, if any.
+//! The properties that must always hold. Each has a file and a check; `observe` takes an
+//! observation and returns a violation, if any.
 //!
 //! A check knows only these observations, not the state of the simulator.
 
@@ -32,7 +32,8 @@ pub(crate) enum Observation<'a> {
     Started(usize),
     /// A process has installed an assignment.
     Holds { who: usize, assignment: &'a Arc<Assignment> },
-    /// A task may own more than before. The slices are those that it, and each other task, believes to own.
+    /// A task may own more than before. The slices are those that it, and each other task, believes
+    /// to own.
     Believes { who: usize, slices: &'a [Slice], others: &'a [(usize, Vec<Slice>)] },
     /// A new owner has read from storage, with its token.
     Read { slice: Slice, token: Generation },
@@ -42,8 +43,8 @@ pub(crate) enum Observation<'a> {
     LetGo { id: HandOffId, checksum: u64 },
     /// A task serves a slice again after this hand-off was aborted.
     Resumed(HandOffId),
-    /// A task has opened a slice that it has since this generation. `import` is the hand-off that brought its state, with
-    /// the checksum; nothing if it begins without state.
+    /// A task has opened a slice that it has since this generation. `import` is the hand-off that
+    /// brought its state, with the checksum; nothing if it begins without state.
     Opened { who: usize, slice: Slice, since: Generation, import: Option<(HandOffId, u64)> },
     /// A task has a slice back after its lease had ended, and uses the state that it retained.
     Remembered { who: usize, slice: Slice },
@@ -125,7 +126,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// Makes all checks. `allows_two_owners` is for runs with more clock drift than the protocol allows.
+    /// Makes all checks. `allows_two_owners` is for runs with more clock drift than the protocol
+    /// allows.
     pub(crate) fn new(allows_two_owners: bool) -> Self {
         Self { allows_two_owners, ..Self::default() }
     }

@@ -1,5 +1,5 @@
-//! Retained state is current: a task may keep its state after its lease has ended. It may use that state again only if
-//! no other task has had the slice since.
+//! Retained state is current: a task may keep its state after its lease has ended. It may use that
+//! state again only if no other task has had the slice since.
 
 use mandoline_core::generation::Generation;
 use mandoline_core::slice::Slice;
@@ -10,8 +10,8 @@ use crate::check::{CheckResult, Observation};
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "memory";
 
-/// The newest task to open each slice, and the generation since which it has the slice. A task that learns late of an
-/// older assignment may open a slice too, but it cannot serve: its lease is over.
+/// The newest task to open each slice, and the generation since which it has the slice. A task that
+/// learns late of an older assignment may open a slice too, but it cannot serve: its lease is over.
 #[derive(Debug)]
 pub(crate) struct RetainedState(SliceMap<Option<(usize, Generation)>>);
 

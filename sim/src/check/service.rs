@@ -1,5 +1,6 @@
-//! Broken links cause no outage that the cluster could avoid. Once the links are steady and one leader holds, a clerk gets
-//! each key served, if it reaches all live tasks, and it and these tasks each reach the leader or a node that does.
+//! Broken links cause no outage that the cluster could avoid. Once the links are steady and one
+//! leader holds, a clerk gets each key served, if it reaches all live tasks, and it and these tasks
+//! each reach the leader or a node that does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +12,9 @@ use crate::check::{CheckResult, Observation};
 
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "service";
-/// The longest time for which a key may then be unserved. A clerk takes ten seconds to notice a silent node, and up to six
-/// for each other node that is of no use. The longest lease of a lost task is shorter.
+/// The longest time for which a key may then be unserved. A clerk takes ten seconds to notice a
+/// silent node, and up to six for each other node that is of no use. The longest lease of a lost
+/// task is shorter.
 pub(crate) const BOUND: Duration = Duration::from_secs(40);
 
 /// The check that clerks are served.

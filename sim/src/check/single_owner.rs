@@ -1,7 +1,7 @@
 //! Single owner: at no moment do two tasks both believe that they own a key, each by its own clock.
 //!
-//! A belief begins only when a task receives a message, and ends by itself. So if two beliefs overlap, both exist when
-//! the later one begins. The check runs at these moments.
+//! A belief begins only when a task receives a message, and ends by itself. So if two beliefs
+//! overlap, both exist when the later one begins. The check runs at these moments.
 
 use crate::check::{CheckResult, Observation};
 

@@ -1,5 +1,5 @@
-//! Slices are served: after the last fault each slice is served again within a bound, and never stays without a task
-//! for longer.
+//! Slices are served: after the last fault each slice is served again within a bound, and never
+//! stays without a task for longer.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ use crate::check::{CheckResult, Observation};
 
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "served";
-/// The longest time for a key without a task after the last fault. It covers ten heartbeats while the leader doubts a
-/// mass loss, three more, a lease with its margin, an election, and the longest pauses before a new connection.
+/// The longest time for a key without a task after the last fault. It covers ten heartbeats while
+/// the leader doubts a mass loss, three more, a lease with its margin, an election, and the longest
+/// pauses before a new connection.
 pub(crate) const BOUND: Duration = Duration::from_secs(45);
 
 /// The check that slices are served.

@@ -13,7 +13,8 @@ use mandoline_core::state::{ApplyResult, ClusterState, CommandError, Job};
 
 use crate::cluster::flaw::Flaw;
 
-/// Applied entries between two snapshots. A restart applies only the entries after the newest snapshot.
+/// Applied entries between two snapshots. A restart applies only the entries after the newest
+/// snapshot.
 const SNAPSHOT_EVERY: usize = 100;
 
 /// The applied state of a node with one job.
@@ -52,7 +53,8 @@ impl AppliedState {
         self.state.jobs.get(&self.job).map(|job| &job.assignment)
     }
 
-    /// Returns true if the hand-off was aborted. Only the flaw `AcknowledgedAfterAbort` records that.
+    /// Returns true if the hand-off was aborted. Only the flaw `AcknowledgedAfterAbort` records
+    /// that.
     pub(crate) fn was_aborted(&self, id: HandOffId) -> bool {
         self.aborted.contains_key(&id)
     }

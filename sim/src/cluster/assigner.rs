@@ -1,8 +1,9 @@
-//! An assigner node: its log, the state it has applied, the leader while it leads, and its subscribers.
+//! An assigner node: its log, the state it has applied, the leader while it leads, and its
+//! subscribers.
 //!
-//! The counterpart of `assigner/src/leader_loop.rs` and `assigner/src/api/task.rs` on the virtual clock. A session has
-//! one connection, the newest. A follower redirects tasks to the leader, or relays them. A node turns an unknown session away only
-//! after it has confirmed its leadership.
+//! The counterpart of `assigner/src/leader_loop.rs` and `assigner/src/api/task.rs` on the virtual
+//! clock. A session has one connection, the newest. A follower redirects tasks to the leader, or
+//! relays them. A node turns an unknown session away only after it has confirmed its leadership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -369,7 +370,8 @@ impl SimulatedAssigner {
         for action in out {
             match action {
                 LeaderAction::Propose(command) => {
-                    // The proposal waits for its turn. Meanwhile this node may be deposed and elected again.
+                    // The proposal waits for its turn. Meanwhile this node may be deposed and
+                    // elected again.
                     let most = if ground.prng.random_range(0..20_u64) == 0 {
                         QUEUE_MICROS
                     } else {
@@ -405,8 +407,8 @@ impl SimulatedAssigner {
         self.leading.as_ref()?.session_streams.get(&session).copied()
     }
 
-    /// Writes a proposal of the leader to the log. The end of a lost session is written only in the term of its
-    /// decision.
+    /// Writes a proposal of the leader to the log. The end of a lost session is written only in the
+    /// term of its decision.
     fn proposed(&mut self, ground: &mut Environment, term: u64, command: Arc<Command>) {
         let lost = matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
         if self.log.leading_term().is_none_or(|now| lost && now != term) {
@@ -497,7 +499,8 @@ impl SimulatedAssigner {
                 if self.lives(session, incarnation) {
                     self.attach(ground, id, session, known);
                 } else {
-                    // Another leader may have begun the session, so only a confirmed leader can say that it has ended.
+                    // Another leader may have begun the session, so only a confirmed leader can say
+                    // that it has ended.
                     let asked =
                         LeadershipQuestion::Ended { stream: id, session, incarnation, known };
                     self.log.confirm_leadership(ground.clock(), asked);
@@ -557,8 +560,8 @@ impl SimulatedAssigner {
         }
     }
 
-    /// Returns the hand-off for which an acknowledgement counts. Only the flaw `StaleAcknowledgement` makes it another
-    /// one.
+    /// Returns the hand-off for which an acknowledgement counts. Only the flaw
+    /// `StaleAcknowledgement` makes it another one.
     fn believed(
         &mut self,
         ground: &mut Environment,

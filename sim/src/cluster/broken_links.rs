@@ -1,4 +1,5 @@
-//! Draws partial partitions: some links are broken, and the machines at their ends still reach others.
+//! Draws partial partitions: some links are broken, and the machines at their ends still reach
+//! others.
 
 use rand::{Rng, RngExt};
 use rand_xoshiro::SplitMix64;

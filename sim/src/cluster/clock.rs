@@ -1,5 +1,5 @@
-//! The clock of a machine. It starts at any time and drifts from true time. Like `CLOCK_BOOTTIME`, it goes on while
-//! processes are paused or down.
+//! The clock of a machine. It starts at any time and drifts from true time. Like `CLOCK_BOOTTIME`,
+//! it goes on while processes are paused or down.
 
 use mandoline_core::time::Time;
 

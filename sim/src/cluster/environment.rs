@@ -1,4 +1,5 @@
-//! The environment of all processes: time, randomness, clocks, the network, the event queue and the checks.
+//! The environment of all processes: time, randomness, clocks, the network, the event queue and the
+//! checks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -106,7 +106,8 @@ impl AddAssign<&Self> for EventCounts {
     }
 }
 
-/// Follows the assignment through its generations: the newest that any process has held. Each counts once.
+/// Follows the assignment through its generations: the newest that any process has held. Each
+/// counts once.
 #[derive(Debug, Default)]
 pub struct AssignmentTracker(Option<Arc<Assignment>>);
 

@@ -20,13 +20,15 @@ named_enum! {
         Partitions = "partitions",
         /// Processes pause for up to ten minutes.
         Pauses = "pauses",
-        /// Clocks drift further than the protocol allows. Two tasks may own a key at once, and fencing must still hold.
+        /// Clocks drift further than the protocol allows. Two tasks may own a key at once, and
+        /// fencing must still hold.
         Drift = "drift",
         /// The cluster is restored from a backup.
         Restore = "restore",
         /// Crashes, partitions and pauses together, with clocks within the allowed drift.
         Mixed = "mixed",
-        /// Single links break for minutes, among nodes, tasks, clerks and regions. The job must be served meanwhile.
+        /// Single links break for minutes, among nodes, tasks, clerks and regions. The job must be
+        /// served meanwhile.
         Links = "links",
     }
 }
@@ -71,7 +73,8 @@ named_enum! {
         Rate = "clock_changes",
         /// The disks of some assigners are slow, or of all.
         Stall = "disk_stalls",
-        /// A task drains and stops, and another one starts under its name. This is no fault, but it moves many slices.
+        /// A task drains and stops, and another one starts under its name. This is no fault, but it
+        /// moves many slices.
         Drain = "drains",
         /// The load shifts. This is no fault either.
         Shift = "load_shifts",
@@ -93,7 +96,8 @@ pub struct ClusterSetup {
     pub twins: usize,
     /// The number of clerks.
     pub clerks: usize,
-    /// How long an owner may serve after its last request for a renewal; nothing in an affinity job.
+    /// How long an owner may serve after its last request for a renewal; nothing in an affinity
+    /// job.
     pub lease: Option<Duration>,
     /// The length of the run.
     pub length: Duration,
@@ -109,8 +113,8 @@ pub struct ClusterSetup {
 
 /// The length of the calm period at the end.
 const CALM: Duration = Duration::from_secs(75);
-/// How long a restored cluster assigns nothing: the longest lease, its margin, and an election. Each new leader waits
-/// anew.
+/// How long a restored cluster assigns nothing: the longest lease, its margin, and an election.
+/// Each new leader waits anew.
 pub const HOLD_OFF: Duration = Duration::from_secs(70);
 /// The shortest run: there must be time for faults before the calm period.
 pub const LENGTH_MIN: Duration = Duration::from_secs(180);
@@ -185,7 +189,8 @@ impl ClusterSetup {
             length: length.max(LENGTH_MIN),
             calm: if scenario == FaultScenario::Restore { CALM + HOLD_OFF } else { CALM },
             drift: if scenario == FaultScenario::Drift { DRIFT_BEYOND } else { DRIFT },
-            // A task that stays away refuses no request, so it tells no clerk of a newer assignment.
+            // A task that stays away refuses no request, so it tells no clerk of a newer
+            // assignment.
             downtime: Duration::from_secs(if scenario == FaultScenario::Links { 120 } else { 6 }),
             every,
         }

@@ -1,4 +1,5 @@
-//! Draws faults and their length. Each kind comes at random by itself, and all stop before the calm period at the end.
+//! Draws faults and their length. Each kind comes at random by itself, and all stop before the calm
+//! period at the end.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ pub(crate) struct FaultSchedule {
     pub(crate) setup: ClusterSetup,
     /// The time at which every fault must be over.
     until: Time,
-    /// How many faults of each kind last at the moment. The newest decides on the details, and the last one ends the
-    /// effect.
+    /// How many faults of each kind last at the moment. The newest decides on the details, and the
+    /// last one ends the effect.
     spells: [u32; FaultKind::ALL.len()],
     /// The links that fail and work by turns, and whether they work at the moment.
     flapping: Option<(Vec<BrokenLink>, bool)>,
@@ -51,14 +52,16 @@ impl FaultSchedule {
         true
     }
 
-    /// Draws the length of a fault: mostly around `usual`, sometimes up to ten times as long, never past the end.
+    /// Draws the length of a fault: mostly around `usual`, sometimes up to ten times as long, never
+    /// past the end.
     pub(crate) fn lasts(&self, usual: Duration, ground: &mut Environment) -> Duration {
         let scale = if ground.prng.random_range(0..6_u64) == 0 { 10.0 } else { 1.0 };
         let length = usual.mul_f64(scale * (0.02 + ground.prng.random::<f64>()));
         length.min(self.until.since(ground.now))
     }
 
-    /// Draws the length of a pause: mostly short, sometimes longer than any lease, rarely ten minutes.
+    /// Draws the length of a pause: mostly short, sometimes longer than any lease, rarely ten
+    /// minutes.
     pub(crate) fn pause(&self, ground: &mut Environment) -> Duration {
         let most = match ground.prng.random_range(0..20_u64) {
             0 => 600_000,
@@ -79,7 +82,8 @@ impl FaultSchedule {
                     0 => 1 << ground.prng.random_range(0..ground.machines.len() as u64),
                     1 => assigner,
                     2 => ground.prng.next_u64() as u32 & all,
-                    // One assigner, perhaps the leader, together with some tasks and clerks that still believe in it.
+                    // One assigner, perhaps the leader, together with some tasks and clerks that
+                    // still believe in it.
                     _ => {
                         assigner
                             | (ground.prng.next_u64() as u32 & all) >> self.setup.assigners

@@ -1,8 +1,8 @@
-//! The storage of the tasks. It has a fence: for each range of keys the newest token, and it refuses writes with older
-//! ones.
+//! The storage of the tasks. It has a fence: for each range of keys the newest token, and it
+//! refuses writes with older ones.
 //!
-//! The network delivers some writes very late. A new owner advances the fence before its first read. After that, no
-//! write of an earlier owner gets through.
+//! The network delivers some writes very late. A new owner advances the fence before its first
+//! read. After that, no write of an earlier owner gets through.
 
 use mandoline_core::generation::Generation;
 use mandoline_core::slice::Slice;

@@ -1,7 +1,7 @@
 //! Ways to break the protocol on purpose: a check that never fails proves nothing.
 //!
-//! A flaw changes messages, commands, state or margins in the simulator, never the code of `core`. `mandoline sim
-//! cluster --self-test` runs each flaw until one of its checks catches it.
+//! A flaw changes messages, commands, state or margins in the simulator, never the code of `core`.
+//! `mandoline sim cluster --self-test` runs each flaw until one of its checks catches it.
 
 use mandoline_core::named_enum;
 
@@ -35,7 +35,8 @@ named_enum! {
         SplitWhileReleasing = "a split during a release",
         /// A task keeps imported state, and uses it when the slice comes by another hand-off.
         ImportKept = "an import kept after an abort",
-        /// A task keeps its state after its lease has ended, and uses it whenever the slice comes back.
+        /// A task keeps its state after its lease has ended, and uses it whenever the slice comes
+        /// back.
         MemoryKept = "old state used after another task had the slice",
         /// A process with the name of a task takes over its session.
         OwnershipByName = "ownership by name instead of session",
@@ -75,14 +76,16 @@ impl Flaw {
     pub const fn caught_by(self) -> &'static [&'static str] {
         match self {
             Self::GenerationTwice | Self::DeltaOverGap => &[generations::NAME],
-            // One half is never released. Every assignment shows that, or nobody serves the half again.
+            // One half is never released. Every assignment shows that, or nobody serves the half
+            // again.
             Self::SplitWhileReleasing => &[coverage::NAME, slices_served::NAME],
             Self::ImportKept => &[imported_state::NAME],
             Self::MemoryKept => &[retained_state::NAME],
             Self::NoAdvance => &[fencing::NAME],
             Self::NoRelay | Self::KeepsWatchers => &[service::NAME],
             Self::EndsLastTasks => &[kept_tasks::NAME],
-            // There are two owners, or the old owner changed the state after the new one had begun with it.
+            // There are two owners, or the old owner changed the state after the new one had begun
+            // with it.
             Self::AcknowledgesEarly | Self::GrantGivesBack => {
                 &[single_owner::NAME, imported_state::NAME]
             }

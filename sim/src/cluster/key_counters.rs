@@ -1,5 +1,5 @@
-//! The state that a task keeps in memory: a counter for each key. It shows whether a new owner has the state of the old
-//! one.
+//! The state that a task keeps in memory: a counter for each key. It shows whether a new owner has
+//! the state of the old one.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The connection of a task to the leading assigner, with heartbeats. The task looks for the leader or a relay with the
-//! product's dialer, also beside a connection that it doubts.
+//! The connection of a task to the leading assigner, with heartbeats. The task looks for the leader
+//! or a relay with the product's dialer, also beside a connection that it doubts.
 
 use std::time::Duration;
 
@@ -140,7 +140,8 @@ impl LeaderLink {
         ground.close(stream, HERE);
     }
 
-    /// Notes that a stream broke. If its assigner had taken the session on, the next stream goes there again.
+    /// Notes that a stream broke. If its assigner had taken the session on, the next stream goes
+    /// there again.
     pub(crate) fn broke(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
         let Some(to) = self.assigner_of(stream) else { return };
         match self.connection.is_some_and(|connection| connection.stream == stream) {
@@ -229,8 +230,8 @@ impl LeaderLink {
         }
     }
 
-    /// Returns true if a heartbeat is due, and schedules the next one. If the last ones have no answer, it doubts the
-    /// connection or closes it.
+    /// Returns true if a heartbeat is due, and schedules the next one. If the last ones have no
+    /// answer, it doubts the connection or closes it.
     pub(crate) fn take_heartbeat(&mut self, ground: &mut Environment) -> bool {
         let now = ground.clock();
         let every = ground.heartbeat;

@@ -1,4 +1,5 @@
-//! The load that tasks report. It differs by part of the key space and shifts at times, so the balancer has work to do.
+//! The load that tasks report. It differs by part of the key space and shifts at times, so the
+//! balancer has work to do.
 
 use mandoline_core::balance::Tuning;
 use mandoline_core::key_hash::SliceKey;

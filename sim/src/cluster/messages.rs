@@ -1,4 +1,5 @@
-//! The messages between processes: those on streams follow `mandoline.v1`, the others are datagrams.
+//! The messages between processes: those on streams follow `mandoline.v1`, the others are
+//! datagrams.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,13 @@ pub(crate) const RESEND_AFTER: Duration = Duration::from_millis(400);
 /// A message on a stream.
 #[derive(Clone, Debug)]
 pub(crate) enum StreamMessage {
-    /// A task asks for a session. `stopped` is an earlier session of the same process that has stopped.
+    /// A task asks for a session. `stopped` is an earlier session of the same process that has
+    /// stopped.
     Register { info: Box<TaskInfo>, stopped: Option<SessionId> },
     /// A task attaches its session to this stream. It holds the assignment `known`.
     Attach { session: SessionId, incarnation: u64, known: Option<Generation> },
-    /// The first message of a task that cannot reach this leader. A node that hears the leader relays the session.
+    /// The first message of a task that cannot reach this leader. A node that hears the leader
+    /// relays the session.
     Unreached(usize, Box<Self>),
     /// The first message of a session, from the node that relays it.
     Relayed(Box<Self>),
@@ -51,8 +54,8 @@ pub(crate) enum StreamMessage {
     Opened,
     /// The assigner hears no leader. It says so before `Opened`, or before it ends the watch.
     Leaderless,
-    /// The assigner accepts the session. `lease` is how long the task may serve after its last heartbeat; nothing in an
-    /// affinity job.
+    /// The assigner accepts the session. `lease` is how long the task may serve after its last
+    /// heartbeat; nothing in an affinity job.
     Attached { session: SessionId, lease: Option<Duration>, is_relayed: bool },
     /// The assigner refuses the session.
     Refused(SessionRefusal),
@@ -92,8 +95,8 @@ pub(crate) enum Datagram {
     Pull(HandOffId),
     /// The old owner, with the session `by`, has sent the present state of a slice.
     Bulk { id: HandOffId, by: SessionId },
-    /// The final state of a slice: the old owner, with the session `by`, serves it no more. If the stream broke, `data`
-    /// is cut off: it has fewer keys than `length`, and another checksum.
+    /// The final state of a slice: the old owner, with the session `by`, serves it no more. If the
+    /// stream broke, `data` is cut off: it has fewer keys than `length`, and another checksum.
     Last { id: HandOffId, by: SessionId, data: KeyCounters, length: usize, checksum: u64 },
     /// The final state has arrived.
     Got(HandOffId),

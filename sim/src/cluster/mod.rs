@@ -1,8 +1,9 @@
 //! A whole cluster on a virtual clock and a bad network, with the decision code of the product.
 //!
-//! [`ClusterState`], [`Leader`], [`LeaseHolder`] and [`Watcher`] come from `core`. This module has their surroundings:
-//! the shells that carry messages and actions, a network, clocks, faults, and a log that keeps just its contract
-//! (`replicated_log.rs`). The same seed gives the same run, to the byte.
+//! [`ClusterState`], [`Leader`], [`LeaseHolder`] and [`Watcher`] come from `core`. This module has
+//! their surroundings: the shells that carry messages and actions, a network, clocks, faults, and a
+//! log that keeps just its contract (`replicated_log.rs`). The same seed gives the same run, to the
+//! byte.
 //!
 //! Beside the faults of the network, the surroundings do this:
 //!

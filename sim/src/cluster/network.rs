@@ -1,10 +1,12 @@
-//! The network: datagrams that get lost, arrive twice or out of order, and streams that behave like TCP.
+//! The network: datagrams that get lost, arrive twice or out of order, and streams that behave like
+//! TCP.
 //!
-//! Datagrams carry messages between assigners, requests, and writes to storage. Streams carry sessions and watches. A
-//! stream keeps the order and loses nothing while it lasts: messages into a partition wait until it heals. After too
-//! long a wait the sender sees the stream break, while the other side still believes in it for a while (half-open).
-//! When a process dies, its streams are reset if the machine lives on and the network lets the reset pass. Otherwise
-//! the other side notices late.
+//! Datagrams carry messages between assigners, requests, and writes to storage. Streams carry
+//! sessions and watches. A stream keeps the order and loses nothing while it lasts: messages into a
+//! partition wait until it heals. After too long a wait the sender sees the stream break, while the
+//! other side still believes in it for a while (half-open). When a process dies, its streams are
+//! reset if the machine lives on and the network lets the reset pass. Otherwise the other side
+//! notices late.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -53,8 +55,9 @@ pub(crate) enum StreamItem<S> {
     End,
 }
 
-/// The result of reading from a stream: the item, if one has arrived, and the time to read again, if there may be more. An
-/// error means that the stream breaks: the sender sees it now, and this side at the given time.
+/// The result of reading from a stream: the item, if one has arrived, and the time to read again,
+/// if there may be more. An error means that the stream breaks: the sender sees it now, and this
+/// side at the given time.
 pub(crate) type ReceiveResult<S> = Result<(Option<StreamItem<S>>, Option<Time>), Time>;
 
 #[derive(Debug)]

@@ -1,23 +1,29 @@
-//! The replicated log of one assigner node. It keeps the contract on which `core` is built, and no more.
+//! The replicated log of one assigner node. It keeps the contract on which `core` is built, and no
+//! more.
 //!
-//! The log votes, appends and counts majorities by messages over the simulated network. It leaves out snapshots over
-//! the wire, membership changes and pipelines: they change only how long things take.
-//! `assigner/src/raft/tests/simulated_log_contract.rs` checks the same contract against the real log, claim by claim:
+//! The log votes, appends and counts majorities by messages over the simulated network. It leaves
+//! out snapshots over the wire, membership changes and pipelines: they change only how long things
+//! take. `assigner/src/raft/tests/simulated_log_contract.rs` checks the same contract against the
+//! real log, claim by claim:
 //!
 //! 1. At most one node leads in a term.
 //! 2. All nodes apply the same commands in the same order, each once.
-//! 3. A command that was answered as applied is never lost. Every later leader has it, at the same place.
+//! 3. A command that was answered as applied is never lost. Every later leader has it, at the same
+//!    place.
 //! 4. A proposal without an answer may have been committed or not. It is applied once or never.
 //! 5. An entry without a majority may be lost when another node begins to lead.
-//! 6. A leader that was deposed, or that cannot reach a majority, may believe for a while that it still leads.
-//! 7. Leadership is confirmed by a round of messages to a majority that begins after the question. So a node that was
-//!    deposed before it asked never gets a confirmation.
-//! 8. A node with confirmed leadership has applied every command that any node answered as applied before the question.
-//!    It has also applied every entry from before its term that could ever be committed.
-//! 9. A node that starts again knows its term, its vote and its log as of the last finished fsync. It tells nobody of
-//!    anything newer than that. It starts as a follower.
+//! 6. A leader that was deposed, or that cannot reach a majority, may believe for a while that it
+//!    still leads.
+//! 7. Leadership is confirmed by a round of messages to a majority that begins after the question.
+//!    So a node that was deposed before it asked never gets a confirmation.
+//! 8. A node with confirmed leadership has applied every command that any node answered as applied
+//!    before the question. It has also applied every entry from before its term that could ever be
+//!    committed.
+//! 9. A node that starts again knows its term, its vote and its log as of the last finished fsync.
+//!    It tells nobody of anything newer than that. It starts as a follower.
 //!
-//! Like the real log it has pre-votes. So a node that is cut off from the leader does not depose it.
+//! Like the real log it has pre-votes. So a node that is cut off from the leader does not depose
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +33,8 @@ use mandoline_core::time::Time;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
-/// The time between two rounds of messages from the leader. A little longer than in the real log, to save the simulator
-/// time.
+/// The time between two rounds of messages from the leader. A little longer than in the real log,
+/// to save the simulator time.
 const BEAT: Duration = Duration::from_millis(200);
 /// The shortest time without a leader until a node stands for election; the longest is twice that.
 const ELECTION: Duration = Duration::from_millis(500);
@@ -53,14 +59,16 @@ pub(crate) enum LogMessage {
     RequestPreVote { term: u64, last: (u64, usize) },
     /// It would.
     PreVote { term: u64 },
-    /// A candidate asks for a vote. `last` is the end of its log: the term of the last entry, and the number of entries.
+    /// A candidate asks for a vote. `last` is the end of its log: the term of the last entry, and
+    /// the number of entries.
     RequestVote { term: u64, last: (u64, usize) },
     /// Answers a candidate.
     Vote { term: u64, given: bool },
     /// The leader sends its new entries.
     Append {
         term: u64,
-        /// The position of the entries: how many come before them, and the term of the last of those.
+        /// The position of the entries: how many come before them, and the term of the last of
+        /// those.
         after: (usize, u64),
         entries: Vec<SimulatedLogEntry>,
         /// The number of committed entries.
@@ -68,8 +76,8 @@ pub(crate) enum LogMessage {
         /// The number of this round of messages.
         round: u64,
     },
-    /// Answers the leader in a round. `held` is the number of entries that match the leader's and are on disk. If the
-    /// sent ones did not fit: the most that may match.
+    /// Answers the leader in a round. `held` is the number of entries that match the leader's and
+    /// are on disk. If the sent ones did not fit: the most that may match.
     Appended { term: u64, held: Result<usize, usize>, round: u64 },
 }
 
@@ -167,7 +175,8 @@ impl<Q> SimulatedLog<Q> {
         }
     }
 
-    /// Restarts after a crash, from the disk. `agreed` is the number of entries in the snapshot on that disk.
+    /// Restarts after a crash, from the disk. `agreed` is the number of entries in the snapshot on
+    /// that disk.
     pub(crate) fn restart(&mut self, now: Time, agreed: usize, prng: &mut SplitMix64) {
         self.memory = self.disk.clone();
         self.dirty = None;
@@ -263,8 +272,8 @@ impl<Q> SimulatedLog<Q> {
         self.broadcast(now);
     }
 
-    /// Takes the questions for which leadership is confirmed, given the number of applied entries. `alone` is the flaw
-    /// `ConfirmsAlone`: without a majority.
+    /// Takes the questions for which leadership is confirmed, given the number of applied entries.
+    /// `alone` is the flaw `ConfirmsAlone`: without a majority.
     pub(crate) fn take_confirmed(&mut self, applied: usize, alone: bool) -> Vec<Q> {
         let me = self.me;
         let nodes = self.nodes;
@@ -370,8 +379,8 @@ impl<Q> SimulatedLog<Q> {
                     self.reset_election_timeout(now, prng);
                     (self.append(after, entries, agreed), round)
                 } else {
-                    // Each term counts its rounds from the start. With the number of an old round, a node that leads
-                    // again would take the answer for a newer one.
+                    // Each term counts its rounds from the start. With the number of an old round,
+                    // a node that leads again would take the answer for a newer one.
                     (Err(0), 0)
                 };
                 self.answer(from, LogMessage::Appended { term: self.memory.term, held, round });
@@ -528,7 +537,8 @@ impl<Q> SimulatedLog<Q> {
         }
     }
 
-    /// Commits the entries on a majority of nodes. Entries of older terms are committed only through one of this term.
+    /// Commits the entries on a majority of nodes. Entries of older terms are committed only
+    /// through one of this term.
     fn update_agreed(&mut self) {
         let LogRole::Leader(leading) = &self.role else { return };
         let mut held = leading.held.clone();
@@ -562,7 +572,8 @@ mod tests {
         led: BTreeMap<u64, (usize, Time)>,
         /// The term of each committed entry.
         agreed: Vec<u64>,
-        /// Each question for leadership: the node, its term, the time, and the number of committed entries then.
+        /// Each question for leadership: the node, its term, the time, and the number of committed
+        /// entries then.
         asked: Vec<(usize, u64, Time, usize)>,
         confirmed: usize,
         /// The flaw `ConfirmsAlone`.

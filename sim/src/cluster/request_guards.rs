@@ -41,8 +41,8 @@ impl RequestGuards {
         self.open.remove(&number)
     }
 
-    /// Returns true if the task may still rely on the guard. The task must hold the key since the same generation, and
-    /// the time for its release must not be over.
+    /// Returns true if the task may still rely on the guard. The task must hold the key since the
+    /// same generation, and the time for its release must not be over.
     pub(crate) fn is_valid(&self, guard: &RequestGuard, holder: &LeaseHolder, now: Time) -> bool {
         holder.held(now, guard.key).is_some_and(|held| {
             held.since == guard.since

@@ -45,8 +45,8 @@ impl Processes<'_> {
         }
     }
 
-    /// Returns the clerks that must be served: they reach all live tasks, and they and these tasks have a way to the
-    /// leader.
+    /// Returns the clerks that must be served: they reach all live tasks, and they and these tasks
+    /// have a way to the leader.
     fn owed_clerks(&self, leader: usize) -> Vec<ClerkService> {
         let live = || self.task_places().filter(|task| self.is_up(*task));
         let has_way =
@@ -69,8 +69,8 @@ impl Processes<'_> {
         owed.map(service).collect()
     }
 
-    /// Returns the slices that need not be served. Returns `None` if none need to be: after a restore, and while the
-    /// brake holds an exclusive job.
+    /// Returns the slices that need not be served. Returns `None` if none need to be: after a
+    /// restore, and while the brake holds an exclusive job.
     fn exempt_slices(&self, leader: usize) -> Option<Vec<Slice>> {
         let node = &self.assigners[leader];
         let job = &self.job;

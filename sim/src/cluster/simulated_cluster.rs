@@ -424,7 +424,8 @@ impl SimulatedCluster {
         Processes { job: self.faults.setup.job(), ground, assigners, tasks, clerks }
     }
 
-    /// Shows the checks what clerks are owed and get, unless a fault is in progress that is no broken link.
+    /// Shows the checks what clerks are owed and get, unless a fault is in progress that is no
+    /// broken link.
     fn inspect_service(&mut self) {
         self.environment.schedule(LOOK_EVERY, ClusterEvent::InspectService);
         self.faults.flap(&mut self.environment);

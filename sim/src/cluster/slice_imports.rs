@@ -1,7 +1,7 @@
 //! The state of slices that come from other tasks.
 //!
-//! The new owner asks for the bulk state while the old owner still serves. That only saves time: it uses only the
-//! complete final state, and only for the hand-off that brought the slice.
+//! The new owner asks for the bulk state while the old owner still serves. That only saves time: it
+//! uses only the complete final state, and only for the hand-off that brought the slice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -117,7 +117,8 @@ impl SliceImports {
         self.running.clear();
     }
 
-    /// Asks for the bulk state where that is due. Returns the hand-offs for which the task is ready.
+    /// Asks for the bulk state where that is due. Returns the hand-offs for which the task is
+    /// ready.
     pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<HandOffId> {
         let now = ground.clock();
         let mut ready = Vec::new();

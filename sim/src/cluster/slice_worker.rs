@@ -1,8 +1,9 @@
-//! A task's work on its slices: requests under guards, writes with tokens, and state that is exported and imported.
+//! A task's work on its slices: requests under guards, writes with tokens, and state that is
+//! exported and imported.
 //!
-//! The counterpart of `router-lib` and an application around [`LeaseHolder`]. A guard delays the acknowledgement of a
-//! release. A new slice is served only after storage has confirmed its owner. The old owner sends its state in bulk
-//! while it serves, and the final state after the release.
+//! The counterpart of `router-lib` and an application around [`LeaseHolder`]. A guard delays the
+//! acknowledgement of a release. A new slice is served only after storage has confirmed its owner.
+//! The old owner sends its state in bulk while it serves, and the final state after the release.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +36,8 @@ pub(crate) struct SliceWorker {
     data: KeyCounters,
     /// The slices as the lease holder last named them.
     pub(crate) held: Vec<HeldSlice>,
-    /// Slices in `data` from a session whose lease has ended, each with the generation since which the task had it.
+    /// Slices in `data` from a session whose lease has ended, each with the generation since which
+    /// the task had it.
     memory: Vec<(Slice, Generation)>,
     /// Slices that came back with their old state, before a lease allows serving them.
     kept_on: Vec<(Slice, Generation)>,
@@ -148,8 +150,8 @@ impl SliceWorker {
         });
     }
 
-    /// Begins to serve: the lease is valid. This includes slices that came back with their old state, unless the task is
-    /// releasing them.
+    /// Begins to serve: the lease is valid. This includes slices that came back with their old
+    /// state, unless the task is releasing them.
     pub(crate) fn serve(&mut self, ground: &mut Environment) {
         let held = &self.held;
         let accepts = |slice| around(held, slice).is_some_and(|now| now.release.is_none());

@@ -116,7 +116,8 @@ impl SeedSweep {
     }
 }
 
-/// Searches the seeds from 1 on for one in which a check catches the flaw. Returns that seed and the violation.
+/// Searches the seeds from 1 on for one in which a check catches the flaw. Returns that seed and
+/// the violation.
 pub fn hunt(flaw: Flaw, seeds: u64, stop: &AtomicBool) -> Option<FailedSeed> {
     (1..=seeds).take_while(|_| !stop.load(Ordering::Relaxed)).find_map(|seed| {
         let ran = simulated_cluster::run(flaw.scenario(), seed, HUNT_LENGTH, false, Some(flaw));

@@ -1,8 +1,9 @@
-//! A simulated task: its session with the leader, and the lease holder that decides which slices it may serve.
+//! A simulated task: its session with the leader, and the lease holder that decides which slices it
+//! may serve.
 //!
-//! The counterpart of `router-lib/src/session.rs` on the virtual clock. The task finds the leader and registers once.
-//! It attaches the same session again over each new stream, sends heartbeats and reports, and drains before it stops.
-//! `slice_worker.rs` does the work on its slices.
+//! The counterpart of `router-lib/src/session.rs` on the virtual clock. The task finds the leader
+//! and registers once. It attaches the same session again over each new stream, sends heartbeats
+//! and reports, and drains before it stops. `slice_worker.rs` does the work on its slices.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -134,7 +135,8 @@ impl SimulatedTask {
         std::mem::replace(&mut self.gained, false)
     }
 
-    /// Returns the keys that the task believes to own, by its own clock: its slices, and the keys of valid guards.
+    /// Returns the keys that the task believes to own, by its own clock: its slices, and the keys
+    /// of valid guards.
     pub(crate) fn believed_slices(&self, now: Time) -> Vec<Slice> {
         let held = self.work.held.iter().map(|held| held.slice);
         let held = held.filter(|slice| self.holder.believes_it_owns(now, slice.first()));
@@ -289,7 +291,8 @@ impl SimulatedTask {
         }
     }
 
-    /// Sends an old acknowledgement again, as a very late datagram would arrive. The leader must ignore it.
+    /// Sends an old acknowledgement again, as a very late datagram would arrive. The leader must
+    /// ignore it.
     fn resend_old_message(&mut self, ground: &mut Environment) {
         if self.acknowledged.len() > OLD_WORDS {
             self.acknowledged.pop_first();

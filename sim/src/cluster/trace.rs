@@ -1,5 +1,5 @@
-//! The trace of a run, line by line, for the analysis of a seed with a violation. A sweep runs without traces. The same
-//! seed with a trace gives the same run.
+//! The trace of a run, line by line, for the analysis of a seed with a violation. A sweep runs
+//! without traces. The same seed with a trace gives the same run.
 
 use std::fmt;
 
@@ -51,7 +51,8 @@ impl Trace {
         self.0.as_deref().unwrap_or_default()
     }
 
-    /// Returns the newest lines about a slice, with those about no slice in particular, oldest first.
+    /// Returns the newest lines about a slice, with those about no slice in particular, oldest
+    /// first.
     pub fn about(&self, slice: Option<Slice>, count: usize) -> Vec<&TraceLine> {
         let touches = |line: &&TraceLine| match (line.slice, slice) {
             (Some(of), Some(slice)) => of.overlap(slice).is_some(),

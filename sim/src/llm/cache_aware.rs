@@ -1,8 +1,9 @@
-//! The policy `cache_aware` of the routers of vLLM and SGLang. Each router remembers the prompts that it has sent to
-//! each server, and counts only its own requests.
+//! The policy `cache_aware` of the routers of vLLM and SGLang. Each router remembers the prompts
+//! that it has sent to each server, and counts only its own requests.
 //!
-//! A request goes to the server with the longest beginning of its prompt. If that beginning is short, or the servers are
-//! out of balance, the request goes to the server with the fewest requests.
+//! A request goes to the server with the longest beginning of its prompt. If that beginning is
+//! short, or the servers are out of balance, the request goes to the server with the fewest
+//! requests.
 
 use std::cmp::Reverse;
 

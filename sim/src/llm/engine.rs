@@ -1,4 +1,5 @@
-//! A simulated model server: one queue, one prefill at a time, a prefix cache, and decoding beside the prefill.
+//! A simulated model server: one queue, one prefill at a time, a prefix cache, and decoding beside
+//! the prefill.
 //!
 //! The costs are those of the mock worker of SGLang's gateway.
 
@@ -121,7 +122,8 @@ const TOKEN_TIME_PER_REQUEST: Duration = Duration::from_micros(350);
 mod tests {
     use super::*;
 
-    /// Sends prompts of these blocks at once, to an engine that holds four blocks and computes one in a second.
+    /// Sends prompts of these blocks at once, to an engine that holds four blocks and computes one
+    /// in a second.
     fn transcript(prompts: &[&[u64]]) -> Vec<String> {
         let request = |blocks: &&[u64]| TraceRequest {
             at: Time::ZERO,

@@ -74,7 +74,8 @@ pub struct LlmOutcome {
     pub first_token: Percentiles,
     /// The tokens that the busiest server has computed, over the mean.
     pub imbalance: f64,
-    /// The time of the prefills in the busiest ten minutes, over the time that the servers have. Above 1, queues grow.
+    /// The time of the prefills in the busiest ten minutes, over the time that the servers have.
+    /// Above 1, queues grow.
     pub utilization: f64,
     /// The share of the requests that did not go to the owner of their slice.
     pub spilled: Option<f64>,
@@ -161,7 +162,8 @@ impl<'a> Replay<'a> {
         self.engines[self.routing.send(call)].submit(call);
     }
 
-    /// Passes the events up to `until` to the routers. No router decides meanwhile, so the order of servers is free.
+    /// Passes the events up to `until` to the routers. No router decides meanwhile, so the order of
+    /// servers is free.
     fn advance(&mut self, until: Time) {
         for (server, engine) in self.engines.iter_mut().enumerate() {
             while let Some(event) = engine.next_event(until) {
@@ -184,8 +186,8 @@ impl<'a> Replay<'a> {
 
 /// As often as the proxy reads the metrics pages.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// A pause in the trace has reports only in its last seconds, so the work does not grow with its length. Routers have
-/// forgotten older reports anyway.
+/// A pause in the trace has reports only in its last seconds, so the work does not grow with its
+/// length. Routers have forgotten older reports anyway.
 const PAUSE_REPORTED: Duration = Duration::from_secs(5);
 /// A shorter trace is one burst, and the servers have time after it.
 const SPAN_MIN: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! Reads the public formats of LLM traces: Mooncake, Qwen-Bailian and BurstGPT. The first line shows the format.
+//! Reads the public formats of LLM traces: Mooncake, Qwen-Bailian and BurstGPT. The first line
+//! shows the format.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -108,7 +109,8 @@ impl RowReader {
     }
 }
 
-/// Follows the parents of a turn, and shortens the way for the next call. A cycle ends where it closes.
+/// Follows the parents of a turn, and shortens the way for the next call. A cycle ends where it
+/// closes.
 fn first_turn(parents: &mut HashMap<u64, u64>, mut turn: u64) -> u64 {
     let mut later = Vec::new();
     while let Some(parent) = parents.remove(&turn) {
@@ -142,7 +144,8 @@ impl JsonRow {
         })
     }
 
-    /// The first block is often a system prompt that all sessions share. So without an id, a session is the first two.
+    /// The first block is often a system prompt that all sessions share. So without an id, a
+    /// session is the first two.
     fn mooncake(&self) -> Result<Row, RowError> {
         let mut request = self.request(self.timestamp / 1_000.0, MOONCAKE_BLOCK_TOKENS)?;
         request.session = match &self.session_id {
@@ -159,7 +162,8 @@ impl JsonRow {
         Ok(Row { request: TraceRequest { session, ..request }, parent })
     }
 
-    /// Chains the ids of the blocks, since those of Bailian do not depend on the blocks before them.
+    /// Chains the ids of the blocks, since those of Bailian do not depend on the blocks before
+    /// them.
     fn request(&self, seconds: f64, block_tokens: u64) -> Result<TraceRequest, RowError> {
         let given = self.hash_ids.len();
         let prompt_tokens = tokens("input_length", self.input_length)?;
@@ -218,8 +222,8 @@ impl CsvColumns {
         })
     }
 
-    /// Returns `None` for a failed request. The format has no blocks, so all prompts of a session begin alike.
-    /// A row without a session is a session of its own, named by its `index`.
+    /// Returns `None` for a failed request. The format has no blocks, so all prompts of a session
+    /// begin alike. A row without a session is a session of its own, named by its `index`.
     fn row(&self, text: &str, index: u64) -> Result<Option<Row>, RowError> {
         let cells = cells(text, self.separator);
         if cells.len() != self.count {

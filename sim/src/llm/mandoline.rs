@@ -1,5 +1,5 @@
-//! Mandoline's routing: the proxy's `LlmRouter` in each router, on the assignments of the assigner's forecast and
-//! planner. All routers learn of a new assignment at once.
+//! Mandoline's routing: the proxy's `LlmRouter` in each router, on the assignments of the
+//! assigner's forecast and planner. All routers learn of a new assignment at once.
 
 use std::collections::HashMap;
 use std::time::Duration;

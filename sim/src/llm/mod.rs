@@ -1,5 +1,5 @@
-//! Replays a trace of LLM requests on simulated model servers, to compare routing policies by cache hits and by the time
-//! to the first token.
+//! Replays a trace of LLM requests on simulated model servers, to compare routing policies by cache
+//! hits and by the time to the first token.
 
 pub mod trace;
 pub mod formats;

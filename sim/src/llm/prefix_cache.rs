@@ -20,7 +20,8 @@ impl PrefixCache {
         request.prompt_tokens.min(cached.count() as u64 * self.block_tokens)
     }
 
-    /// Adds a prompt. Its last blocks are evicted first, since they are useless without those before them.
+    /// Adds a prompt. Its last blocks are evicted first, since they are useless without those
+    /// before them.
     pub(super) fn fill(&mut self, request: &TraceRequest) {
         for block in request.blocks.iter().rev() {
             self.blocks.touch(*block);

@@ -25,7 +25,8 @@ pub(super) trait Routing {
     /// Takes the metrics of all servers.
     fn report(&mut self, _now: Time, _loads: &[ServerLoad]) {}
 
-    /// Returns the share of the requests that did not go to the owner of their slice, if there are slices.
+    /// Returns the share of the requests that did not go to the owner of their slice, if there are
+    /// slices.
     fn spilled(&self) -> Option<f64> {
         None
     }

@@ -11,7 +11,8 @@ use crate::llm::formats;
 use crate::llm::trace::LlmTrace;
 use crate::recorded_traces;
 
-/// Returns the hits in percent and the 99th percentile to the first token, as means over the traces. Each has its own seed.
+/// Returns the hits in percent and the 99th percentile to the first token, as means over the
+/// traces. Each has its own seed.
 fn means(traces: &[LlmTrace], servers: u32, policy: LlmPolicy, routers: u32) -> [f64; 2] {
     // As examples/llm/job.yaml.
     let spec = &JobSpec {

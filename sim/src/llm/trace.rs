@@ -26,7 +26,8 @@ pub(super) struct TraceRequest {
     pub(super) session: u64,
     pub(super) prompt_tokens: u64,
     pub(super) output_tokens: u64,
-    /// The ids of the prompt's blocks. Two prompts with the same id are equal up to the end of that block.
+    /// The ids of the prompt's blocks. Two prompts with the same id are equal up to the end of that
+    /// block.
     pub(super) blocks: Vec<u64>,
 }
 
@@ -53,8 +54,8 @@ impl LlmTrace {
         self.requests.last().map_or(Duration::ZERO, |last| last.at.since(Time::ZERO))
     }
 
-    /// Makes one session in a hundred heavy, and at least one: each of its requests is followed by copies with a new last
-    /// block. An agent with parallel calls sends such requests.
+    /// Makes one session in a hundred heavy, and at least one: each of its requests is followed by
+    /// copies with a new last block. An agent with parallel calls sends such requests.
     pub fn add_heavy_sessions(&mut self, seed: u64) -> Result<(), TraceTooLarge> {
         let mut prng = SplitMix64::seed_from_u64(seed);
         let mut sessions = Vec::from_iter(self.sessions());

@@ -1,6 +1,7 @@
 //! One job with a leader of its own, on a virtual clock.
 //!
-//! Commands and plans take virtual time, in proportion to the slices. So a large job falls behind as a real one does.
+//! Commands and plans take virtual time, in proportion to the slices. So a large job falls behind
+//! as a real one does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::outage::tasks::Processes;
 /// Returns the bytes that a watcher receives: for a delta, or without one for the whole assignment.
 pub type WireSize = fn(&Assignment, Option<&Delta>) -> usize;
 
-/// Runs a scenario, and returns the cost of each of `OutagePhase::ALL`. Calls `progress` after each second.
+/// Runs a scenario, and returns the cost of each of `OutagePhase::ALL`. Calls `progress` after each
+/// second.
 pub fn run(scenario: &OutageScenario, size: WireSize, progress: &dyn Fn()) -> [PhaseCost; 3] {
     let mut job = SimulatedJob::start(scenario, size);
     let mut costs = [PhaseCost::default(); OutagePhase::ALL.len()];
@@ -62,7 +64,8 @@ struct SimulatedJob {
     /// Whether the leader is about to hear of applied commands.
     is_notified: bool,
     size: WireSize,
-    /// The size of the whole assignment at the first restart. It changes little, and encoding it is slow.
+    /// The size of the whole assignment at the first restart. It changes little, and encoding it is
+    /// slow.
     whole_bytes: u64,
 }
 
@@ -292,8 +295,8 @@ const TASK_LOAD_MILLI: f64 = 1e7;
 const TICKS_APART: Duration = Duration::from_millis(10);
 /// A round trip to the nearest other region, and a sync.
 const COMMIT: Duration = Duration::from_millis(30);
-// Processor time for each slice of the job, from `cargo bench -p mandoline-core --bench plan`: to apply a command, for
-// the leader to take note of it, and for a plan.
+// Processor time for each slice of the job, from `cargo bench -p mandoline-core --bench plan`: to
+// apply a command, for the leader to take note of it, and for a plan.
 const APPLY_EACH: Duration = Duration::from_nanos(35);
 const NOTICE_EACH: Duration = Duration::from_nanos(45);
 const PLAN_EACH: Duration = Duration::from_nanos(100);

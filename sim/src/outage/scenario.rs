@@ -88,5 +88,6 @@ impl OutageScenario {
 
 /// Long enough for the job to settle without the region.
 const OUTAGE_SECONDS: u64 = 300;
-/// A deploy restarts one task in a hundred each minute. The next deploy follows at once: that is 14 in a day.
+/// A deploy restarts one task in a hundred each minute. The next deploy follows at once: that is 14
+/// in a day.
 const DEPLOY_SECONDS: u64 = 6_000;

@@ -54,7 +54,8 @@ impl Processes {
         is_running
     }
 
-    /// Gives the process of a restart its new revision. Returns the session to drain, if there is one.
+    /// Gives the process of a restart its new revision. Returns the session to drain, if there is
+    /// one.
     pub(super) fn deploy(&mut self, restart: u64) -> Option<SessionId> {
         let count = self.all.len() as u64;
         let process = &mut self.all[(restart % count) as usize];

@@ -1,16 +1,19 @@
-//! Consistent hashing with bounded loads: a request goes clockwise to the first task that is not yet full.
+//! Consistent hashing with bounded loads: a request goes clockwise to the first task that is not
+//! yet full.
 //!
-//! This is the method of Mirrokni, Thorup and Zadimoghaddam (SODA'18), applied to requests, which come in random order.
-//! From the place of its key on, a request goes to the first task below `c` times its share. The share is the task's
-//! part, by capacity, of all load so far in the interval. So a hot key is served by as many tasks as its load fills.
+//! This is the method of Mirrokni, Thorup and Zadimoghaddam (SODA'18), applied to requests, which
+//! come in random order. From the place of its key on, a request goes to the first task below `c`
+//! times its share. The share is the task's part, by capacity, of all load so far in the interval.
+//! So a hot key is served by as many tasks as its load fills.
 //!
-//! The simulation is idealised. Every caller knows the load of all tasks at once and forgets it at the end of the
-//! interval, and requests take no time. Real implementations (HAProxy, Envoy, Google) count the requests of one
-//! balancer in flight. Requests of one key come in chunks of at most a five-hundredth of a task's share, so an interval
-//! of twenty million requests takes a million steps. The bound holds up to one chunk.
+//! The simulation is idealised. Every caller knows the load of all tasks at once and forgets it at
+//! the end of the interval, and requests take no time. Real implementations (HAProxy, Envoy,
+//! Google) count the requests of one balancer in flight. Requests of one key come in chunks of at
+//! most a five-hundredth of a task's share, so an interval of twenty million requests takes a
+//! million steps. The bound holds up to one chunk.
 //!
-//! Churn is load on a task that did not serve that key in the interval before. A key without requests then counts as
-//! served by its own task, as it does for the planners.
+//! Churn is load on a task that did not serve that key in the interval before. A key without
+//! requests then counts as served by its own task, as it does for the planners.
 
 use mandoline_core::key_hash::SliceKey;
 use rand::SeedableRng;
@@ -42,8 +45,8 @@ struct PreviousInterval {
 }
 
 impl BoundedRing {
-    /// Makes the policy. `virtual_nodes` are for a task of capacity 1. `bound` is at least 1, and 1.15 in most
-    /// comparisons. `seed` decides on the order of requests.
+    /// Makes the policy. `virtual_nodes` are for a task of capacity 1. `bound` is at least 1, and
+    /// 1.15 in most comparisons. `seed` decides on the order of requests.
     pub fn new(virtual_nodes: u32, bound: f64, seed: u64) -> Self {
         let ring = HashRing::new(virtual_nodes);
         let prng = SplitMix64::seed_from_u64(seed);
@@ -82,8 +85,8 @@ impl CompetingPolicy for BoundedRing {
             so_far += cost as f64;
             let start = starts[place as usize];
             let clockwise = seats[start..].iter().chain(&seats[..start]);
-            // All bounds together exceed the load, so some task is below its own. If rounding hides it, the key's own
-            // task takes the chunk.
+            // All bounds together exceed the load, so some task is below its own. If rounding hides
+            // it, the key's own task takes the chunk.
             let taker = clockwise.copied().find(|seat| loads[*seat] < due[*seat] * so_far);
             let taker = taker.unwrap_or(seats[start]);
             loads[taker] += cost as f64;
@@ -177,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_key_too_hot_for_one_task_walks_on() {
-        // Half of the load is one key. That is the share of five tasks, and each takes up to 1.15 of its own.
+        // Half of the load is one key. That is the share of five tasks, and each takes up to 1.15
+        // of its own.
         let mut ring = ring();
         ring.serve(&members(10), &skewed(10_000));
         let pairs = &ring.before.as_ref().unwrap().pairs;

@@ -1,10 +1,11 @@
-//! Dicer's open algorithm (Databricks, v1.0.0), re-implemented from a description of its source, with its own
-//! constants.
+//! Dicer's open algorithm (Databricks, v1.0.0), re-implemented from a description of its source,
+//! with its own constants.
 //!
 //! A round has these steps:
 //!
 //! 1. Drop the replicas of lost tasks, and keep replicas within bounds.
-//! 2. Cut slices hotter than the tolerance where the halves are most equal. So a hot key gets a slice of its own.
+//! 2. Cut slices hotter than the tolerance where the halves are most equal. So a hot key gets a
+//!    slice of its own.
 //! 3. Join the coldest neighbours above 64 replicas a task, and cut the hottest below 32.
 //! 4. From the fullest task on, take the change that lowers the objective most, until none does.
 //! 5. Join again.
@@ -19,18 +20,23 @@
 //!
 //! The lower bound of a new task is the mean, so rollouts balance as they go.
 //!
-//! According to its source, Databricks runs another algorithm in production. `dicer/tests/recorded.rs` compares the
-//! results with the original: over a thousand rounds of its chaos test, spread, churn, slices and replicas are alike.
+//! According to its source, Databricks runs another algorithm in production.
+//! `dicer/tests/recorded.rs` compares the results with the original: over a thousand rounds of its
+//! chaos test, spread, churn, slices and replicas are alike.
 //!
 //! Differences from the original, and open points:
 //!
-//! * The targets of a move are the 24 emptiest tasks, not all: at 1,000 tasks the original takes eleven seconds.
+//! * The targets of a move are the 24 emptiest tasks, not all: at 1,000 tasks the original takes
+//!   eleven seconds.
 //! * Its limit of 30 seconds for placing is a number of steps here, and no run has come near it.
-//! * `max_load_hint` has no meaning for a load without a capacity. By default it follows the load: the mean at 70 %
-//!   utilisation, as in Dicer's own Zipf tests. So the tolerance of 10 % is 14 % of the mean.
-//! * Dicer's tasks are equals. Here bounds follow capacity, or Dicer would lose every run with unlike tasks.
+//! * `max_load_hint` has no meaning for a load without a capacity. By default it follows the load:
+//!   the mean at 70 % utilisation, as in Dicer's own Zipf tests. So the tolerance of 10 % is 14 %
+//!   of the mean.
+//! * Dicer's tasks are equals. Here bounds follow capacity, or Dicer would lose every run with
+//!   unlike tasks.
 //! * Hot keys are counted exactly, while its lossy counter under-estimates them.
-//! * A load is that of the last interval. Dicer's fades with a half-life of 120 s, so it reacts later.
+//! * A load is that of the last interval. Dicer's fades with a half-life of 120 s, so it reacts
+//!   later.
 //! * The home of a joined slice is that of its hotter part. Dicer keeps the homes of both parts.
 //! * An excluded task is not tried again in the same round. The original may do so.
 
@@ -45,13 +51,15 @@ use crate::policy::{Planner, PolicyRound};
 /// The settings of a Dicer target, and its constants.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DicerConfig {
-    /// The allowed distance from the mean load, as a share of the hint: 0.025, 0.10 or 0.40 in Dicer.
+    /// The allowed distance from the mean load, as a share of the hint: 0.025, 0.10 or 0.40 in
+    /// Dicer.
     pub tolerance: f64,
     /// The greatest load for a task of capacity 1. If unset, it follows the load at `utilisation`.
     pub max_load_hint: Option<f64>,
     /// The mean load as a share of the hint, if none is set.
     pub utilisation: f64,
-    /// Even load added before balancing, as a share of all hints together: 0.01, 0.10, 0.20 or 0.40 in Dicer.
+    /// Even load added before balancing, as a share of all hints together: 0.01, 0.10, 0.20 or 0.40
+    /// in Dicer.
     pub reservation: f64,
     /// The cost of moved load in the objective, in relation to load on a task above its bound.
     pub churn_penalty: f64,
@@ -128,7 +136,8 @@ impl Planner for Dicer {
         let pieces: Vec<u32> = draft.board.chain().collect();
         pieces.into_iter().for_each(|piece| draft.board.keep_replicas(piece, least, most));
         if round.seen.is_some() {
-            // No replica of a slice may have more load than the tolerance, and there must be 32 replicas a task.
+            // No replica of a slice may have more load than the tolerance, and there must be 32
+            // replicas a task.
             let tolerance = draft.tolerance;
             let replicas = draft.replicas_least();
             draft.cut_hottest(|_, each| each > tolerance);
@@ -306,7 +315,8 @@ impl<'a> DicerDraft<'a> {
         }
     }
 
-    /// Joins a slice with the next one. It goes to the tasks that keep most of its load, then to the coldest.
+    /// Joins a slice with the next one. It goes to the tasks that keep most of its load, then to
+    /// the coldest.
     fn join(&mut self, left: u32) {
         let right = self.board.next(left).expect("a pair has a right half");
         let a = self.board.piece(left);
@@ -465,8 +475,8 @@ fn within(tops: &[(u64, f64)], first: u64, last: u64) -> &[(u64, f64)] {
     &tops[from..to]
 }
 
-/// Finds the cut into halves of equal load. Returns the first key of the right half and the load of the left, or `None`
-/// for a single key.
+/// Finds the cut into halves of equal load. Returns the first key of the right half and the load of
+/// the left, or `None` for a single key.
 fn cut_of(first: u64, last: u64, density: f64, tops: &[(u64, f64)]) -> Option<(u64, f64)> {
     if first == last {
         return None;
@@ -482,8 +492,8 @@ fn cut_of(first: u64, last: u64, density: f64, tops: &[(u64, f64)]) -> Option<(u
             }
         }
     };
-    // Between two top keys the load grows evenly, so the half lies at a computed place. At a top key, both sides of it
-    // are tried.
+    // Between two top keys the load grows evenly, so the half lies at a computed place. At a top
+    // key, both sides of it are tried.
     let mut known = 0.0;
     let mut from = first;
     for (key, load) in tops.iter().copied().chain([(last, 0.0)]) {
@@ -504,7 +514,8 @@ fn cut_of(first: u64, last: u64, density: f64, tops: &[(u64, f64)]) -> Option<(u
 const TOP_KEY_OF_SLICE: f64 = 0.05;
 /// and at least this share of the task's load.
 const TOP_KEY_OF_TASK: f64 = 0.01;
-/// The penalties for a task with too little load, too much load or no slice, from Dicer's `PlacementPhase.scala`.
+/// The penalties for a task with too little load, too much load or no slice, from Dicer's
+/// `PlacementPhase.scala`.
 const UNDERSHOOT: f64 = 4.0;
 const OVERSHOOT: f64 = 16.0;
 const EMPTY: f64 = 100.0;
@@ -572,7 +583,8 @@ mod tests {
 
     #[test]
     fn a_change_costs_moved_load_and_replicas_too() {
-        // 130 and 70 at a mean of 100 and a tolerance of 10: moving 20 saves 16 (1.3/1.1)² 20 and 4 (1 + 20/90)² 20.
+        // 130 and 70 at a mean of 100 and a tolerance of 10: moving 20 saves 16 (1.3/1.1)² 20 and 4
+        // (1 + 20/90)² 20.
         let mut slices: Vec<(u64, f64, &[u32])> = vec![(0, 20.0, &[0]), (1, 110.0, &[0])];
         slices.push((128, 70.0, &[1]));
         let config =
@@ -597,7 +609,8 @@ mod tests {
         let moved = DicerDraft { home: vec![vec![], vec![0], vec![1]], ..draft };
         let (delta, ..) = moved.best(0).unwrap();
         assert!((delta + saved).abs() < 1e-9, "{delta}");
-        // A replica of the slice with 110 costs that, and a quarter of the 55 that move. That is too much for the gain.
+        // A replica of the slice with 110 costs that, and a quarter of the 55 that move. That is
+        // too much for the gain.
         let fixed = moved.change(0, -55.0, 0) + moved.change(1, 55.0, 1) + 110.0 + 0.25 * 55.0;
         assert!(fixed > delta);
     }
@@ -621,8 +634,8 @@ mod tests {
 
     #[test]
     fn two_hot_keys_on_one_task_dead_end() {
-        // Two keys of 1,000 lie on task 0. Tasks 1 and 2 have 10 x 100 each. Moving either key makes its new task as
-        // hot.
+        // Two keys of 1,000 lie on task 0. Tasks 1 and 2 have 10 x 100 each. Moving either key
+        // makes its new task as hot.
         let keys = [SliceKey(100), SliceKey(101)];
         let mut slices = vec![(0, 1), (100, 0), (101, 0), (102, 1)];
         slices.extend((1..96).map(|at: u64| (at * (u64::MAX / 96), 1 + (at % 2) as u32)));

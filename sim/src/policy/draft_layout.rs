@@ -1,9 +1,10 @@
-//! The working state of the Slicer and Dicer algorithms: slices in a chain for cuts and joins, and tasks sorted by
-//! fullness.
+//! The working state of the Slicer and Dicer algorithms: slices in a chain for cuts and joins, and
+//! tasks sorted by fullness.
 //!
-//! Both algorithms ask often for the fullest task, its slices and the emptiest tasks. An answer takes the logarithm of
-//! the number of tasks, or the slices of one task, so even a thousand tasks are cheap. Loads are floating-point
-//! numbers, as in the originals. The order of every sum is fixed, so a round always gives the same result.
+//! Both algorithms ask often for the fullest task, its slices and the emptiest tasks. An answer
+//! takes the logarithm of the number of tasks, or the slices of one task, so even a thousand tasks
+//! are cheap. Loads are floating-point numbers, as in the originals. The order of every sum is
+//! fixed, so a round always gives the same result.
 
 use std::collections::BTreeSet;
 
@@ -64,8 +65,8 @@ impl DraftTask {
 pub(super) struct DraftLayout {
     pieces: Vec<DraftSlice>,
     seats: Vec<DraftTask>,
-    // Invariant: one entry for each task. Equally full tasks are sorted by their number of slices, so they fill evenly
-    // before loads are known.
+    // Invariant: one entry for each task. Equally full tasks are sorted by their number of slices,
+    // so they fill evenly before loads are known.
     order: BTreeSet<(u64, usize, u32)>,
     pub(super) slices: usize,
     pub(super) replicas: usize,
@@ -80,7 +81,8 @@ pub(super) enum SliceChange {
 }
 
 impl DraftLayout {
-    /// Makes the state from the tasks, a layout, and the load of each slice. Only members keep their slices.
+    /// Makes the state from the tasks, a layout, and the load of each slice. Only members keep
+    /// their slices.
     pub(super) fn new(members: &[FleetMember], layout: &Layout, loads: &[f64]) -> Self {
         let capacity: f64 = members.iter().map(|member| f64::from(member.capacity)).sum();
         let mean = capacity / members.len() as f64;
@@ -236,8 +238,8 @@ impl DraftLayout {
         }
     }
 
-    /// Cuts a slice before `at`. It keeps the left part with `left` of its load. The rest becomes a new slice with the
-    /// same holders.
+    /// Cuts a slice before `at`. It keeps the left part with `left` of its load. The rest becomes a
+    /// new slice with the same holders.
     pub(super) fn cut(&mut self, piece: u32, at: u64, left: f64) -> u32 {
         let new = self.pieces.len() as u32;
         let old = &mut self.pieces[piece as usize];
@@ -312,7 +314,8 @@ pub(super) mod tests {
         (0..count).map(member).collect()
     }
 
-    /// Makes a state from the start (in 256ths of the key space), the load and the holders of each slice.
+    /// Makes a state from the start (in 256ths of the key space), the load and the holders of each
+    /// slice.
     pub(in crate::policy) fn board(count: u32, slices: &[(u64, f64, &[u32])]) -> DraftLayout {
         let loads: Vec<f64> = slices.iter().map(|slice| slice.1).collect();
         DraftLayout::new(&members(count), &layout(slices), &loads)

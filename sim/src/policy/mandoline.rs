@@ -1,7 +1,9 @@
-//! Mandoline's own planner: the forecast and the plan of the real assigner, fed with simulated reports.
+//! Mandoline's own planner: the forecast and the plan of the real assigner, fed with simulated
+//! reports.
 //!
-//! By default a report has a length of one second, so counts are loads for any length of the interval. Tasks
-//! report keys with more than a fiftieth of a mean task's load, as their sketches do.
+//! By default a report has a length of one second, so counts are loads for any length of the
+//! interval. Tasks report keys with more than a fiftieth of a mean task's load, as their sketches
+//! do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,13 +41,15 @@ pub struct Mandoline {
     sessions: BTreeMap<u32, SessionId>,
     last_session: u64,
     clairvoyant: bool,
-    /// The length of an interval in the reports, and the thousandths of a unit that each of its counts stands for.
+    /// The length of an interval in the reports, and the thousandths of a unit that each of its
+    /// counts stands for.
     window: Duration,
     count_milli: u64,
 }
 
 impl Mandoline {
-    /// Makes the planner with the default spec. A slice may have `replicas_max` replicas, by default one on every task.
+    /// Makes the planner with the default spec. A slice may have `replicas_max` replicas, by
+    /// default one on every task.
     pub fn new(replicas_max: Option<u32>) -> Self {
         let mut spec = JobSpec::new("sim".parse().expect("it is a name"));
         spec.replicas = ReplicaBounds { min: 1, max: replicas_max.unwrap_or(ReplicaBounds::ALL) };
@@ -72,16 +76,16 @@ impl Mandoline {
         }
     }
 
-    /// Makes the planner for intervals of this length, which count thousandths of a unit. Its assignments have the cap
-    /// of the spec.
+    /// Makes the planner for intervals of this length, which count thousandths of a unit. Its
+    /// assignments have the cap of the spec.
     pub(crate) fn for_costs(spec: JobSpec, window: Duration) -> Self {
         let mut this = Self::with(spec, Tuning::STANDARD, Smoothing::STANDARD);
         Arc::make_mut(&mut this.assignment).spill = this.spec.spill.map(|spill| spill.cap);
         Self { window, count_milli: 1, ..this }
     }
 
-    /// Makes a planner that sees the coming interval in place of the last one. No real planner can, so it serves for
-    /// comparison.
+    /// Makes a planner that sees the coming interval in place of the last one. No real planner can,
+    /// so it serves for comparison.
     pub fn clairvoyant(replicas_max: Option<u32>) -> Self {
         let mut this = Self::new(replicas_max);
         this.spec.band = Band::Adaptive(Ratio::percent(2));
@@ -247,11 +251,13 @@ mod tests {
     use crate::fleet::Fleet;
     use crate::policy::planned;
 
-    /// The requests of a task in a round. With so few, chance alone makes one task in six 10 % hotter than the mean.
+    /// The requests of a task in a round. With so few, chance alone makes one task in six 10 %
+    /// hotter than the mean.
     const REQUESTS: u64 = 100;
 
-    /// Returns the number of moves under an even load, after the first round has placed everything. Each request has a
-    /// key of its own, so only chance makes one part of the keys hotter than another.
+    /// Returns the number of moves under an even load, after the first round has placed everything.
+    /// Each request has a key of its own, so only chance makes one part of the keys hotter than
+    /// another.
     fn moves_under_even_load(tasks: u32, rounds: usize) -> u64 {
         let fleet = Fleet::steady(tasks).unwrap();
         let members = fleet.members(0);

@@ -1,7 +1,9 @@
-//! The competing policies and their interface: each sees the load of the last interval and is judged on the next.
+//! The competing policies and their interface: each sees the load of the last interval and is
+//! judged on the next.
 //!
-//! Most policies are planners: they only make layouts, and `PlannerPolicy` does the rest. A policy that decides request
-//! by request, such as a ring with bounded loads, implements `CompetingPolicy` itself.
+//! Most policies are planners: they only make layouts, and `PlannerPolicy` does the rest. A policy
+//! that decides request by request, such as a ring with bounded loads, implements `CompetingPolicy`
+//! itself.
 
 pub mod static_split;
 mod draft_layout;
@@ -23,7 +25,8 @@ pub struct PolicyRound<'a> {
     pub members: &'a [FleetMember],
     /// The load of the last interval; `None` in the first.
     pub seen: Option<&'a Interval>,
-    /// Tasks with a missing or late report of that interval, sorted. `layout::update_loads` leaves them out.
+    /// Tasks with a missing or late report of that interval, sorted. `layout::update_loads` leaves
+    /// them out.
     pub silent: &'a [u32],
     /// The load of the coming interval. Only the clairvoyant policy may read it.
     pub next: &'a Interval,
@@ -36,8 +39,8 @@ pub trait Planner: Send {
     /// Returns the name of the policy in the output.
     fn name(&self) -> String;
 
-    /// Reads the reports of the last interval: slice loads and hot keys. This does not count as planning time, because
-    /// tasks would do it.
+    /// Reads the reports of the last interval: slice loads and hot keys. This does not count as
+    /// planning time, because tasks would do it.
     fn observe(&mut self, round: &PolicyRound<'_>) {
         let _ = round;
     }

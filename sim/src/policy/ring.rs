@@ -1,10 +1,12 @@
-//! Consistent hashing: each task has many places on a ring of keys, and a key belongs to the next place clockwise.
+//! Consistent hashing: each task has many places on a ring of keys, and a key belongs to the next
+//! place clockwise.
 //!
-//! This is the method of Karger and others (STOC'97), with virtual nodes in proportion to capacity. It ignores loads: a
-//! hot key stays on one task, however hot it is. Keys move only when tasks come or go.
+//! This is the method of Karger and others (STOC'97), with virtual nodes in proportion to capacity.
+//! It ignores loads: a hot key stays on one task, however hot it is. Keys move only when tasks come
+//! or go.
 //!
-//! A place is XXH3-64 of the task's id and the number of the virtual node. Other implementations hash other data, with
-//! the same spread.
+//! A place is XXH3-64 of the task's id and the number of the virtual node. Other implementations
+//! hash other data, with the same spread.
 
 use mandoline_core::key_hash::SliceKey;
 
@@ -86,8 +88,8 @@ impl Planner for ConsistentHash {
     }
 }
 
-/// Cuts the key space behind each place: a key at a place still belongs to it. Behind the last place the ring closes,
-/// unless that is the last key.
+/// Cuts the key space behind each place: a key at a place still belongs to it. Behind the last
+/// place the ring closes, unless that is the last key.
 fn arcs(points: &[(u64, u32)]) -> Layout {
     let starts = points.iter().map_while(|(place, _)| SliceKey(*place).next());
     let next_ids = points.iter().map(|(_, id)| *id).cycle().skip(1);

@@ -1,11 +1,12 @@
-//! Slicer's weighted-move algorithm, from its published description (OSDI'16, section 4.4). Open points are decided in
-//! Slicer's favour.
+//! Slicer's weighted-move algorithm, from its published description (OSDI'16, section 4.4). Open
+//! points are decided in Slicer's favour.
 //!
 //! A round has these steps:
 //!
 //! 1. Reassign the slices of dead tasks, and keep replicas within bounds.
 //! 2. Join cold neighbours while there are more than 50 slices a task.
-//! 3. Make the moves with the most gain in balance for the keys they move, up to 9 % of the key space.
+//! 3. Make the moves with the most gain in balance for the keys they move, up to 9 % of the key
+//!    space.
 //! 4. Cut hot slices in the middle. The next round measures the halves.
 //!
 //! Slicer sees the load of slices, but knows no hot keys. The paper leaves these points open:
@@ -25,13 +26,15 @@
 //! | cuts of one slice in a round | one, because its halves have not been measured |
 //! | tasks with different capacities | load is taken over capacity everywhere, as balancing by processor time would |
 //!
-//! The gain matters most. The plainer reading counts only the fullest of the affected tasks, and an earlier study of
-//! ours used it. But then a new replica of a widely held slice gains almost nothing. Its holders shed all other slices,
-//! and hot replicas end up stuck together. Only a far higher weight for narrow slices helps, and that costs churn.
+//! The gain matters most. The plainer reading counts only the fullest of the affected tasks, and an
+//! earlier study of ours used it. But then a new replica of a widely held slice gains almost
+//! nothing. Its holders shed all other slices, and hot replicas end up stuck together. Only a far
+//! higher weight for narrow slices helps, and that costs churn.
 //!
-//! Some facts about the original are unknown. It ran "2.5 times an hour" on average; here it runs in every interval.
-//! Its smoothing of the five-minute windows is not described. The limits of 50 and 150 may count slices or replicas;
-//! here they count slices. Production may have had more features.
+//! Some facts about the original are unknown. It ran "2.5 times an hour" on average; here it runs
+//! in every interval. Its smoothing of the five-minute windows is not described. The limits of 50
+//! and 150 may count slices or replicas; here they count slices. Production may have had more
+//! features.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -56,11 +59,11 @@ pub struct SlicerConfig {
     pub merge_budget: f64,
     /// A slice is cut if its load is at least this many times the mean.
     pub split_factor: f64,
-    /// Weighted moves stop while the load of the fullest task, at capacity 1, is below this. For processor time this is
-    /// a quarter of the hint; for requests it is unset.
+    /// Weighted moves stop while the load of the fullest task, at capacity 1, is below this. For
+    /// processor time this is a quarter of the hint; for requests it is unset.
     pub suppress_below: Option<f64>,
-    /// Weighted moves stop while the fullest task is at most this far above the mean. This is not in the paper
-    /// (`slicer+band`).
+    /// Weighted moves stop while the fullest task is at most this far above the mean. This is not
+    /// in the paper (`slicer+band`).
     pub band: Option<f64>,
     /// The most tasks for a slice; all of them if unset.
     pub replicas_max: Option<u32>,
@@ -362,11 +365,11 @@ fn split(config: &SlicerConfig, board: &mut DraftLayout) {
     }
 }
 
-/// The least gain of a move, as a share of the mean load. Without it the planner would chase noise with narrow slices,
-/// which hardly use the budget.
+/// The least gain of a move, as a share of the mean load. Without it the planner would chase noise
+/// with narrow slices, which hardly use the budget.
 const GAIN_MIN: f64 = 1e-3;
-/// The most moves in a round for each task. 9 % of the key space is nine slices of average width, and hot ones are
-/// narrower.
+/// The most moves in a round for each task. 9 % of the key space is nine slices of average width,
+/// and hot ones are narrower.
 const STEPS_A_TASK: usize = 50;
 
 #[cfg(test)]
@@ -395,8 +398,8 @@ mod tests {
 
     #[test]
     fn the_budget_stops_moves() {
-        // The loads are 80 and 16, with a mean of 48. One slice is 6.25 % of the key space, so 9 % pays for one and 13
-        // % for two.
+        // The loads are 80 and 16, with a mean of 48. One slice is 6.25 % of the key space, so 9 %
+        // pays for one and 13 % for two.
         for (budget, after) in [(0.09, [70.0, 26.0]), (0.13, [60.0, 36.0]), (0.0, [80.0, 16.0])] {
             let mut board = lopsided();
             moves(&SlicerConfig { move_budget: budget, ..config() }, &mut board);
@@ -431,8 +434,8 @@ mod tests {
         let mut a = board(2, &hot);
         moves(&SlicerConfig { replicas_max: Some(1), ..config() }, &mut a);
         assert_eq!(slices(&a)[0].2, [0], "unless the job has one replica");
-        // The tasks have 50 + 40 and 50. Without the replica they would have 40 and 100, which is worse. With 10 in
-        // place of 100 it is better.
+        // The tasks have 50 + 40 and 50. Without the replica they would have 40 and 100, which is
+        // worse. With 10 in place of 100 it is better.
         let both = |hot: f64| board(2, &[(0, hot, &[0, 1]), (1, 40.0, &[0])]);
         let best = |hot: f64| best_move(&config(), &both(hot), 0, (hot + 40.0) / 2.0, 0.0);
         assert_eq!(best(100.0), None);
@@ -441,7 +444,8 @@ mod tests {
 
     #[test]
     fn a_move_is_judged_by_the_tasks_that_it_affects() {
-        // Tasks 0 and 1 are equally full and share a slice. Task 1 stays as full, but helping task 0 still counts.
+        // Tasks 0 and 1 are equally full and share a slice. Task 1 stays as full, but helping task
+        // 0 still counts.
         let slices_before: [(u64, f64, &[u32]); 4] =
             [(0, 20.0, &[0, 1]), (1, 90.0, &[0]), (128, 90.0, &[1]), (192, 0.0, &[2])];
         let board = board(3, &slices_before);
@@ -452,7 +456,8 @@ mod tests {
         assert!((replica.fullest - 0.05).abs() < 1e-9 && (replica.everyone - 0.1).abs() < 1e-9);
     }
 
-    /// Four slices, the two in the middle a 256th wide: 50 on task 0, then 4 on task 1, 2 on task 0, and 40 on task 1.
+    /// Four slices, the two in the middle a 256th wide: 50 on task 0, then 4 on task 1, 2 on task
+    /// 0, and 40 on task 1.
     fn joinable(middle: [f64; 2], right: u64) -> DraftLayout {
         let middle_at = 128;
         board(

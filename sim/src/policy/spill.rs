@@ -1,7 +1,9 @@
-//! `+spill`: the layout of any planner, with callers that pass over tasks above the cap, request by request.
+//! `+spill`: the layout of any planner, with callers that pass over tasks above the cap, request by
+//! request.
 //!
-//! The planner sees the same load as without spill: requests for a slice count for it, even if another task served
-//! them. Churn is load on a task that neither held nor served the key in the interval before.
+//! The planner sees the same load as without spill: requests for a slice count for it, even if
+//! another task served them. Churn is load on a task that neither held nor served the key in the
+//! interval before.
 
 use std::collections::{HashMap, HashSet};
 
@@ -146,8 +148,8 @@ mod tests {
         (0..count).map(member).collect()
     }
 
-    /// Returns the imbalances and the mean churn. Intervals with hardly one request for each task do not count, such as
-    /// the last one of a trace.
+    /// Returns the imbalances and the mean churn. Intervals with hardly one request for each task
+    /// do not count, such as the last one of a trace.
     fn run(
         policy: &mut dyn CompetingPolicy,
         intervals: &[Interval],
@@ -221,7 +223,8 @@ mod tests {
 
     #[test]
     fn a_key_that_spills_stays_where_it_went() {
-        // A third of the load is one key. That is too much for one of five tasks, and the same in each interval.
+        // A third of the load is one key. That is too much for one of five tasks, and the same in
+        // each interval.
         let mut loads: Vec<_> =
             (0..5_000_u64).map(|n| (SliceKey(n * (u64::MAX / 5_000)), 2)).collect();
         loads[10].1 = 5_000;

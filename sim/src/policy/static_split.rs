@@ -1,7 +1,8 @@
-//! `static`: each task gets its share of the key space by capacity, whatever the load. This is an even split by hand.
+//! `static`: each task gets its share of the key space by capacity, whatever the load. This is an
+//! even split by hand.
 //!
-//! When tasks come or go, only the necessary keys move. The ranges of lost tasks, and the excess of the others over
-//! their new share, go to tasks below theirs.
+//! When tasks come or go, only the necessary keys move. The ranges of lost tasks, and the excess of
+//! the others over their new share, go to tasks below theirs.
 
 use mandoline_core::key_hash::SliceKey;
 

@@ -1,4 +1,5 @@
-//! Applies the commands of the log: the model's `ClusterState::apply`, for one slice and two processes.
+//! Applies the commands of the log: the model's `ClusterState::apply`, for one slice and two
+//! processes.
 
 use crate::rule::Rule;
 
@@ -210,7 +211,8 @@ impl AgreedState {
 pub(crate) struct Rules {
     /// The rule that is left out, if any.
     pub(crate) without: Option<Rule>,
-    /// All members support the resumption of slices: an owner that registers again gets its slice back.
+    /// All members support the resumption of slices: an owner that registers again gets its slice
+    /// back.
     pub(crate) resumes: bool,
     /// Both processes have the same name: the second was started while the first still runs.
     pub(crate) one_name: bool,

@@ -1,15 +1,17 @@
-//! A model of the lease and hand-off protocol in `docs/internals/protocol.md`. The checker visits every reachable state.
+//! A model of the lease and hand-off protocol in `docs/internals/protocol.md`. The checker visits
+//! every reachable state.
 //!
-//! There are two leaders in turn, two processes and one slice. Messages may be lost, late or out of order, and doubled
-//! where that can matter. Clocks go up to a fifth wrong in either direction, with margins to match. So a lease of 2 or
-//! 3 ticks shows the same as a lease of 5 s with 1 %.
+//! There are two leaders in turn, two processes and one slice. Messages may be lost, late or out of
+//! order, and doubled where that can matter. Clocks go up to a fifth wrong in either direction,
+//! with margins to match. So a lease of 2 or 3 ticks shows the same as a lease of 5 s with 1 %.
 //!
-//! Times are stored as the rest of a wait, so a run may be of any length. There are limits on the log, elections,
-//! crashes, restores and new sessions (`SCENARIOS`). Each process has one renewal on its way at a time, and one command
-//! is written but not committed. Without any one of its rules the model must fail (`MUTANTS`), which shows that it can.
+//! Times are stored as the rest of a wait, so a run may be of any length. There are limits on the
+//! log, elections, crashes, restores and new sessions (`SCENARIOS`). Each process has one renewal
+//! on its way at a time, and one command is written but not committed. Without any one of its rules
+//! the model must fail (`MUTANTS`), which shows that it can.
 //!
-//! The code of `core` follows paths of the model. On paths of the full model both must agree at each step. On failing
-//! paths the code must refuse a step.
+//! The code of `core` follows paths of the model. On paths of the full model both must agree at
+//! each step. On failing paths the code must refuse a step.
 
 mod rule;
 mod agreed_state;
@@ -45,7 +47,8 @@ struct Scenario {
     fresh: bool,
     /// True if the second process is the successor of the first.
     one_name: bool,
-    /// True if all members support the resumption of slices: an owner that registers again gets its slice back.
+    /// True if all members support the resumption of slices: an owner that registers again gets its
+    /// slice back.
     resumes: bool,
     /// The properties that must be reachable.
     reaches: &'static [&'static str],
@@ -146,7 +149,8 @@ const SCENARIOS: [Scenario; 9] = [
     },
 ];
 
-/// For each rule: the log and the faults that show its need, and the way in which the real code refuses.
+/// For each rule: the log and the faults that show its need, and the way in which the real code
+/// refuses.
 const MUTANTS: [(Rule, u8, FaultBudget, Mismatch); 23] = [
     (Rule::DriftMargin, 3, NOTHING, Mismatch::NotBelieved),
     (Rule::CountFromSend, 3, NOTHING, Mismatch::NotBelieved),
@@ -231,7 +235,8 @@ fn no_two_own_a_slice_whatever_goes_wrong() {
     }
 }
 
-/// Draws the next action. Faults that undo progress are drawn less often, or no hand-off would ever finish.
+/// Draws the next action. Faults that undo progress are drawn less often, or no hand-off would ever
+/// finish.
 fn draw(prng: &mut SplitMix64, acts: &[ModelAction]) -> ModelAction {
     let mut act = acts[0];
     for _ in 0..4 {
@@ -319,7 +324,8 @@ fn without_any_one_of_its_rules_the_protocol_fails_and_the_real_machines_refuse(
         let resumes = rule == Rule::SameSince;
         let one_name = rule == Rule::SameProcess;
         let rules = Rules { without: Some(rule), resumes, one_name };
-        // A session with a lease has lapsed for good when its end is decided. One without a lease can still get one.
+        // A session with a lease has lapsed for good when its end is decided. One without a lease
+        // can still get one.
         let fresh =
             matches!(rule, Rule::NoGrantAfterEnd | Rule::CountFromSend | Rule::RelayNeverMerges);
         let protocol = Protocol { rules, left, log, lease: 2, clocks: &CLOCKS[..1], fresh };

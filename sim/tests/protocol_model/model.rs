@@ -18,8 +18,9 @@ const FAST: u8 = RIGHT + MARGIN;
 /// Pairs of clocks: the worst case for safety, and its opposite.
 pub(crate) const CLOCKS: [Clocks; 2] =
     [Clocks { processes: SLOW, leaders: FAST }, Clocks { processes: FAST, leaders: SLOW }];
-/// The largest error of a clock in a tick, and so the margin for each tick of a lease. With it, a slow clock of a
-/// holder and a fast one of a leader end the lease in the same tick. A smaller margin would be too little.
+/// The largest error of a clock in a tick, and so the margin for each tick of a lease. With it, a
+/// slow clock of a holder and a fast one of a leader end the lease in the same tick. A smaller
+/// margin would be too little.
 const MARGIN: u8 = 1;
 
 /// A property that must always hold.
@@ -65,17 +66,20 @@ pub(crate) enum ModelAction {
     Tick,
     /// A process sends a renewal.
     Send { process: u8 },
-    /// The renewal arrives at a leader, by any way. A relay that keeps its rules only delays or loses it.
+    /// The renewal arrives at a leader, by any way. A relay that keeps its rules only delays or
+    /// loses it.
     Arrive { process: u8, renewal: u8, leader: u8 },
     /// The leader grants it.
     Grant { process: u8, renewal: u8 },
     /// A relay answers the renewal itself, against the rules.
     RelayAnswers { process: u8, renewal: u8 },
-    /// The process sends a renewal, and a relay merges it with one that the leader has, against the rules.
+    /// The process sends a renewal, and a relay merges it with one that the leader has, against the
+    /// rules.
     RelayMerges { process: u8, renewal: u8 },
     /// The process receives the grant.
     Take { process: u8, renewal: u8 },
-    /// A process installs the state of a generation. `guard` says if a guard is out while the slice is released there.
+    /// A process installs the state of a generation. `guard` says if a guard is out while the slice
+    /// is released there.
     Install { process: u8, generation: Generation, guard: bool },
     /// The last guard ends.
     Finish { process: u8 },
@@ -242,8 +246,9 @@ impl Protocol {
         (RIGHT + margin) * self.lease
     }
 
-    /// Returns the first state: the first process owns the slice. The second has a session, too, or is the successor of
-    /// the first. A successor has the same name, and was told that the first one has stopped.
+    /// Returns the first state: the first process owns the slice. The second has a session, too, or
+    /// is the successor of the first. A successor has the same name, and was told that the first
+    /// one has stopped.
     fn begin(&self, clocks: Clocks) -> ModelState {
         let lives = |session| LiveSession { session, life: 0 };
         let second = if self.rules.one_name { lives(0) } else { lives(2) };
@@ -549,7 +554,8 @@ impl Protocol {
         *leader = begins;
     }
 
-    /// The backup knows no session. The former leader is gone, with all renewals that it had received.
+    /// The backup knows no session. The former leader is gone, with all renewals that it had
+    /// received.
     fn restore(&self, world: &mut ModelState) {
         world.left.restores -= 1;
         world.newest += 1;
@@ -570,12 +576,14 @@ impl Protocol {
     fn forget(&self, world: &mut ModelState) {
         let harmless = [Rule::ConfirmedGrant, Rule::EachTermAnew, Rule::EndInItsTerm];
         if harmless.iter().all(|rule| self.rules.hold(*rule)) {
-            // A deposed leader confirms nothing and grants nothing. If it leads again, it starts anew.
+            // A deposed leader confirms nothing and grants nothing. If it leads again, it starts
+            // anew.
             world.depose(1 - world.leading);
         }
         let live = world.now().live;
         for (it, living) in world.processes.iter_mut().zip(live) {
-            // The retained state of a process counts for the session after its own, until the log has ended that.
+            // The retained state of a process counts for the session after its own, until the log
+            // has ended that.
             let is_over =
                 it.session == 0 && living.session == 0 && self.rules.hold(Rule::SameSince);
             if is_over || (world.left.sessions == 0 && it.session != 0 && !it.stale) {
@@ -653,7 +661,8 @@ fn install(world: &mut ModelState, process: u8, generation: Generation, guard: b
     it.guard = (it.guard || guard) && same && next.releases(it.session).is_some();
     it.installed = generation;
     it.reopened = false;
-    // The right to a slice ends with the last grant before its release. A second release of the same slice counts anew.
+    // The right to a slice ends with the last grant before its release. A second release of the
+    // same slice counts anew.
     let goes_on = |id| next.releases(it.session).is_some_and(|transit| transit.id == id);
     if !before.releases(it.session).is_some_and(|transit| goes_on(transit.id)) {
         it.right = it.lease;

@@ -1,7 +1,8 @@
-//! The complete state of the model: the log, two leaders, two processes, and the messages between them.
+//! The complete state of the model: the log, two leaders, two processes, and the messages between
+//! them.
 //!
-//! Times are stored as the rest of a wait, in units of the clock that counts it. So two moments that differ only in
-//! time are one state, and the model needs no limit on time.
+//! Times are stored as the rest of a wait, in units of the clock that counts it. So two moments
+//! that differ only in time are one state, and the model needs no limit on time.
 
 use std::hash::{Hash, Hasher};
 
@@ -27,7 +28,8 @@ pub(crate) struct ModelState {
     pub(crate) leading: u8,
     pub(crate) leaders: [ModelLeader; 2],
     pub(crate) processes: [Process; 2],
-    /// The session that acknowledged each release. Such a message may arrive at any time and any number of times.
+    /// The session that acknowledged each release. Such a message may arrive at any time and any
+    /// number of times.
     pub(crate) acknowledged: [Session; LOG_MAX],
     /// The remaining faults.
     pub(crate) left: FaultBudget,
@@ -89,7 +91,8 @@ pub(crate) struct Process {
     pub(crate) right: u8,
     /// True if a guard is out while the slice is released.
     pub(crate) guard: bool,
-    /// True if it took a grant for permission to serve a slice that it is releasing, against the rules.
+    /// True if it took a grant for permission to serve a slice that it is releasing, against the
+    /// rules.
     pub(crate) reopened: bool,
     pub(crate) mail: [Renewal; MAIL_MAX],
     /// The generation since which it had the slice of its retained state; zero without such state.
@@ -121,8 +124,8 @@ pub(crate) enum RenewalStage {
     },
 }
 
-/// Blank entries are the same in all states with this length of log. Hashing is most of the work, so it leaves them
-/// out.
+/// Blank entries are the same in all states with this length of log. Hashing is most of the work,
+/// so it leaves them out.
 impl Hash for ModelState {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self { clocks, agreed, newest, written, minted, leading, leaders, processes, .. } =

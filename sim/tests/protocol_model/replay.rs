@@ -1,11 +1,14 @@
-//! Follows paths of the model with the real code: `ClusterState`, `Leader`, `LeaseTable` and `LeaseHolder` of `core`.
+//! Follows paths of the model with the real code: `ClusterState`, `Leader`, `LeaseTable` and
+//! `LeaseHolder` of `core`.
 //!
-//! At each step both must agree on the owner, the beliefs, and the remaining ticks of each lease. If the model leaves
-//! out a rule and goes on, the real code must refuse. This file does the work of the shells: it writes a proposal only
-//! in the term in which it was made, and asks the true leader for confirmations. Plans come from the model.
+//! At each step both must agree on the owner, the beliefs, and the remaining ticks of each lease.
+//! If the model leaves out a rule and goes on, the real code must refuse. This file does the work
+//! of the shells: it writes a proposal only in the term in which it was made, and asks the true
+//! leader for confirmations. Plans come from the model.
 //!
-//! Clocks go 1 % wrong here, and a lease is two ticks. The model has a fifth in place of 1 %. That makes no difference:
-//! at whole ticks, `T - 1 %` on a slow clock and `T + 1 %` on a fast one both end after two.
+//! Clocks go 1 % wrong here, and a lease is two ticks. The model has a fifth in place of 1 %. That
+//! makes no difference: at whole ticks, `T - 1 %` on a slow clock and `T + 1 %` on a fast one both
+//! end after two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -390,13 +393,14 @@ impl RealReplay {
         let lead =
             self.leaders[leader].as_mut().expect("the model's leader believes that it leads");
         let known = lead.ledger.over_at(session).is_some() && !lead.ending.contains(&session);
-        // The confirmation may depend on other renewals. A later grant shows that this one was accepted.
+        // The confirmation may depend on other renewals. A later grant shows that this one was
+        // accepted.
         lead.ledger.request(now, renewal);
         known.then_some(()).ok_or(Mismatch::NotGranted)
     }
 
-    /// Confirms leadership until the grant comes. Earlier renewals may need a first confirmation, so it takes two at
-    /// most.
+    /// Confirms leadership until the grant comes. Earlier renewals may need a first confirmation,
+    /// so it takes two at most.
     fn grant(&mut self, before: &ModelState, process: usize) -> Result<(), Mismatch> {
         let RenewalStage::Waits { leader } = before.processes[process].mail[0].stage else {
             unreachable!("the model grants what waits");

@@ -1,5 +1,5 @@
-//! The rules of the protocol. The model can leave out each one, and must fail then: otherwise its success would prove
-//! nothing.
+//! The rules of the protocol. The model can leave out each one, and must fail then: otherwise its
+//! success would prove nothing.
 
 /// A rule of `docs/internals/protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,8 @@ pub(crate) enum Rule {
     EndInItsTerm,
     /// A lapsed session never comes back (2.5).
     LapseForGood,
-    /// Only the process itself can report that its session has stopped, not a successor with its name (2.5, b).
+    /// Only the process itself can report that its session has stopped, not a successor with its
+    /// name (2.5, b).
     SameProcess,
     /// A grant counts only after its generation is installed (2.2).
     InstallFirst,
@@ -32,7 +33,8 @@ pub(crate) enum Rule {
     GuardsFirst,
     /// Without an acknowledgement, a slice is reassigned only after a whole lease (3).
     LapseWaits,
-    /// A plan never takes a slice from its owner without a hand-off: the next owner would get it at once (3).
+    /// A plan never takes a slice from its owner without a hand-off: the next owner would get it at
+    /// once (3).
     NoOneInstead,
     /// An acknowledgement counts only for its own hand-off (3).
     AckNamesHandOff,

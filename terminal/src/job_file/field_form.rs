@@ -1,5 +1,5 @@
-//! The forms of settings in spec files: `10%`, `5s`, `{min: 1, max: all}`. Each form reads a setting, prints it and
-//! describes it for the JSON Schema.
+//! The forms of settings in spec files: `10%`, `5s`, `{min: 1, max: all}`. Each form reads a
+//! setting, prints it and describes it for the JSON Schema.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -16,8 +16,8 @@ fn a_web_application_that_forwards_answers_the_same_wherever_it_is_asked() {
         answer.body
     };
     for user in (0..20).map(|n| format!("user-{n}")) {
-        // Repeats both requests until the tasks know each other. Before that, a task may store an item that the other
-        // one never sees.
+        // Repeats both requests until the tasks know each other. Before that, a task may store an
+        // item that the other one never sees.
         until("both items to be in one cart", || {
             ask(0, &user, Some("apples"));
             ask(1, &user, Some("pears"));

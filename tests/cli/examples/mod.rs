@@ -47,8 +47,8 @@ impl Scene {
         run(&[args, &["--assigners", &self.assigner]].concat())
     }
 
-    /// Waits until this many tasks serve the job, and then freezes it. Otherwise keys could move, and tasks would drop
-    /// their values. Slices of tasks that leave still move.
+    /// Waits until this many tasks serve the job, and then freezes it. Otherwise keys could move,
+    /// and tasks would drop their values. Slices of tasks that leave still move.
     fn settle(&self, job: &str, tasks: usize) {
         let json = |args: &[&str]| -> Option<Value> {
             serde_json::from_slice(&self.operator(&[args, &["-o", "json"]].concat()).stdout).ok()
@@ -80,7 +80,8 @@ impl Scene {
         process.stdout()
     }
 
-    /// Starts a task of an example on a free port, and waits until it is ready. Also returns its address.
+    /// Starts a task of an example on a free port, and waits until it is ready. Also returns its
+    /// address.
     fn task(&self, example: &str, args: &[&str], name: &str) -> (Process, SocketAddr) {
         let mut task = Process::spawn(self.example(example, args));
         let said = task.line(&format!("{name} serves"));

@@ -1,4 +1,5 @@
-//! Listeners at one task get messages that are sent to the other task, before and after a topic moves.
+//! Listeners at one task get messages that are sent to the other task, before and after a topic
+//! moves.
 
 use rustix::process::Signal;
 

@@ -1,4 +1,5 @@
-//! Both regions can read a profile. Without the link between them, only profiles of the other region are out of reach.
+//! Both regions can read a profile. Without the link between them, only profiles of the other
+//! region are out of reach.
 
 use super::Scene;
 use crate::harness::{Answer, ask, free_ports, local, until};
@@ -44,8 +45,8 @@ fn a_profile_is_served_where_it_lives_and_found_from_either_region() {
         let home = &user[..2];
         for (Answer { body, .. }, region) in answers.iter().zip(["eu", "eu", "us", "us"]) {
             assert!(body.starts_with(&format!("{user}, by {home}-")), "{region}: {body}");
-            // A request in the home region stays there. One from the other region goes through a gateway, which
-            // forwards it to the owner if necessary.
+            // A request in the home region stays there. One from the other region goes through a
+            // gateway, which forwards it to the owner if necessary.
             let abroad = body.split(", via ").skip(1).filter(|via| !via.contains(home)).count();
             assert_eq!(abroad, usize::from(region != home), "{region}: {body}");
             assert!(body.matches(", via ").count() <= 1 + abroad, "{region}: {body}");

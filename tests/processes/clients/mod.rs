@@ -1,4 +1,5 @@
-//! Tests for the clients of all languages. `bindings/README.md` describes their drivers and the suite.
+//! Tests for the clients of all languages. `bindings/README.md` describes their drivers and the
+//! suite.
 
 mod rust_driver;
 mod driver;

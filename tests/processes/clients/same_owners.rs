@@ -10,7 +10,8 @@ use crate::nodes::Nodes;
 
 const KEYS: u64 = 1_000_000;
 
-/// Returns a key of bytes that are no text. Every thousandth key is long, so that each method of the hash has some.
+/// Returns a key of bytes that are no text. Every thousandth key is long, so that each method of
+/// the hash has some.
 fn key(nth: u64) -> Vec<u8> {
     let length = if nth.is_multiple_of(1_000) { nth / 400 } else { 3 + nth % 20 };
     let bytes = nth.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();

@@ -129,8 +129,8 @@ impl Player {
         drop(request.response.send(response.body(request.task.into()).unwrap()));
     }
 
-    /// Waits for something. On a busy machine, the client may take its source for late and ask the other one. That one
-    /// sends the same events.
+    /// Waits for something. On a busy machine, the client may take its source for late and ask the
+    /// other one. That one sends the same events.
     fn wait<T>(&mut self, what: &str, mut look: impl FnMut(&mut Self) -> Option<T>) -> T {
         until(what, || {
             if self.watch.is_some()

@@ -1,7 +1,7 @@
 //! What names and rights cost the leader of a job with 1,000 tasks.
 //!
-//! Run it by hand, with an optimized program: `MANDOLINE_BIN=$PWD/target/dist/mandoline cargo test --workspace --test processes
-//! access_cost -- --ignored --nocapture`. It needs 4,096 open files.
+//! Run it by hand, with an optimized program: `MANDOLINE_BIN=$PWD/target/dist/mandoline cargo test
+//! --workspace --test processes access_cost -- --ignored --nocapture`. It needs 4,096 open files.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -29,7 +29,8 @@ const TASKS: u64 = 1_000;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Whole heartbeat intervals, so that each task counts equally often.
 const WINDOW: Duration = Duration::from_secs(8);
-/// The time before a window: right after the registrations, a heartbeat seems to cost twice as much.
+/// The time before a window: right after the registrations, a heartbeat seems to cost twice as
+/// much.
 const WARM_UP: Duration = Duration::from_secs(3);
 
 /// A leader with 1,000 tasks.
@@ -80,8 +81,8 @@ async fn watch_in_turn(leaders: [&BusyLeader; 2]) {
     }
 }
 
-/// Starts a leader, and returns when all its tasks send heartbeats. They are spread evenly over each interval since `origin`, since heartbeats that
-/// arrive together cost less.
+/// Starts a leader, and returns when all its tasks send heartbeats. They are spread evenly over
+/// each interval since `origin`, since heartbeats that arrive together cost less.
 async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
     let mut cluster = Cluster::describe(program, 1).unwrap();
     let folder = cluster.dir().join("access");
@@ -152,7 +153,8 @@ async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
     BusyLeader { process, client, headers, events: beats, is_quiet, tasks, _cluster: cluster }
 }
 
-/// Returns the price with names over that without. Both leaders work at the same time, so other processes slow both alike.
+/// Returns the price with names over that without. Both leaders work at the same time, so other
+/// processes slow both alike.
 async fn ratio(what: &str, with: &BusyLeader, without: &BusyLeader) -> f64 {
     sleep(WARM_UP).await;
     let (with, without) = tokio::join!(with.price(), without.price());
@@ -176,7 +178,8 @@ async fn names_and_rights_cost_the_leader_next_to_nothing() {
     let mut heartbeats = vec![];
     let mut watches = vec![];
     for round in 0..number("MANDOLINE_ROUNDS", 20).next_multiple_of(2) {
-        // New processes each time, since one may be lucky with its places in memory. Which one comes first alternates.
+        // New processes each time, since one may be lucky with its places in memory. Which one
+        // comes first alternates.
         let first = round % 2 == 0;
         let origin = Instant::now();
         let one = start(&measured, first, origin).await;

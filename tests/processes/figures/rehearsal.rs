@@ -1,5 +1,5 @@
-//! Plays a load to a simulated service as `mandoline dev` plays it to a real one, with the same windows and sums. So
-//! the simulation can be compared with reality.
+//! Plays a load to a simulated service as `mandoline dev` plays it to a real one, with the same
+//! windows and sums. So the simulation can be compared with reality.
 
 use std::time::Duration;
 

@@ -1,14 +1,16 @@
-//! The simulator matches reality. One trace runs through `mandoline dev`, in real time over sockets, and through the
-//! simulator, on a virtual clock. Both must give the same imbalance and the same churn.
+//! The simulator matches reality. One trace runs through `mandoline dev`, in real time over
+//! sockets, and through the simulator, on a virtual clock. Both must give the same imbalance and
+//! the same churn.
 //!
-//! Both begin with the same layout. Otherwise the first layout would depend on the order in which the tasks register,
-//! and this test does not compare that. The remaining difference is chance: the simulator does not know at which moment
-//! of a round the load began. So it simulates several moments, and the real run
-//! must lie among their results, or within a tenth of them.
+//! Both begin with the same layout. Otherwise the first layout would depend on the order in which
+//! the tasks register, and this test does not compare that. The remaining difference is chance: the
+//! simulator does not know at which moment of a round the load began. So it simulates several
+//! moments, and the real run must lie among their results, or within a tenth of them.
 //!
-//! One task joins and one drains before balance is measured. These moves are large compared with those by chance. No
-//! key of the trace has more than one request in three hundred. In `nasa_http`, the hottest key has one in fourteen.
-//! Whether that key moves at the start depends on the phase of the round, and single runs differ by a quarter.
+//! One task joins and one drains before balance is measured. These moves are large compared with
+//! those by chance. No key of the trace has more than one request in three hundred. In `nasa_http`,
+//! the hottest key has one in fourteen. Whether that key moves at the start depends on the phase of
+//! the round, and single runs differ by a quarter.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,11 +29,11 @@ use crate::harness::{Process, json, mandoline, until};
 use crate::recorded_traces::trace;
 
 const TASKS: usize = 5;
-/// The run stays well below the capacity of two cores. The simulator could not match a proxy that falls
-/// behind.
+/// The run stays well below the capacity of two cores. The simulator could not match a proxy that
+/// falls behind.
 const RATE: f64 = 200.0;
-/// One task joins and one drains before balance is measured. Together with the start, this causes enough churn to make
-/// chance small beside it.
+/// One task joins and one drains before balance is measured. Together with the start, this causes
+/// enough churn to make chance small beside it.
 const JOIN_AT: Duration = Duration::from_secs(8);
 const DRAIN_AT: Duration = Duration::from_secs(14);
 const LENGTH: Duration = Duration::from_secs(40);
@@ -53,7 +55,8 @@ fn a_trace_does_to_the_simulator_what_it_does_to_the_real_thing() {
     ] {
         let (least, most) = simulated;
         println!("{what}: real {real:.3}, simulated {least:.3} to {most:.3}");
-        // The start of a run decides much, so the simulator gives a range, and one real run lies anywhere in it.
+        // The start of a run decides much, so the simulator gives a range, and one real run lies
+        // anywhere in it.
         let is_near = (least * 0.9..=most * 1.1).contains(&real);
         assert!(is_near, "{what}: real {real:.3}, simulated {least:.3} to {most:.3}");
     }

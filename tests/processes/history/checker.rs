@@ -1,7 +1,8 @@
-//! Checks that the history of a counter is linearizable: there is one order of all operations that gives their results, and
-//! in which each takes effect between its call and its answer.
+//! Checks that the history of a counter is linearizable: there is one order of all operations that
+//! gives their results, and in which each takes effect between its call and its answer.
 //!
-//! Each increment returns the new value, so the results fix that order. The check is exact, and needs no search.
+//! Each increment returns the new value, so the results fix that order. The check is exact, and
+//! needs no search.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use std::time::Duration;
 pub(super) struct Operation {
     pub(super) increments: bool,
     pub(super) called: Duration,
-    /// The time of the answer, and the value. An increment without one may take effect at any later time, or never.
+    /// The time of the answer, and the value. An increment without one may take effect at any later
+    /// time, or never.
     pub(super) answer: Option<(Duration, u64)>,
 }
 
@@ -54,7 +56,8 @@ pub(super) fn check(history: &[Operation]) -> Result<(), String> {
 
 #[test]
 fn faults_are_found_and_concurrency_is_none() {
-    // `+2:3-5` is an increment from second 3 to 5 that returned 2, `=` is a read, and `+?:3` has no answer.
+    // `+2:3-5` is an increment from second 3 to 5 that returned 2, `=` is a read, and `+?:3` has no
+    // answer.
     let operation = |word: &str| {
         let (value, times) = word[1..].split_once(':').unwrap();
         let mut times = times.split('-').map(|time| Duration::from_secs(time.parse().unwrap()));

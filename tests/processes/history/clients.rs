@@ -18,7 +18,8 @@ const COUNTERS: usize = 12;
 const CLIENTS_PER_COUNTER: usize = 2;
 /// The longest pause between two requests of a client.
 const PAUSE_MAX_MS: u64 = 100;
-/// How long a client waits for an answer before its next request. So a new owner counts while the former one is stuck.
+/// How long a client waits for an answer before its next request. So a new owner counts while the
+/// former one is stuck.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Running clients.
@@ -106,7 +107,8 @@ impl Shared {
             200 if answer.body.ends_with('\n') => {
                 history()[place].answer = Some((answered, answer.body.trim().parse().unwrap()));
             }
-            // The proxy promises that no task has acted. So the request counts as a read without a result.
+            // The proxy promises that no task has acted. So the request counts as a read without a
+            // result.
             503 => history()[place].increments = false,
             _ => {}
         }

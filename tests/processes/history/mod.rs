@@ -1,6 +1,8 @@
-//! Counters of an exclusive job in PostgreSQL, under faults that a seed draws. Each history must be linearizable.
+//! Counters of an exclusive job in PostgreSQL, under faults that a seed draws. Each history must be
+//! linearizable.
 //!
-//! `MANDOLINE_HISTORY_SEED` and `MANDOLINE_HISTORY_MINUTES` choose a run. The seed fixes the faults, but not their timing.
+//! `MANDOLINE_HISTORY_SEED` and `MANDOLINE_HISTORY_MINUTES` choose a run. The seed fixes the
+//! faults, but not their timing.
 
 mod checker;
 mod database;

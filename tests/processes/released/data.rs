@@ -59,7 +59,8 @@ fn an_assigner_has_everything_that_its_disk_held() {
             for (name, value) in then["spec"].as_object().unwrap() {
                 assert_eq!(now["spec"][name], *value, "{name} in a spec of {version}");
             }
-            // The tasks are gone. Once the leader notices, there are newer generations of the same incarnation.
+            // The tasks are gone. Once the leader notices, there are newer generations of the same
+            // incarnation.
             let (was, then) = generation(then);
             let (is, now) = generation(now);
             assert!(was == is && then <= now, "{was}.{then} of {version} is {is}.{now}");

@@ -1,4 +1,5 @@
-//! Configuration files that a released version accepted are still accepted, even those with a mistake.
+//! Configuration files that a released version accepted are still accepted, even those with a
+//! mistake.
 
 use std::net::TcpListener;
 

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::{copy_config, send};
 use crate::harness::{Process, free_ports, local, mandoline};
 
-/// Starts a task that sends control headers. Each body has the number of the request, and the request's head.
+/// Starts a task that sends control headers. Each body has the number of the request, and the
+/// request's head.
 fn task() -> SocketAddr {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap();

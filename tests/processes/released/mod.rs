@@ -1,4 +1,5 @@
-//! Checks that today's build still offers everything that released commits did. `tests/released/README.md` explains why.
+//! Checks that today's build still offers everything that released commits did.
+//! `tests/released/README.md` explains why.
 
 #[path = "../../released/8fcb333/library.rs"]
 mod library_8fcb333;
@@ -57,7 +58,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Copies the files that configurations name, such as certificates and scripts, to the folder of a process.
+/// Copies the files that configurations name, such as certificates and scripts, to the folder of a
+/// process.
 fn copy_config(folder: &Path) {
     for (_, version) in VERSIONS {
         copy(&released(version).join("config"), folder);

@@ -29,8 +29,8 @@ fn every_command_still_has_its_options() {
     assert!(missing.is_empty(), "gone since the release:\n{}", missing.join("\n"));
 }
 
-/// Returns the part of an option that a command lacks. Options look like `-o --output VALUE table|json
-/// MANDOLINE_OUTPUT`.
+/// Returns the part of an option that a command lacks. Options look like `-o --output VALUE
+/// table|json MANDOLINE_OUTPUT`.
 fn lacks(command: &[&str], help: &str, option: &str) -> Option<String> {
     let mut name = "";
     for word in option.split(' ') {
@@ -184,8 +184,8 @@ impl Service {
     }
 }
 
-/// Records each field that is missing in the other answer, or has another type there. Unknown values may be null, and
-/// lists may be empty.
+/// Records each field that is missing in the other answer, or has another type there. Unknown
+/// values may be null, and lists may be empty.
 fn compare(then: &Value, now: &Value, place: &str, missing: &mut Vec<String>) {
     match (then, now) {
         (Value::Null, _) | (_, Value::Null) => {}

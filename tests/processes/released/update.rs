@@ -1,6 +1,7 @@
-//! Updates a cluster of each released commit to today's build, one assigner after another, while callers continue. Tasks
-//! and proxies of both versions run all the time. Then the cluster goes from one token to names, as `docs/access.md` says.
-//! The program of a commit is `$MANDOLINE_RELEASED/COMMIT/mandoline`.
+//! Updates a cluster of each released commit to today's build, one assigner after another, while
+//! callers continue. Tasks and proxies of both versions run all the time. Then the cluster goes
+//! from one token to names, as `docs/access.md` says. The program of a commit is
+//! `$MANDOLINE_RELEASED/COMMIT/mandoline`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -124,7 +125,8 @@ async fn update_from(commit: &str) {
     }
 }
 
-/// Updates a cluster of the binary `old`. Only later ones know documents, and limits for all proxies together.
+/// Updates a cluster of the binary `old`. Only later ones know documents, and limits for all
+/// proxies together.
 async fn update(old: &Path, consistency: Consistency, commit: &str) {
     let knows_documents = commit != "0e6fa17";
     let new = program();
@@ -164,7 +166,8 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
     let callers: Vec<Callers> =
         proxies.iter().map(|proxy| Callers::start(proxy.address, KEYS)).collect();
 
-    // The leader comes last. One node returns to the old version meanwhile, as in a cancelled update.
+    // The leader comes last. One node returns to the old version meanwhile, as in a cancelled
+    // update.
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
     let first = (leader + 1) % 3;
     let second = (leader + 2) % 3;

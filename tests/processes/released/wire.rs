@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use super::kept_by_all;
 
-/// Returns the type of each field by message and number, and each call of a service: `Slice 1` is `uint64`.
+/// Returns the type of each field by message and number, and each call of a service: `Slice 1` is
+/// `uint64`.
 fn fields(schema: &str) -> BTreeMap<String, String> {
     let mut fields = BTreeMap::new();
     let mut within = vec![];

@@ -1,4 +1,5 @@
-//! Assigner nodes as `mandoline assigner` runs them. Each has its own runtime, so that a test can kill one.
+//! Assigner nodes as `mandoline assigner` runs them. Each has its own runtime, so that a test can
+//! kill one.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -152,7 +153,8 @@ impl Cluster {
         self.nodes.swap_remove(place)
     }
 
-    /// Has the leader apply a command. On a busy machine, another node may lead by the time that it is asked.
+    /// Has the leader apply a command. On a busy machine, another node may lead by the time that it
+    /// is asked.
     pub(crate) async fn propose(&self, command: Command) {
         let applied = async {
             while let Err(error) = self.leader().await.consensus.propose(command.clone()).await {

@@ -1,4 +1,5 @@
-//! Task sessions with real nodes over real sockets. The first tests send single messages, the later ones use slicelets.
+//! Task sessions with real nodes over real sockets. The first tests send single messages, the later
+//! ones use slicelets.
 
 mod cluster;
 pub(crate) mod scripted_task;
@@ -238,8 +239,8 @@ async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
     let shutdown = tokio::spawn(async move { leaving.shutdown().await });
     let noted = Arc::clone(&served);
     let everything_is_served = || {
-        // A new owner starts before the old one stops. While the task drains, each key always has an owner, and for a
-        // moment two.
+        // A new owner starts before the old one stops. While the task drains, each key always has
+        // an owner, and for a moment two.
         let owned = |place| one.owns_at(SliceKey(place)) || two.owns_at(SliceKey(place));
         *noted.lock().unwrap() &= (0..64_u64).all(|nth| owned(nth << 58));
         shutdown.is_finished().then_some(())
@@ -272,8 +273,8 @@ async fn load_that_tasks_count_reaches_the_balancer() {
 #[tokio::test]
 async fn a_task_outlives_the_leader() {
     let mut cluster = Cluster::start(3).await;
-    // The task has three heartbeats to come back, and loses half of that to the silent node. Quick ones would leave a
-    // busy machine no time.
+    // The task has three heartbeats to come back, and loses half of that to the silent node. Quick
+    // ones would leave a busy machine no time.
     let spec = JobSpec { heartbeat: Duration::from_secs(2), ..quick() };
     cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     let slicelet = task(&cluster, 1).start().unwrap();

@@ -13,7 +13,8 @@ use crate::harness::{Process, free_ports, json, local, run_with, until};
 const TASKS: usize = 600;
 const READS_EVERY: Duration = Duration::from_secs(1);
 const LENGTH: Duration = Duration::from_secs(20);
-/// For each task: the messages on their way, the buffers of its connection, and what the allocator holds in reserve.
+/// For each task: the messages on their way, the buffers of its connection, and what the allocator
+/// holds in reserve.
 const KIB_MAX: u64 = TASKS as u64 * 384;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

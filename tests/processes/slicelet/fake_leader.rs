@@ -1,5 +1,5 @@
-//! A leader with one node and without a log. It uses the decisions of `core::State` over real sockets, and can
-//! misbehave on command.
+//! A leader with one node and without a log. It uses the decisions of `core::State` over real
+//! sockets, and can misbehave on command.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,5 @@
-//! A slicelet with a leader over real sockets. Tests what the task keeps when its connection breaks or the leader
-//! misbehaves.
+//! A slicelet with a leader over real sockets. Tests what the task keeps when its connection breaks
+//! or the leader misbehaves.
 
 mod fake_leader;
 

@@ -1,4 +1,5 @@
-//! The status of the cluster: its nodes, its jobs and its pauses, and what needs an operator's attention.
+//! The status of the cluster: its nodes, its jobs and its pauses, and what needs an operator's
+//! attention.
 
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ use crate::api::admin::rights::{reads, sees, sees_pause};
 use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
 
-/// Returns the status of the cluster. Only the leader knows how far the other nodes are, and the latest loads. If it
-/// does not answer, the reply has what this node knows.
+/// Returns the status of the cluster. Only the leader knows how far the other nodes are, and the
+/// latest loads. If it does not answer, the reply has what this node knows.
 pub(super) async fn status(
     context: &AdminContext,
     request: Request<pb::StatusRequest>,

@@ -23,7 +23,8 @@ use crate::leader_loop::LeaderHandle;
 use crate::metrics::AssignerMetrics;
 use crate::raft::{Consensus, ProposeError};
 
-/// The timeout for a node to apply a change that it forwarded, so that the next caller sees the change here.
+/// The timeout for a node to apply a change that it forwarded, so that the next caller sees the
+/// change here.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for the leader to find that all nodes support a feature. It asks them each second.
@@ -68,14 +69,15 @@ impl AdminContext {
         }
     }
 
-    /// Refuses a call unless this node has the state of a cluster, or gets it in time. Its empty state would look like a
-    /// healthy cluster without jobs.
+    /// Refuses a call unless this node has the state of a cluster, or gets it in time. Its empty
+    /// state would look like a healthy cluster without jobs.
     pub(super) async fn require_cluster(&self, within: Duration) -> Result<(), Status> {
         self.wait_until(within, |state| state.cluster.is_some()).await;
         self.consensus.state().cluster.map(drop).ok_or_else(not_joined)
     }
 
-    /// Waits for a moment until all nodes support a feature. Older nodes could not read its commands.
+    /// Waits for a moment until all nodes support a feature. Older nodes could not read its
+    /// commands.
     pub(super) async fn wait_for(
         &self,
         feature: Feature,
@@ -86,8 +88,8 @@ impl AdminContext {
         if is_on { Ok(()) } else { Err(refused(refusal)) }
     }
 
-    /// Waits until this node has applied a change, perhaps by another node. After a timeout the change holds all the
-    /// same.
+    /// Waits until this node has applied a change, perhaps by another node. After a timeout the
+    /// change holds all the same.
     pub(super) async fn wait_until(
         &self,
         within: Duration,

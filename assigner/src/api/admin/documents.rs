@@ -1,4 +1,5 @@
-//! Documents: changes by operators, and their history. Purges of stored responses travel as a document, too.
+//! Documents: changes by operators, and their history. Purges of stored responses travel as a
+//! document, too.
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;

@@ -129,7 +129,8 @@ fn since(job: &Job, key: SliceKey, replica: Replica) -> Option<WallTime> {
     if let Some(past) = moves.iter().find(|past| past.generation == replica.since) {
         return Some(past.origin.as_ref()?.at);
     }
-    // A task that came back gets its slices without a move. With several replicas, the move may only be forgotten.
+    // A task that came back gets its slices without a move. With several replicas, the move may
+    // only be forgotten.
     let is_alone = job.assignment.get(key).1.replicas.as_slice().len() == 1;
     job.began.get(&replica.session).copied().filter(|_| is_alone)
 }

@@ -64,7 +64,8 @@ fn newest<T>(all: impl ExactSizeIterator<Item = T>, count: u32) -> impl Iterator
     all.skip(known - count)
 }
 
-/// Returns the record of a move. For moves from before names were recorded, it names the tasks that are still there.
+/// Returns the record of a move. For moves from before names were recorded, it names the tasks that
+/// are still there.
 pub(super) fn move_record(job: &Job, past: &PastMove) -> pb::MoveRecord {
     let PastMove { generation, step, origin, from, to } = past;
     let name = |recorded: &Option<TaskName>, session: Option<SessionId>| {

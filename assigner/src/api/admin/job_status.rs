@@ -15,7 +15,8 @@ use mandoline_proto::pb;
 
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
 
-/// Returns the status of a job, with the leader's measurements if they are known, else with the stored loads.
+/// Returns the status of a job, with the leader's measurements if they are known, else with the
+/// stored loads.
 pub(super) fn job_status(
     job: &Job,
     measured: &BTreeMap<SessionId, TaskMeasurement>,

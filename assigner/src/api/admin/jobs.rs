@@ -63,8 +63,8 @@ fn unchanged(context: &AdminContext, spec: &JobSpec, if_version: Option<u64>) ->
     is_same.then_some(job.version)
 }
 
-/// Returns the status of one job. Only the leader knows its loads and connections. If it does not answer, the reply has
-/// what this node knows.
+/// Returns the status of one job. Only the leader knows its loads and connections. If it does not
+/// answer, the reply has what this node knows.
 pub(super) async fn get(
     context: &AdminContext,
     request: Request<pb::GetJobRequest>,

@@ -24,20 +24,22 @@ use crate::api::admin::statuses::{LeaderCallError, no_leader, not_leader};
 use crate::metrics::AssignerMetrics;
 use crate::raft::{Consensus, ProposeError, RaftRole};
 
-/// The timeout for a call to find a leader. An election takes half a second to a second, and may have to be repeated.
+/// The timeout for a call to find a leader. An election takes half a second to a second, and may
+/// have to be repeated.
 pub(super) const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for the leader to answer a probe before a call is forwarded to it, and for a majority to confirm that
-/// this node leads. A leader that is cut off never answers. Without the probe, a change might be sent to it, and its
-/// result would stay unknown.
+/// The timeout for the leader to answer a probe before a call is forwarded to it, and for a
+/// majority to confirm that this node leads. A leader that is cut off never answers. Without the
+/// probe, a change might be sent to it, and its result would stay unknown.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the leader to answer with its own data.
 pub(super) const LEADER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The waits between two attempts to find the leader. The first is short: a newly elected leader leads as soon as it
-/// has committed an entry of its own, milliseconds later. The others grow up to a tenth of an election.
+/// The waits between two attempts to find the leader. The first is short: a newly elected leader
+/// leads as soon as it has committed an entry of its own, milliseconds later. The others grow up to
+/// a tenth of an election.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(3), Duration::from_millis(50));
 
-/// How long calls share a connection. It keeps the certificate and the authority from its start, even if it reconnects, and
-/// both may be replaced.
+/// How long calls share a connection. It keeps the certificate and the authority from its start,
+/// even if it reconnects, and both may be replaced.
 const CHANNEL_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// The header with the token of a caller.
@@ -50,12 +52,13 @@ pub(super) struct LeaderRouter {
     consensus: Consensus,
     connector: Connector,
     metrics: AssignerMetrics,
-    /// One connection for each node, and when it was created: a handful, because a cluster has few nodes.
+    /// One connection for each node, and when it was created: a handful, because a cluster has few
+    /// nodes.
     channels: Mutex<BTreeMap<String, (Channel, Instant)>>,
 }
 
-/// Has the leader carry out a call: by `$here` if this node leads, else by the same call on the leader. This is a macro
-/// because each call is a method of its own on the client.
+/// Has the leader carry out a call: by `$here` if this node leads, else by the same call on the
+/// leader. This is a macro because each call is a method of its own on the client.
 macro_rules! at_leader {
     ($context:expr, $request:expr, $call:ident, $here:expr) => {
         $context.router.carry_out(
@@ -102,8 +105,8 @@ impl LeaderRouter {
         Self { consensus, connector, metrics, channels: Mutex::default() }
     }
 
-    /// Carries out a call by `here` if this node leads, else by `there` on the leader. Searches again if the leader has
-    /// changed meanwhile.
+    /// Carries out a call by `here` if this node leads, else by `there` on the leader. Searches
+    /// again if the leader has changed meanwhile.
     pub(super) async fn carry_out<Q: Clone, A, Here, There>(
         &self,
         request: Request<Q>,
@@ -133,8 +136,9 @@ impl LeaderRouter {
         }
     }
 
-    /// Asks another leader for its own data. Returns `None` if no other node leads, if the leader does not answer in
-    /// time, or if another node has forwarded the request. An error: the leader does not know what was asked for.
+    /// Asks another leader for its own data. Returns `None` if no other node leads, if the leader
+    /// does not answer in time, or if another node has forwarded the request. An error: the leader
+    /// does not know what was asked for.
     pub(super) async fn ask_other<Q, A, There>(
         &self,
         within: Duration,
@@ -161,8 +165,8 @@ impl LeaderRouter {
         }
     }
 
-    /// Marks a message, so that no node forwards it again. The leader checks the token of the caller, or believes this node
-    /// if the caller has a proven name.
+    /// Marks a message, so that no node forwards it again. The leader checks the token of the
+    /// caller, or believes this node if the caller has a proven name.
     fn forwarded<R>(&self, message: R, caller: &CallerIdentity) -> Request<R> {
         let mut request = Request::new(message);
         for (header, value) in [(AUTHORIZATION, &caller.token), (CALLER, &caller.name)] {
@@ -256,8 +260,8 @@ impl<'a> LeaderSearch<'a> {
     async fn next(&mut self) -> Result<LeaderLocation, Status> {
         loop {
             if let Some(why) = self.missed.take() {
-                // Waits for a change of the leader, or for a moment: a new leader may have to learn first that it
-                // leads.
+                // Waits for a change of the leader, or for a moment: a new leader may have to learn
+                // first that it leads.
                 let until = self.deadline.min(Instant::now() + self.backoff.pause());
                 let gone = matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
                 if gone || Instant::now() >= self.deadline {

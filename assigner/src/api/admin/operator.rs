@@ -6,9 +6,10 @@ use mandoline_proto::metadata::{FORWARDED, OPERATOR};
 use mandoline_server::connections::ConnectionSlot;
 use tonic::Request;
 
-/// Returns the proven name of the caller in brackets, the name that it gives itself, and the address of the call. A node
-/// that forwards a call has added names and address already. Any other caller could claim that. So its own name has no
-/// brackets, and is cut off before it pushes out the address.
+/// Returns the proven name of the caller in brackets, the name that it gives itself, and the
+/// address of the call. A node that forwards a call has added names and address already. Any other
+/// caller could claim that. So its own name has no brackets, and is cut off before it pushes out
+/// the address.
 pub(super) fn operator_of<R>(request: &Request<R>) -> Operator {
     let given = request.metadata().get_bin(OPERATOR).and_then(|name| name.to_bytes().ok());
     let name = given.map(|name| String::from_utf8_lossy(&name).into_owned());

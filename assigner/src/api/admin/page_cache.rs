@@ -1,5 +1,5 @@
-//! The latest data for open web pages. All pages that show the same share one answer, so ten open pages cost hardly more
-//! than one.
+//! The latest data for open web pages. All pages that show the same share one answer, so ten open
+//! pages cost hardly more than one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 /// How long an answer is used at least. Pages ask every two seconds.
 const FRESH_FOR: Duration = Duration::from_millis(1_500);
-/// An answer is used this many times as long as it took to make. So pages cost about one percent of a core, and those of
-/// a job with 300,000 slices get news less often.
+/// An answer is used this many times as long as it took to make. So pages cost about one percent of
+/// a core, and those of a job with 300,000 slices get news less often.
 const FRESH_FACTOR: u32 = 100;
 /// No alarm may be older than this.
 const FRESH_MAX: Duration = Duration::from_secs(10);
@@ -37,7 +37,8 @@ type PageSlot = Arc<AsyncMutex<Option<(Instant, PageAnswer)>>>;
 pub(super) struct PageCache(Mutex<BTreeMap<PageKey, PageSlot>>);
 
 impl PageCache {
-    /// Returns the answer for a job and a minute. Makes it if there is none, while others who want the same wait for it.
+    /// Returns the answer for a job and a minute. Makes it if there is none, while others who want
+    /// the same wait for it.
     pub(super) async fn get_or<E>(
         &self,
         key: PageKey,

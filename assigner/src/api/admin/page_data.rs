@@ -1,4 +1,5 @@
-//! The data of the web page: the state of the cluster, and of one job. The leader builds it; other nodes pass it on.
+//! The data of the web page: the state of the cluster, and of one job. The leader builds it; other
+//! nodes pass it on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ pub(super) async fn page_data(
 ) -> Result<pb::PageDataReply, Status> {
     let caller = Caller::of(request.extensions());
     let mut request = request;
-    // Pages share their answers. So this node asks for everything, and leaves out what this caller may not read.
+    // Pages share their answers. So this node asks for everything, and leaves out what this caller
+    // may not read.
     if caller.name().is_some() {
         request.extensions_mut().remove::<Caller>();
         request.metadata_mut().remove(AUTHORIZATION);
@@ -287,7 +289,8 @@ fn describe(
         tasks.keys().zip(job.assignment.key_shares()).collect();
     let round_ahead = next.and_then(|next| next.round.as_ref());
     let planned = round_ahead.map(preview);
-    // The loads before the round are the reason for its moves. Without moves, they stay as they are.
+    // The loads before the round are the reason for its moves. Without moves, they stay as they
+    // are.
     let moves = planned.as_ref().map_or(0, |planned| planned.plan.moves().count());
     let before =
         round_ahead.filter(|_| moves > 0).map(|it| preview(&it.clone().emergencies_only()));

@@ -56,8 +56,8 @@ pub(super) async fn end(
         let scope = known.map(|pause| pb::Scope::from(&pause.order.scope));
         require_for(&caller, of_pause(scope.as_ref()), "pause")?;
         let known = known.map(|pause| pause.order.release_over);
-        // A new leader may not have applied the pause yet, so its release time is unknown here. Then the proposal
-        // finds out whether the pause exists.
+        // A new leader may not have applied the pause yet, so its release time is unknown here.
+        // Then the proposal finds out whether the pause exists.
         let over = over.or(known).unwrap_or_default();
         drop(state);
         context.change(&by, Command::EndPause { id, over }).await?;

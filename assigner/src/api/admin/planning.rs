@@ -1,4 +1,5 @@
-//! Dry runs: what a change of a job would move, and the change itself once an operator has seen that.
+//! Dry runs: what a change of a job would move, and the change itself once an operator has seen
+//! that.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +38,8 @@ use crate::wall_clock::wall_time;
 /// The most moves in a reply. People read no more, and a message has a limit.
 const MOVES_SHOWN: usize = 1_000;
 
-/// The most attempts to carry out a plan. Each fails only if the job changes at the same moment, and a second one has
-/// nearly always succeeded.
+/// The most attempts to carry out a plan. Each fails only if the job changes at the same moment,
+/// and a second one has nearly always succeeded.
 const ATTEMPTS_MAX: u32 = 5;
 /// The most slices to name in a note.
 const SLICES_NAMED: usize = 5;

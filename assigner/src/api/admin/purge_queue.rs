@@ -1,5 +1,5 @@
-//! Purges on their way into the document that brings them to all proxies. Each change of it goes to all nodes and
-//! proxies, so purges that come within a short time are one change.
+//! Purges on their way into the document that brings them to all proxies. Each change of it goes to
+//! all nodes and proxies, so purges that come within a short time are one change.
 
 use std::time::Duration;
 
@@ -17,13 +17,15 @@ use crate::api::admin::statuses::LeaderCallError;
 use crate::raft::{Consensus, ProposeError};
 use crate::wall_clock::wall_time;
 
-/// The shortest time between two changes. Purges that come meanwhile wait for the next one, and share it.
+/// The shortest time between two changes. Purges that come meanwhile wait for the next one, and
+/// share it.
 const CHANGE_EVERY: Duration = Duration::from_millis(100);
 /// The most callers in one change. When as many wait, further ones wait for a place in the queue.
 const CALLERS_MAX: usize = 1_024;
 
-/// The most bytes of several callers in one change. The document keeps or drops the purges of a change together, and a
-/// proxy that misses some forgets all responses. So there is room for those of the last few changes.
+/// The most bytes of several callers in one change. The document keeps or drops the purges of a
+/// change together, and a proxy that misses some forgets all responses. So there is room for those
+/// of the last few changes.
 const CHANGE_MAX_BYTES: usize = PURGES_MAX_BYTES / 4;
 
 /// The purges that wait for the next change of the document.
@@ -110,7 +112,8 @@ fn edit(state: &ClusterState, purges: Vec<Purge>) -> Result<DocumentEdit, PurgeE
     let last = state.documents.histories.get(&name).and_then(|versions| versions.last());
     let last = last.map_or(0, |last| last.number);
     let known = newest.and_then(|newest| newest.text.as_ref()?.parse::<PurgeLog>().ok());
-    // Somebody else may have changed the document. Without the earlier purges, proxies forget all responses.
+    // Somebody else may have changed the document. Without the earlier purges, proxies forget all
+    // responses.
     let known = known.filter(|known| known.newest() == Some(last)).unwrap_or_default();
     Ok(DocumentEdit {
         name,

@@ -87,7 +87,8 @@ checked_later! {
     EndPauseRequest,
 }
 
-/// Returns what a caller needs to start or end a pause. A pause for several jobs is for administrators.
+/// Returns what a caller needs to start or end a pause. A pause for several jobs is for
+/// administrators.
 pub(super) fn of_pause(scope: Option<&pb::Scope>) -> Need<'_> {
     match scope.filter(|scope| !scope.job.is_empty()) {
         Some(scope) => Need::Operate(&scope.job),
@@ -105,13 +106,14 @@ pub(super) fn sees_pause(caller: &Caller, pause: &Pause) -> bool {
     sees(caller, pause.order.scope.job.as_ref().map_or("", JobName::as_str))
 }
 
-/// Returns true if the caller may read what is about a document. What is about no document is for all.
+/// Returns true if the caller may read what is about a document. What is about no document is for
+/// all.
 pub(super) fn reads(caller: &Caller, document: &str) -> bool {
     document.is_empty() || caller.may(Need::Read(document))
 }
 
-/// Refuses a caller that may not change a job's `thing`, such as a plan. The caller gave only its id, so the refusal names
-/// the job only if the caller may read it.
+/// Refuses a caller that may not change a job's `thing`, such as a plan. The caller gave only its
+/// id, so the refusal names the job only if the caller may read it.
 pub(super) fn require_for(caller: &Caller, need: Need<'_>, thing: &str) -> Result<(), Status> {
     match need {
         Need::Operate(job) if !sees(caller, job) && !caller.may(need) => {

@@ -9,7 +9,8 @@ use crate::raft::backup::Backup;
 /// The size of a part. A message may have 4 MiB.
 const PART_BYTES: usize = 1 << 20;
 
-/// Returns the file of a backup in parts. Without a leader it has what this node knows, and says so.
+/// Returns the file of a backup in parts. Without a leader it has what this node knows, and says
+/// so.
 pub(super) async fn save(
     context: &AdminContext,
     request: Request<pb::SaveSnapshotRequest>,

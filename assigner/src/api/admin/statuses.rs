@@ -140,7 +140,8 @@ fn retry_elsewhere(why: impl Into<String>) -> Status {
     status
 }
 
-/// Returns whether a call certainly did not reach the other side, because its port rejected the connection.
+/// Returns whether a call certainly did not reach the other side, because its port rejected the
+/// connection.
 fn is_connection_refused(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

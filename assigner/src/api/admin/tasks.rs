@@ -61,7 +61,8 @@ pub(super) async fn may_restart(
     let task = task_name(&request.get_ref().task)?;
     at_leader!(context, request, may_restart, async {
         let gate = context.leader.may_restart(job.clone(), task.clone()).await;
-        // The answer counts only if this node was still the leader. Otherwise two leaders could grant two restarts.
+        // The answer counts only if this node was still the leader. Otherwise two leaders could
+        // grant two restarts.
         context.consensus.confirm_leadership().await?;
         let gate = gate.ok_or_else(LeaderCallError::lost_leadership)?;
         match gate? {

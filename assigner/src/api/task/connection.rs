@@ -64,7 +64,8 @@ enum DisconnectReason {
     RelayLost,
     /// The task leaves.
     Left,
-    /// Another connection took the session, or the session has ended. The last reply names the reason.
+    /// Another connection took the session, or the session has ended. The last reply names the
+    /// reason.
     SessionOver,
     /// The task does not read.
     ReadTimeout,
@@ -73,8 +74,9 @@ enum DisconnectReason {
 }
 
 impl SessionConnection {
-    /// Connects a task to its session, if that has not ended. Otherwise returns the final reply, with the reason.
-    /// `known` is the generation that the task has, and `relay` the node that carries its messages.
+    /// Connects a task to its session, if that has not ended. Otherwise returns the final reply,
+    /// with the reason. `known` is the generation that the task has, and `relay` the node that
+    /// carries its messages.
     pub(super) async fn open(
         context: Arc<SessionContext>,
         term: u64,
@@ -185,8 +187,9 @@ impl SessionConnection {
             Some(SessionMessage::Heartbeat(heartbeat)) => {
                 let request = heartbeat.request;
                 if self.last_attached.lease_ms > 0 {
-                    // An owner's grant waits until a quorum has confirmed that this node leads. If that takes long, a
-                    // grant of nothing tells the task that the leader works on it.
+                    // An owner's grant waits until a quorum has confirmed that this node leads. If
+                    // that takes long, a grant of nothing tells the task that the leader works on
+                    // it.
                     if self.reply_queue.is_empty() && self.context.consensus.confirms_slowly() {
                         self.grant(request, None);
                     }
@@ -218,7 +221,8 @@ impl SessionConnection {
                     let job = job.clone();
                     self.context.leader.tell(LeaderEvent::DrainHurried { job, session }).await;
                 }
-                // This replaces an earlier drain that is still in flight. Two drains have the effect of one.
+                // This replaces an earlier drain that is still in flight. Two drains have the
+                // effect of one.
                 let context = Arc::clone(&self.context);
                 let drain = Command::Drain { job, session };
                 self.draining =
@@ -291,7 +295,8 @@ impl SessionConnection {
         }
     }
 
-    /// Names the new leader to the task. A transfer of leadership takes a moment, and is worth the wait.
+    /// Names the new leader to the task. A transfer of leadership takes a moment, and is worth the
+    /// wait.
     async fn redirect_to_leader(&mut self) {
         let known =
             self.role.wait_for(|role| matches!(role, RaftRole::Follower { leader: Some(_) }));
@@ -307,14 +312,14 @@ impl SessionConnection {
         match drained {
             Ok(_) => self.refresh(),
             Err(ProposeError::Refused(why)) => self.warn(&why),
-            // The task repeats its drain after it attaches to the next leader. On this node the drain might never
-            // finish.
+            // The task repeats its drain after it attaches to the next leader. On this node the
+            // drain might never finish.
             Err(_) => self.redirect_to_leader().await,
         }
     }
 
-    /// Sends the task its settings if they have changed, and the end of its drain. A reconnecting task must also learn
-    /// what it missed, so this reads the state instead of events.
+    /// Sends the task its settings if they have changed, and the end of its drain. A reconnecting
+    /// task must also learn what it missed, so this reads the state instead of events.
     fn refresh(&mut self) {
         if let Some(Grant { request, generation }) = self.attachment.signals.take_grant() {
             self.grant(request, Some(generation.into()));

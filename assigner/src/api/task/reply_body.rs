@@ -1,6 +1,7 @@
 //! The replies of a session on the wire. All sessions of a job share the bytes of its assignment.
 //!
-//! Generated code would copy each update into a buffer of the session, and the buffer would keep its size.
+//! Generated code would copy each update into a buffer of the session, and the buffer would keep
+//! its size.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -45,7 +46,8 @@ impl SessionReplies {
     }
 }
 
-/// A gRPC service whose responses get their body from `SessionReplies`, if they have that extension.
+/// A gRPC service whose responses get their body from `SessionReplies`, if they have that
+/// extension.
 #[derive(Clone, Debug)]
 pub struct SharedUpdates<S>(pub(super) S);
 
@@ -80,7 +82,8 @@ where
     }
 }
 
-/// Returns a reply in its gRPC frame. The bytes of a large update follow as a second piece, without a copy.
+/// Returns a reply in its gRPC frame. The bytes of a large update follow as a second piece, without
+/// a copy.
 fn encode(reply: pb::SessionReply) -> (Bytes, Option<Bytes>) {
     let len = reply.encoded_len();
     let mut frame = Vec::with_capacity(len.min(COPY_MAX_BYTES) + HEAD_MAX_BYTES);

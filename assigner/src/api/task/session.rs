@@ -25,7 +25,8 @@ use crate::leader_loop::LeaderHandle;
 use crate::raft::{Consensus, ProposeError};
 use crate::sessions::Sessions;
 
-/// The timeout for a registration. In the worst case an election is needed first; the task then asks again.
+/// The timeout for a registration. In the worst case an election is needed first; the task then
+/// asks again.
 pub(super) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session, and the process that it belongs to.
@@ -73,8 +74,8 @@ pub(super) struct SessionContext {
 }
 
 impl SessionContext {
-    /// Registers a task in the log. Returns its new session, or the final reply with the reason. `shown` is the digest
-    /// of the secret that the caller showed.
+    /// Registers a task in the log. Returns its new session, or the final reply with the reason.
+    /// `shown` is the digest of the secret that the caller showed.
     pub(super) async fn register(
         &self,
         job: JobName,
@@ -132,8 +133,8 @@ impl SessionContext {
         Err(refused(pb::RefusedCode::Invalid, message))
     }
 
-    /// Refuses the address of a task of another job, unless the caller may serve that job, too. Otherwise requests for this
-    /// job would reach the data of the other one.
+    /// Refuses the address of a task of another job, unless the caller may serve that job, too.
+    /// Otherwise requests for this job would reach the data of the other one.
     fn check_address(
         &self,
         job: &JobName,
@@ -169,8 +170,8 @@ impl SessionContext {
         drop(timeout(REGISTER_TIMEOUT, self.consensus.propose(create)).await);
     }
 
-    /// Returns the session that the caller declares stopped, if it has not ended. Refuses a caller without the secret of
-    /// its task.
+    /// Returns the session that the caller declares stopped, if it has not ended. Refuses a caller
+    /// without the secret of its task.
     async fn stopped_session(
         &self,
         job: &JobName,
@@ -186,14 +187,15 @@ impl SessionContext {
             self.confirm_leadership().await?;
             task = find();
         }
-        // A session that is not there has ended. It cannot begin before the registration is applied: the caller would
-        // speak for a session whose secret nobody has compared.
+        // A session that is not there has ended. It cannot begin before the registration is
+        // applied: the caller would speak for a session whose secret nobody has compared.
         let Some(task) = task else { return Ok(None) };
         check_secret(&task.info, shown)?;
         Ok(Some(session))
     }
 
-    /// Returns the settings of a session that has not ended. Refuses a caller without the secret of its task.
+    /// Returns the settings of a session that has not ended. Refuses a caller without the secret of
+    /// its task.
     pub(super) async fn find(&self, who: &SessionIdentity) -> Result<SessionSettings, Reply> {
         let mut known = self.settings(who);
         if known.is_err() {
@@ -205,8 +207,8 @@ impl SessionContext {
         Ok(known)
     }
 
-    /// Waits until this node has applied all that was committed. Only then it can say that a session has ended: another
-    /// leader may have started it meanwhile.
+    /// Waits until this node has applied all that was committed. Only then it can say that a
+    /// session has ended: another leader may have started it meanwhile.
     async fn confirm_leadership(&self) -> Result<(), Reply> {
         let confirmed = self.consensus.confirm_leadership().await;
         confirmed.map(drop).map_err(|_| redirect(&self.consensus.role().borrow()))

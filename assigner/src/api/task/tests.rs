@@ -101,7 +101,8 @@ impl TestNode {
         Self { address, consensus, sessions, streams, stop, leader_loop, server, _data: data }
     }
 
-    /// Creates a job whose assignment is larger than any window of HTTP/2, and whose tasks may be silent for an hour.
+    /// Creates a job whose assignment is larger than any window of HTTP/2, and whose tasks may be
+    /// silent for an hour.
     async fn create_large_job(&self, job: &JobName) {
         let heartbeat = Duration::from_secs(3_600);
         let spec = JobSpec { heartbeat, ..JobSpec::new(job.clone()) };
@@ -159,7 +160,8 @@ async fn a_task_that_does_not_read_is_cut_off() {
     node.stop().await;
 }
 
-/// Returns the callers of a cluster. Only the one with this name may follow the job `kv`, apart from nodes.
+/// Returns the callers of a cluster. Only the one with this name may follow the job `kv`, apart
+/// from nodes.
 fn callers(able: &str) -> CallerList {
     let caller = |name: &str, may: &str| NamedCaller {
         name: name.to_owned(),

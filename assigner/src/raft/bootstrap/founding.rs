@@ -16,8 +16,8 @@ use crate::raft::peer::{self, ANSWER_TIMEOUT, PLEDGE, with_timeout};
 use crate::raft::types::ClusterMember;
 use crate::raft::wire::{self, NodeIdentity};
 
-/// Founds a cluster with the other nodes of a list. Only the first in the list coordinates, and the others wait for its
-/// pledge.
+/// Founds a cluster with the other nodes of a list. Only the first in the list coordinates, and the
+/// others wait for its pledge.
 pub(super) async fn found_together(
     node: &RaftNode,
     list: &[ClusterMember],
@@ -51,8 +51,8 @@ pub(super) async fn found(
     found_cluster(node, &identity).await
 }
 
-/// Asks the other founders for their identity. Returns the founders that do not answer. Fails if one of them knows this
-/// node from before.
+/// Asks the other founders for their identity. Returns the founders that do not answer. Fails if
+/// one of them knows this node from before.
 async fn ask_founders(
     node: &RaftNode,
     me: NodeId,
@@ -101,8 +101,8 @@ pub(super) async fn found_cluster(
         }
     }
     if identity.founders.len() > 1 {
-        // All founders are up, so none has to notice first that there is no leader. If Raft has ended, the node reports
-        // it.
+        // All founders are up, so none has to notice first that there is no leader. If Raft has
+        // ended, the node reports it.
         drop(node.raft.running().await.trigger().elect(false).await);
     }
     Ok(())
@@ -134,7 +134,8 @@ async fn pledge(
     }
 }
 
-/// Draws an id that no other cluster has: 128 bits from the keys that the system seeds hash maps with.
+/// Draws an id that no other cluster has: 128 bits from the keys that the system seeds hash maps
+/// with.
 fn random_cluster_id() -> ClusterId {
     let keys = RandomState::new();
     ClusterId(u128::from(keys.hash_one(0_u8)) << 64 | u128::from(keys.hash_one(1_u8)))

@@ -57,8 +57,8 @@ async fn ask_for_id(node: &RaftNode, via: &[String]) -> Result<NodeIdentity, Raf
 
 /// Asks for a place in the cluster until the log has this node as a voter.
 ///
-/// A node whose own log already has it as a voter still asks each peer once. If it was removed, its own log may not
-/// know that.
+/// A node whose own log already has it as a voter still asks each peer once. If it was removed, its
+/// own log may not know that.
 pub(super) async fn request_admission(
     node: &RaftNode,
     via: &[String],

@@ -1,5 +1,5 @@
-//! A cluster that is founded from a backup. The founder has the state on its disk as a snapshot before its log begins,
-//! and the others receive it as any node that is far behind.
+//! A cluster that is founded from a backup. The founder has the state on its disk as a snapshot
+//! before its log begins, and the others receive it as any node that is far behind.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,7 +23,8 @@ use crate::wall_clock::wall_time;
 /// The place of the state in the log: before all entries.
 const FIRST: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 1 };
 
-/// Checks that this node founds a cluster and can read the backup. `index` is its position among the founders.
+/// Checks that this node founds a cluster and can read the backup. `index` is its position among
+/// the founders.
 pub(crate) fn check_restore(
     file: &Path,
     bootstrap: &Bootstrap,

@@ -241,7 +241,8 @@ async fn slow_line(to: String) -> SlowLine {
 #[tokio::test]
 async fn a_command_of_several_megabytes_reaches_a_node_behind_a_slow_line() {
     let cluster = Cluster::start(1, SnapshotSchedule::default()).await;
-    // The command is rejected, because there is no such job. But every node rejects it, once it has the command.
+    // The command is rejected, because there is no such job. But every node rejects it, once it has
+    // the command.
     let loads = vec![Load::from_milli(u64::MAX); 400_000];
     let base = Generation { incarnation: 1, number: 1 };
     let store = Command::StoreLoads { job: job("big"), base, loads };

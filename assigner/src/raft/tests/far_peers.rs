@@ -24,8 +24,8 @@ async fn apart_with(count: usize, delay: Duration, timings: Timings) -> Cluster 
     cluster
 }
 
-/// Starts nodes at this distance, twice. With the usual timeouts they would abandon each vote before its answer
-/// arrives, so they would never have a leader.
+/// Starts nodes at this distance, twice. With the usual timeouts they would abandon each vote
+/// before its answer arrives, so they would never have a leader.
 async fn led_at(delay: Duration) {
     let round_trip = 2 * delay;
     let mut cluster = apart(3, delay).await;
@@ -44,8 +44,8 @@ async fn led_at(delay: Duration) {
     has_a_leader_that_stays(&cluster, round_trip).await;
 }
 
-/// Waits for a leader that stays for two election timeouts, without commands between its heartbeats. If the timeouts
-/// did not fit the distance, no leader would.
+/// Waits for a leader that stays for two election timeouts, without commands between its
+/// heartbeats. If the timeouts did not fit the distance, no leader would.
 async fn has_a_leader_that_stays(cluster: &Cluster, round_trip: Duration) {
     let long = 2 * Timings::default().for_round_trip(round_trip).election_max;
     let stays = async {

@@ -1,9 +1,10 @@
 //! A test kit: a disk that loses power, fills up, fails and is slow, from a seed.
 //!
-//! [`FaultyDisk`] is the disk and outlives the machine. [`FaultyDisk::power_on`] returns the backend for one life of a
-//! node. The node's writes reach a cache first, as in an operating system, and the platter on sync. After a power cut,
-//! the seed decides on each write without a sync: it survives whole, in part (in sectors of 512 bytes), or not at all,
-//! in any order. A real disk promises no more. Then every call fails, until the disk has power again.
+//! [`FaultyDisk`] is the disk and outlives the machine. [`FaultyDisk::power_on`] returns the
+//! backend for one life of a node. The node's writes reach a cache first, as in an operating
+//! system, and the platter on sync. After a power cut, the seed decides on each write without a
+//! sync: it survives whole, in part (in sectors of 512 bytes), or not at all, in any order. A real
+//! disk promises no more. Then every call fails, until the disk has power again.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -92,7 +93,8 @@ impl FaultyDisk {
         )
     }
 
-    /// Cuts the power, if the faults have not done so yet. The seed decides on the writes without a sync.
+    /// Cuts the power, if the faults have not done so yet. The seed decides on the writes without a
+    /// sync.
     pub(super) fn cut_power(&self, prng: &mut SplitMix64) {
         let mut platter = self.lock();
         let mut left = std::mem::take(&mut platter.durable);

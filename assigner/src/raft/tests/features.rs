@@ -1,4 +1,5 @@
-//! Log features that older versions cannot read: the time of their first use, and the nodes that are rejected then.
+//! Log features that older versions cannot read: the time of their first use, and the nodes that
+//! are rejected then.
 
 use bytes::Bytes;
 use mandoline_core::command::{Command, NodeId};

@@ -1,8 +1,8 @@
-//! The bytes on disk do not change by accident. `golden/` has each record as a hex file, and every later version must
-//! read it.
+//! The bytes on disk do not change by accident. `golden/` has each record as a hex file, and every
+//! later version must read it.
 //!
-//! If one of these tests fails, the change needs a new format version, and a reader for the old one.
-//! `MANDOLINE_BLESS=1` writes the missing files.
+//! If one of these tests fails, the change needs a new format version, and a reader for the old
+//! one. `MANDOLINE_BLESS=1` writes the missing files.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Nodes for tests: real ones, over real sockets, each on a runtime of its own so that it can be killed.
+//! Nodes for tests: real ones, over real sockets, each on a runtime of its own so that it can be
+//! killed.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -35,8 +36,9 @@ pub(crate) const TIMINGS: Timings = Timings {
     proposal_timeout: Duration::from_secs(10),
 };
 
-/// With these timeouts, no follower stands for election during a test. The long heartbeat allows slow answers. Nodes
-/// would take a busy machine for a great distance otherwise, and their leader steps down to change the timeouts.
+/// With these timeouts, no follower stands for election during a test. The long heartbeat allows
+/// slow answers. Nodes would take a busy machine for a great distance otherwise, and their leader
+/// steps down to change the timeouts.
 const NO_ELECTIONS: Timings = Timings {
     heartbeat: Duration::from_secs(1),
     election_min: Duration::from_secs(1_000),
@@ -257,8 +259,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts nodes that stand for election only when they found the cluster. So each later leader got the lead from
-    /// the one before.
+    /// Starts nodes that stand for election only when they found the cluster. So each later leader
+    /// got the lead from the one before.
     pub(crate) async fn start_without_elections(count: usize) -> Self {
         let mut cluster = Self::prepare(count, SnapshotSchedule::default());
         cluster.timings = NO_ELECTIONS;

@@ -19,7 +19,8 @@ use crate::raft::peer::{FOREIGN, OwnIdentity, PeerDialer, rejection_kind};
 use crate::raft::wire::NodeIdentity;
 use crate::raft::{MemberError, MemberTransition, NodeFailure, ProposeError};
 
-/// Removes a member. On a busy machine, the leader may change meanwhile, and members may answer late.
+/// Removes a member. On a busy machine, the leader may change meanwhile, and members may answer
+/// late.
 async fn remove(cluster: &Cluster, node: NodeId) {
     loop {
         let leader = cluster.leader().await;
@@ -157,7 +158,8 @@ async fn a_node_that_is_not_there_is_not_added_and_costs_no_quorum() {
 
 #[tokio::test]
 async fn a_node_that_was_removed_is_refused_when_it_comes_back_with_its_old_disk() {
-    // Without elections, the first node leads all the time. The returning node asks only once, and needs a leader then.
+    // Without elections, the first node leads all the time. The returning node asks only once, and
+    // needs a leader then.
     let mut cluster = Cluster::start_without_elections(1).await;
     let consensus = cluster.node(0).consensus.clone();
     let via = cluster.places[0].member.peer.clone();

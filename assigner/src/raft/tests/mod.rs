@@ -1,4 +1,5 @@
-//! Tests of the consensus layer as a whole: the storage by itself, a node alone, three nodes over TCP.
+//! Tests of the consensus layer as a whole: the storage by itself, a node alone, three nodes over
+//! TCP.
 
 mod faulty_disk;
 pub(crate) mod kit;

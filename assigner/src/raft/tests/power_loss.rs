@@ -1,4 +1,5 @@
-//! A disk that loses power, fills up or fails under writes: all acknowledged data is there afterwards.
+//! A disk that loses power, fills up or fails under writes: all acknowledged data is there
+//! afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

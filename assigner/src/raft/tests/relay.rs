@@ -1,4 +1,5 @@
-//! The network between nodes. There is one relay for each direction between two nodes, with a delay and switches.
+//! The network between nodes. There is one relay for each direction between two nodes, with a delay
+//! and switches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ struct Way {
 }
 
 impl Network {
-    /// Creates a relay from each place to each other one. Data arrives after `delay`, in both directions.
+    /// Creates a relay from each place to each other one. Data arrives after `delay`, in both
+    /// directions.
     pub(crate) fn new(places: &[Place], delay: Duration) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

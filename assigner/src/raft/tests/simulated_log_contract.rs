@@ -1,8 +1,8 @@
-//! The contract of the simulated log (`sim/src/cluster/replicated_log.rs`), claim by claim, against the real one. Three
-//! nodes run over TCP, and the lines between them are cut and mended at random.
+//! The contract of the simulated log (`sim/src/cluster/replicated_log.rs`), claim by claim, against
+//! the real one. Three nodes run over TCP, and the lines between them are cut and mended at random.
 //!
-//! This test checks claims 1, 2, 3, 4, 7, 8 and 9. Claims 5 and 6 only allow an outcome. That outcome occurs here, and
-//! puts claims 3, 7 and 8 to the test.
+//! This test checks claims 1, 2, 3, 4, 7, 8 and 9. Claims 5 and 6 only allow an outcome. That
+//! outcome occurs here, and puts claims 3, 7 and 8 to the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -159,8 +159,8 @@ impl Net {
         until_found("a leader", leads).await
     }
 
-    /// Proposes at a leader among these nodes until a command is applied. Returns the new version, and the place of the
-    /// leader.
+    /// Proposes at a leader among these nodes until a command is applied. Returns the new version,
+    /// and the place of the leader.
     async fn write(&self, among: impl Fn(usize) -> bool + Copy) -> (u64, usize) {
         let write = async {
             loop {
@@ -246,14 +246,16 @@ async fn cut_off_the_leader(net: &Net, prng: &mut SplitMix64, answers: &mut Answ
     answers.note(newest);
     let deaf = prng.random_range(0..3_u64) > 0;
     net.cut_off(led, deaf);
-    // The old leader may believe in itself for a while: claim 6. Its commands may be lost or not: claims 4 and 5.
+    // The old leader may believe in itself for a while: claim 6. Its commands may be lost or not:
+    // claims 4 and 5.
     let old = net.node(led).consensus.clone();
     let unsure = tokio::spawn(async move { old.propose(apply("a")).await });
 
     let (version, leads) = net.write(|at| at != led).await;
     answers.note(version);
     assert!(version > newest, "{newest} is lost to {version}");
-    // Another leader was elected before this question: claim 7. So the answer can only be no, or missing.
+    // Another leader was elected before this question: claim 7. So the answer can only be no, or
+    // missing.
     let old = net.node(led).consensus.clone();
     let term = net.newest_term();
     let confirmed = tokio::spawn(async move { old.confirm_leadership().await });

@@ -1,4 +1,5 @@
-//! The storage by itself: openraft's own suite, the content after a restart, and the rejection of damaged files.
+//! The storage by itself: openraft's own suite, the content after a restart, and the rejection of
+//! damaged files.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-// An immutable assignment, read from the events of docs/internals/protocol.md. Invalid ones throw IllegalArgumentException.
+// An immutable assignment, read from the events of docs/internals/protocol.md. Invalid ones throw
+// IllegalArgumentException.
 package mandoline;
 
 import java.util.Collection;

@@ -44,7 +44,8 @@ final class Attempt<T> {
         this.task = task;
         this.handler = handler;
         request = addressed(original, task);
-        // A publisher of unknown length reads a stream, and a second attempt might send only its rest.
+        // A publisher of unknown length reads a stream, and a second attempt might send only its
+        // rest.
         isReplayable = original.bodyPublisher().map(body -> body.contentLength() >= 0).orElse(true);
         isRepeatable = isIdempotent && isReplayable;
     }

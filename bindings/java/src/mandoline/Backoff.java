@@ -1,4 +1,5 @@
-// The pauses between attempts, which double up to a limit. Times are in nanoseconds. Only one thread may use it.
+// The pauses between attempts, which double up to a limit. Times are in nanoseconds. Only one
+// thread may use it.
 package mandoline;
 
 import java.util.concurrent.ThreadLocalRandom;

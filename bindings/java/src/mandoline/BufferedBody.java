@@ -1,4 +1,5 @@
-// Receives a whole body before the caller's subscriber sees any of it. If the body breaks off, a retry is still safe.
+// Receives a whole body before the caller's subscriber sees any of it. If the body breaks off, a
+// retry is still safe.
 package mandoline;
 
 import java.net.http.HttpResponse.BodySubscriber;

@@ -14,7 +14,8 @@ import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
 /**
- * Follows the assignment of a job, and finds the task for a key. A process needs one clerk for each job.
+ * Follows the assignment of a job, and finds the task for a key. A process needs one clerk for each
+ * job.
  *
  * <pre>{@code
  * try (Clerk clerk = Clerk.builder("kv").sources("127.0.0.1:7400").build()) {
@@ -167,7 +168,8 @@ public final class Clerk implements AutoCloseable {
         }
 
         /**
-         * Sets a fixed token for the sources. Tasks never get it. For a token that changes, use {@link #tokenFile}.
+         * Sets a fixed token for the sources. Tasks never get it. For a token that changes, use
+         * {@link #tokenFile}.
          *
          * @param token the token; white space around it is ignored, such as the last line feed of a file
          * @return this builder
@@ -183,8 +185,9 @@ public final class Clerk implements AutoCloseable {
         }
 
         /**
-         * Takes the token from a file, which must be valid at this call. Later changes count within ten seconds. While
-         * the file is missing or invalid, the old token stays in use. Of this call and {@link #token}, the last counts.
+         * Takes the token from a file, which must be valid at this call. Later changes count within
+         * ten seconds. While the file is missing or invalid, the old token stays in use. Of this
+         * call and {@link #token}, the last counts.
          *
          * @param file has one or two tokens, one a line; the clerk shows the first
          * @return this builder

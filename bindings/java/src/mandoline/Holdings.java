@@ -1,4 +1,5 @@
-// An immutable assignment from the point of view of one task: its keys, since when it has them, and which ones left.
+// An immutable assignment from the point of view of one task: its keys, since when it has them, and
+// which ones left.
 package mandoline;
 
 import java.util.ArrayList;
@@ -33,8 +34,9 @@ final class Holdings {
             }
             Replica own = replica.get();
             boolean isFresh = own.since().isAfter(known);
-            // A slice that moves and merges in one step has a new since, even for the keys that stayed. So since counts
-            // only if the clerk missed a generation. A restored cluster has forgotten the moves after its backup.
+            // A slice that moves and merges in one step has a new since, even for the keys that
+            // stayed. So since counts only if the clerk missed a generation. A restored cluster has
+            // forgotten the moves after its backup.
             boolean stayed = now.incarnation() == known.incarnation()
                     && (now.number() == known.number() + 1 || !isFresh);
             if (had && stayed && own.session() == session) {

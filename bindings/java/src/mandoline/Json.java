@@ -1,4 +1,5 @@
-// Reads JSON, since the JDK has no reader. Invalid text and unexpected types throw IllegalArgumentException.
+// Reads JSON, since the JDK has no reader. Invalid text and unexpected types throw
+// IllegalArgumentException.
 package mandoline;
 
 import java.util.ArrayList;

@@ -1,4 +1,5 @@
-// Decides when to leave a source that lacks a generation that a task has named. Times are of System.nanoTime().
+// Decides when to leave a source that lacks a generation that a task has named. Times are of
+// System.nanoTime().
 package mandoline;
 
 import static java.util.concurrent.TimeUnit.MILLISECONDS;

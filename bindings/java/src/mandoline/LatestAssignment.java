@@ -34,8 +34,8 @@ final class LatestAssignment {
     }
 
     /**
-     * Updates the ownerships first, so that they are never behind the clerk. Runs their callbacks last, so that a
-     * callback can look up the new owner of a key.
+     * Updates the ownerships first, so that they are never behind the clerk. Runs their callbacks
+     * last, so that a callback can look up the new owner of a key.
      */
     void set(Assignment newer) {
         List<Ownership> advanced;
@@ -49,7 +49,8 @@ final class LatestAssignment {
             lock.unlock();
         }
         advanced.forEach(Ownership::announceRemoved);
-        // An interrupt ends the watch. A callback may have set one, or swallowed the one from closing.
+        // An interrupt ends the watch. A callback may have set one, or swallowed the one from
+        // closing.
         Thread.interrupted();
         if (isClosed) {
             Thread.currentThread().interrupt();

@@ -1,4 +1,5 @@
-// Sends a server's load to a source, by the load call of docs/owner-call.md. Only one thread may use it.
+// Sends a server's load to a source, by the load call of docs/owner-call.md. Only one thread may
+// use it.
 package mandoline;
 
 import static java.lang.System.Logger.Level.WARNING;

@@ -1,4 +1,5 @@
-// Counts requests by slice key in fixed memory. Beyond its size it keeps a uniform sample (reservoir sampling).
+// Counts requests by slice key in fixed memory. Beyond its size it keeps a uniform sample
+// (reservoir sampling).
 package mandoline;
 
 import java.util.Arrays;

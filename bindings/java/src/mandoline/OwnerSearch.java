@@ -1,4 +1,5 @@
-// Chooses the task for each attempt of one request, and waits between attempts until a retry can succeed.
+// Chooses the task for each attempt of one request, and waits between attempts until a retry can
+// succeed.
 package mandoline;
 
 import static java.util.concurrent.TimeUnit.MILLISECONDS;

@@ -16,7 +16,8 @@ import java.util.function.Consumer;
 import java.util.function.Function;
 
 /**
- * Tells a server which keys it owns, and reports its load every second. {@code mandoline agent} registers the server.
+ * Tells a server which keys it owns, and reports its load every second. {@code mandoline agent}
+ * registers the server.
  *
  * <p>While a key moves, two servers may both own it for a moment. So exclusive jobs are refused: there this server owns
  * nothing.
@@ -125,9 +126,9 @@ public final class Ownership implements AutoCloseable {
     }
 
     /**
-     * Returns the generation since which this task has had a key. It grows whenever the key has left in between, as
-     * {@link #onRemoved} describes. So state that was made under another value is stale. Behind the filter, use
-     * {@link OwnershipFilter#since}.
+     * Returns the generation since which this task has had a key. It grows whenever the key has
+     * left in between, as {@link #onRemoved} describes. So state that was made under another value
+     * is stale. Behind the filter, use {@link OwnershipFilter#since}.
      *
      * @param key the key, which counts as its UTF-8
      * @return the generation; empty if this task does not have the key
@@ -147,9 +148,10 @@ public final class Ownership implements AutoCloseable {
     }
 
     /**
-     * Adds a callback for the keys that leave this task. Add it before the server accepts requests. Keys also count as
-     * removed if they may have left and come back unseen: while the watch was broken, when the agent registers anew, or
-     * when the cluster is restored. A split or merge of slices removes no key.
+     * Adds a callback for the keys that leave this task. Add it before the server accepts requests.
+     * Keys also count as removed if they may have left and come back unseen: while the watch was
+     * broken, when the agent registers anew, or when the cluster is restored. A split or merge of
+     * slices removes no key.
      *
      * <p>The task refuses the removed keys from before the call until the callback returns, even if they are back.
      * Requests that it accepted earlier may still run.
@@ -175,7 +177,8 @@ public final class Ownership implements AutoCloseable {
     }
 
     /**
-     * Returns the bytes of a header. Servers read a header as Latin-1, so its text would hash to another slice.
+     * Returns the bytes of a header. Servers read a header as Latin-1, so its text would hash to
+     * another slice.
      *
      * @param value the header's value, as the server gives it; null if the request has none
      * @return the key for {@link #check(byte[], boolean)}, or null

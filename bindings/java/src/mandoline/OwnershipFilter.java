@@ -44,8 +44,8 @@ public final class OwnershipFilter extends Filter {
     }
 
     /**
-     * Makes a filter for keys of bytes. {@code URI.getPath} changes escapes that are no UTF-8, so for such a key,
-     * decode the raw path yourself.
+     * Makes a filter for keys of bytes. {@code URI.getPath} changes escapes that are no UTF-8, so
+     * for such a key, decode the raw path yourself.
      *
      * @param ownership the ownership of this task
      * @param key returns the key of a request, or null if it has none
@@ -56,8 +56,8 @@ public final class OwnershipFilter extends Filter {
     }
 
     /**
-     * Returns {@link Ownership#since} for the key of the current request, as of the moment when the filter accepted the
-     * request. Call it in the handler, before you pass work to another thread.
+     * Returns {@link Ownership#since} for the key of the current request, as of the moment when the
+     * filter accepted the request. Call it in the handler, before you pass work to another thread.
      *
      * @return the generation; empty for a spilled request, whose key belongs to another task, and outside of a handler
      */
@@ -88,7 +88,8 @@ public final class OwnershipFilter extends Filter {
 
     private static void refuse(HttpExchange exchange, Refusal refusal) throws IOException {
         try (exchange) {
-            // The server resets a connection with over 64 KiB unread, and the caller would miss the refusal.
+            // The server resets a connection with over 64 KiB unread, and the caller would miss the
+            // refusal.
             exchange.getRequestBody().transferTo(OutputStream.nullOutputStream());
             refusal.headers().forEach(exchange.getResponseHeaders()::set);
             if (exchange.getRequestMethod().equals("HEAD")) {

@@ -1,4 +1,5 @@
-// Hands an endless response to one thread, piece by piece. The JDK's own streams cannot time out a read.
+// Hands an endless response to one thread, piece by piece. The JDK's own streams cannot time out a
+// read.
 package mandoline;
 
 import java.io.EOFException;

@@ -24,9 +24,9 @@ import java.util.Set;
  * <p>The task's address replaces the host and port of the URI. The request's own timeout holds for each attempt.
  *
  * <p>A request is sent again if a task refused it or was unreachable. If it broke off, or its task was lost, it may
- * have had an effect. Then it is sent again only if it is idempotent: by its method, or by {@link #idempotent()}. A
- * body of unknown length is sent only once, so its caller can get a refusal as the response. The body handler sees one
- * response at most.
+ * have had an effect. Then it is sent again only if it is idempotent: by its method, or by
+ * {@link #idempotent()}. A body of unknown length is sent only once, so its caller can get a
+ * refusal as the response. The body handler sees one response at most.
  */
 public final class RoutingClient {
     /** The slices of a crashed task get a new owner within this time. */

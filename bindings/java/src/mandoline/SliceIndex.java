@@ -1,4 +1,5 @@
-// Finds the slice of a key. A table of the key's top bits leaves one or two slices to search, unless slices crowd.
+// Finds the slice of a key. A table of the key's top bits leaves one or two slices to search,
+// unless slices crowd.
 package mandoline;
 
 final class SliceIndex {

@@ -27,7 +27,8 @@ public final class SliceKey {
     }
 
     /**
-     * Hashes the UTF-8 of a key; a lone surrogate counts as {@code ?}. Up to 128 ASCII characters need no allocation.
+     * Hashes the UTF-8 of a key; a lone surrogate counts as {@code ?}. Up to 128 ASCII characters
+     * need no allocation.
      *
      * @param key the key
      * @return its slice key

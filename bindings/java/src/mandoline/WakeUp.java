@@ -1,4 +1,5 @@
-// Lets other threads end the sleep of a watcher's thread, and tell it that a task has a newer generation.
+// Lets other threads end the sleep of a watcher's thread, and tell it that a task has a newer
+// generation.
 package mandoline;
 
 import static java.util.concurrent.TimeUnit.NANOSECONDS;

@@ -1,4 +1,5 @@
-// Follows a job's assignment on a thread of its own, by sections 6 and 7 of docs/internals/protocol.md.
+// Follows a job's assignment on a thread of its own, by sections 6 and 7 of
+// docs/internals/protocol.md.
 package mandoline;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
@@ -22,8 +23,8 @@ final class Watcher {
 
     private enum Phase {
         /**
-         * No assignment has arrived yet, or an event did not fit. The watcher asks for a full assignment, refuses
-         * deltas, and does not leave a source for lagging behind a task.
+         * No assignment has arrived yet, or an event did not fit. The watcher asks for a full
+         * assignment, refuses deltas, and does not leave a source for lagging behind a task.
          */
         NEEDS_FULL,
         /** Deltas can apply to the latest assignment, so the watcher asks only for changes. It is not live yet. */
@@ -111,7 +112,8 @@ final class Watcher {
                     handle(event);
                 }
                 long age = System.nanoTime() - opened;
-                // Comments alone must not keep a clerk without an assignment. Three timeouts suffice for a large one.
+                // Comments alone must not keep a clerk without an assignment. Three timeouts
+                // suffice for a large one.
                 if (phase == Phase.NEEDS_FULL && age > 3 * silenceNanos) {
                     throw new IOException("the source sends no assignment");
                 }

@@ -49,7 +49,8 @@ final class ClerkTest {
 
     static void leavesASilentSource() throws Exception {
         try (var source = new ScriptedServer(); var clerk = source.clerk().silence(Duration.ofMillis(200)).build()) {
-            // On a stalled machine the clerk may give up before the stream begins. Then it calls again.
+            // On a stalled machine the clerk may give up before the stream begins. Then it calls
+            // again.
             while (!clerk.state().lastError().orElse("").contains("fell silent")) {
                 Call call = source.next();
                 background(call::beginStream);

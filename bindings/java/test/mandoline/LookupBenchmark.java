@@ -1,4 +1,5 @@
-// Measures the time and allocation of a look-up among 10,000 slices of 100 tasks, with the hash of a short key.
+// Measures the time and allocation of a look-up among 10,000 slices of 100 tasks, with the hash of
+// a short key.
 package mandoline;
 
 import static java.nio.charset.StandardCharsets.UTF_8;

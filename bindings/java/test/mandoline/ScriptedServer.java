@@ -1,4 +1,5 @@
-// A server on loopback whose test writes each response. It uses plain sockets, so it can break off anywhere.
+// A server on loopback whose test writes each response. It uses plain sockets, so it can break off
+// anywhere.
 package mandoline;
 
 import static java.nio.charset.StandardCharsets.UTF_8;

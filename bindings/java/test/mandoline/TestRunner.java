@@ -1,4 +1,5 @@
-// Runs the tests: each static method of the classes below that is not private. Exits with 1 if one fails.
+// Runs the tests: each static method of the classes below that is not private. Exits with 1 if one
+// fails.
 package mandoline;
 
 import java.lang.reflect.Method;

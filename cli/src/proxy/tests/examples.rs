@@ -1,4 +1,5 @@
-//! Configuration files for the tests of the schema: good ones, and bad ones with what is said of them.
+//! Configuration files for the tests of the schema: good ones, and bad ones with what is said of
+//! them.
 
 /// Files that both accept.
 pub(super) const GOOD: &[&str] = &[

@@ -10,14 +10,15 @@ pub(crate) struct ChurnBudget {
     /// The meter whose weights are spent.
     pub(crate) meter: usize,
     left: u64,
-    /// Whether nothing was measured yet: moves cost nothing, and tasks are evened out by number of keys.
+    /// Whether nothing was measured yet: moves cost nothing, and tasks are evened out by number of
+    /// keys.
     pub(crate) is_free: bool,
     /// The load that evening out has given to each holder.
     given: Vec<u64>,
     /// The most load to give to one holder, by the spec's fill rate.
     given_max: u64,
-    /// Whether `given_max` is a bound for tasks that are not empty. At the whole mean or more it is none: a task with
-    /// that much is no colder than the others.
+    /// Whether `given_max` is a bound for tasks that are not empty. At the whole mean or more it is
+    /// none: a task with that much is no colder than the others.
     is_bounded: bool,
 }
 

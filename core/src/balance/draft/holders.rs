@@ -102,7 +102,8 @@ impl<'a> Holders<'a> {
                 newcomer: false,
                 newest: match (newest, round.ongoing.rollout) {
                     (Some(newest), _) => newest == task.info.revision,
-                    // If all revisions are equal, tasks that registered since the rollout began have restarted.
+                    // If all revisions are equal, tasks that registered since the rollout began
+                    // have restarted.
                     (None, Some(before)) => task.session > before,
                     (None, None) => false,
                 },
@@ -126,10 +127,12 @@ impl<'a> Holders<'a> {
         }
     }
 
-    /// Returns the capacity of each holder in thousandths of an ordinary task, or zero if it may not be given slices.
+    /// Returns the capacity of each holder in thousandths of an ordinary task, or zero if it may
+    /// not be given slices.
     pub(super) fn capacities(&self, round: &Round) -> Vec<u64> {
-        // In an emergency, tasks that are away may not learn of new slices, so they are passed over unless all are
-        // away. Evening out load still counts them. A task that is away for a moment keeps its slices.
+        // In an emergency, tasks that are away may not learn of new slices, so they are passed over
+        // unless all are away. Evening out load still counts them. A task that is away for a moment
+        // keeps its slices.
         let is_there = |holder: &Holder| !round.ongoing.away.contains(&holder.session);
         let needs_there = round.policy.frozen
             && self.list.iter().any(|holder| holder.serving && is_there(holder));
@@ -179,8 +182,8 @@ impl<'a> Holders<'a> {
         known.is_none_or(|region| self[holder].region == Some(region as u32))
     }
 
-    /// Returns true if the replicas of a part stay spread over the values of the `spread` label when this holder joins
-    /// the others.
+    /// Returns true if the replicas of a part stay spread over the values of the `spread` label
+    /// when this holder joins the others.
     pub(super) fn stay_spread(
         &self,
         holder: HolderId,
@@ -291,7 +294,8 @@ fn label_values<'a>(round: &'a Round, name: &str) -> Vec<&'a str> {
     values.into_iter().collect()
 }
 
-/// Returns the newest revision if there are several. Session ids grow, so it is the one with the youngest first task.
+/// Returns the newest revision if there are several. Session ids grow, so it is the one with the
+/// youngest first task.
 fn newest_revision(round: &Round) -> Option<&str> {
     let mut revisions: BTreeMap<&str, SessionId> = BTreeMap::new();
     for task in round.assignment.tasks.values() {

@@ -1,7 +1,7 @@
 //! One kind of load to even out: the weight of each part, the total of each holder, and the limits.
 //!
-//! The first meter is the job's load. Others, such as memory, are reported by the application. Holders are compared by
-//! *pressure*: the load that would make an ordinary task equally busy.
+//! The first meter is the job's load. Others, such as memory, are reported by the application.
+//! Holders are compared by *pressure*: the load that would make an ordinary task equally busy.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ pub(crate) struct LoadMeter {
     weight: Vec<u64>,
     /// The weight that each holder carries.
     held: Vec<u64>,
-    /// The capacity of each holder, in thousandths of an ordinary task. Zero if it may not be given anything.
+    /// The capacity of each holder, in thousandths of an ordinary task. Zero if it may not be given
+    /// anything.
     capacity: Vec<u64>,
     /// Serving holders by pressure, computed on first use.
     order: Option<BTreeSet<(u64, HolderId)>>,
@@ -120,7 +121,8 @@ impl LoadMeter {
         (0..self.held.len()).map(HolderId::at).filter(|holder| self.takes(*holder))
     }
 
-    /// Sorts the serving holders by pressure, unless they are sorted. They stay in order from then on.
+    /// Sorts the serving holders by pressure, unless they are sorted. They stay in order from then
+    /// on.
     pub(crate) fn sort(&mut self) {
         if self.order.is_none() {
             let order = self.serving().map(|holder| (self.pressure(holder), holder)).collect();
@@ -128,12 +130,14 @@ impl LoadMeter {
         }
     }
 
-    /// Returns the serving holders by pressure, lowest first. Returns nothing before [`sort`](Self::sort).
+    /// Returns the serving holders by pressure, lowest first. Returns nothing before
+    /// [`sort`](Self::sort).
     pub(crate) fn ordered(&self) -> impl DoubleEndedIterator<Item = (u64, HolderId)> {
         self.order.iter().flatten().copied()
     }
 
-    /// Takes a holder out of the order while it gives much away, which saves updating its position each time.
+    /// Takes a holder out of the order while it gives much away, which saves updating its position
+    /// each time.
     pub(crate) fn detach(&mut self, holder: HolderId) {
         debug_assert_eq!(self.detached, None, "one holder at a time is out of the order");
         let pressure = self.pressure(holder);

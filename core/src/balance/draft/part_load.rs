@@ -83,7 +83,8 @@ impl Draft<'_> {
         scale(now, usual.milli(), self.round.loads[origin].milli())
     }
 
-    /// Returns true if a part has no load, and in the long run less than the reserve assumes everywhere.
+    /// Returns true if a part has no load, and in the long run less than the reserve assumes
+    /// everywhere.
     pub(crate) fn is_cold(&self, part: PartId) -> bool {
         // The forecast settles this for most parts, and is cheaper to read than their slices.
         let is_loaded = self.round.loads.get(part.index()).is_some_and(|load| load.milli() > 0);
@@ -96,9 +97,9 @@ impl Draft<'_> {
         usual.milli() <= self.totals.usual_reserve_on(whole)
     }
 
-    /// Returns the cost of moving a replica of a part, in load. It is the moved load plus the average load of as much
-    /// key space. So narrow hot slices and wide cold slices are not moved around needlessly.
-    /// A move that closes sockets costs their share of the job's load on top.
+    /// Returns the cost of moving a replica of a part, in load. It is the moved load plus the
+    /// average load of as much key space. So narrow hot slices and wide cold slices are not moved
+    /// around needlessly. A move that closes sockets costs their share of the job's load on top.
     ///
     /// If the application reports move costs, the cost is the part's share of them instead.
     #[inline]
@@ -126,15 +127,16 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns each part with its score: the relief of its move relative to the cost. Among equals the larger move wins:
-    /// each halving of relief costs a tenth (a power of 0.15).
+    /// Returns each part with its score: the relief of its move relative to the cost. Among equals
+    /// the larger move wins: each halving of relief costs a tenth (a power of 0.15).
     pub(crate) fn scores(
         &self,
         meter: usize,
         parts: &[PartId],
         excess: u64,
     ) -> impl Iterator<Item = (PartId, u64)> {
-        // The slices lie all over memory. In a loop that does nothing else, the processor fetches many at once.
+        // The slices lie all over memory. In a loop that does nothing else, the processor fetches
+        // many at once.
         let slices: Vec<Slice> = parts.iter().map(|part| self.slices.of(*part)).collect();
         parts.iter().zip(slices).map(move |(&part, slice)| {
             let relief = self.share(meter, part).min(excess);

@@ -6,7 +6,8 @@ use crate::balance::draft::{Draft, LOAD};
 use crate::balance::ids::{HolderId, PartId};
 
 impl Draft<'_> {
-    /// Returns true if the spec lets a holder have a part: the part's home and the spread of its replicas allow it.
+    /// Returns true if the spec lets a holder have a part: the part's home and the spread of its
+    /// replicas allow it.
     pub(crate) fn may_hold(
         &self,
         part: PartId,
@@ -30,7 +31,8 @@ impl Draft<'_> {
         !self.replicas.has(part, holder) && self.may_hold(part, holder, instead_of)
     }
 
-    /// Returns true if a holder stays within the band of each metric besides the load when it takes a part.
+    /// Returns true if a holder stays within the band of each metric besides the load when it takes
+    /// a part.
     pub(crate) fn other_metrics_allow(&self, part: PartId, holder: HolderId) -> bool {
         (LOAD + 1..self.meters.len()).all(|meter| {
             let limit = self.meters[meter].limits.ceiling;
@@ -49,7 +51,8 @@ impl Draft<'_> {
         home.slice.contains(first).then_some(&home.region)
     }
 
-    /// Finds the least loaded holder that may have a part, lacks it, and has room for it below a pressure.
+    /// Finds the least loaded holder that may have a part, lacks it, and has room for it below a
+    /// pressure.
     pub(crate) fn find_taker(
         &mut self,
         meter: usize,
@@ -76,8 +79,8 @@ impl Draft<'_> {
         };
         let mut refused = 0;
         for (pressure, holder) in main.ordered() {
-            // Holders come in order of pressure, so none after this has room. A few may be refused only because they
-            // are small.
+            // Holders come in order of pressure, so none after this has room. A few may be refused
+            // only because they are small.
             if pressure >= edge || refused > REFUSALS_MAX {
                 return None;
             }
@@ -100,5 +103,6 @@ impl Draft<'_> {
     }
 }
 
-/// How many holders may lack room before the search ends. With tasks of equal size, one refusal is enough.
+/// How many holders may lack room before the search ends. With tasks of equal size, one refusal is
+/// enough.
 const REFUSALS_MAX: u32 = 16;

@@ -47,7 +47,8 @@ impl Draft<'_> {
         !new.eq(old.iter().map(|replica| replica.session))
     }
 
-    /// Returns true if a part goes to its new holder by a hand-off, and so stays where it is for now.
+    /// Returns true if a part goes to its new holder by a hand-off, and so stays where it is for
+    /// now.
     pub(crate) fn hands_over(&self, part: PartId) -> bool {
         if self.log.moves.is_empty() {
             return false;
@@ -60,7 +61,8 @@ impl Draft<'_> {
         later.any(|holder| self.is_waited_for(part, *holder))
     }
 
-    /// Returns true if the current holder must serve until the new one is ready, or must let go first.
+    /// Returns true if the current holder must serve until the new one is ready, or must let go
+    /// first.
     fn is_waited_for(&self, part: PartId, holder: HolderId) -> bool {
         self.slices.before(part).replicas.is_exclusive() || self.holders[holder].prepares
     }
@@ -88,7 +90,8 @@ impl<'a> PlannedMoves<'a> {
         }
     }
 
-    /// Adds the moves of one part: each new holder takes over from one that left, while there are such.
+    /// Adds the moves of one part: each new holder takes over from one that left, while there are
+    /// such.
     fn add_part(&mut self, steps: &[DraftMove]) {
         let draft = self.draft;
         let part = steps[0].part;

@@ -9,8 +9,8 @@ pub(crate) struct PartReplicas {
     groups: Vec<Vec<HolderId>>,
     /// The parts of each holder, if a phase asked for them.
     lists: Vec<Option<Vec<PartId>>>,
-    /// The holders that got or lost a part since their list was made. Such a list may be out of order, and name
-    /// parts that have left.
+    /// The holders that got or lost a part since their list was made. Such a list may be out of
+    /// order, and name parts that have left.
     changed: Vec<bool>,
 }
 

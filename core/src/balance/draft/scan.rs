@@ -21,8 +21,8 @@ pub(super) struct SliceScan {
 }
 
 impl SliceScan {
-    /// Goes over all slices, to find their holders, their weights, and the parts that need a closer look. A part is
-    /// heavy above a weight of `heavy_above`.
+    /// Goes over all slices, to find their holders, their weights, and the parts that need a closer
+    /// look. A part is heavy above a weight of `heavy_above`.
     pub(super) fn new(
         round: &Round,
         holders: &Holders<'_>,

@@ -8,8 +8,8 @@ use crate::report::HotKey;
 use crate::slice::Slice;
 use crate::spec::Ratio;
 
-/// Builds a job with 32 equally hot slices per task. The first task also has hot keys, each with `share` of a task's
-/// mean load, in neighbouring slices and known from reports.
+/// Builds a job with 32 equally hot slices per task. The first task also has hot keys, each with
+/// `share` of a task's mean load, in neighbouring slices and known from reports.
 fn hot_keys(names: &str, keys: usize, share: f64, spec: &str) -> Round {
     let tasks: Vec<String> = names.chars().map(String::from).collect();
     // Chosen so that the mean comes out at about 100,000.
@@ -34,7 +34,8 @@ fn hot_keys(names: &str, keys: usize, share: f64, spec: &str) -> Round {
     found
 }
 
-/// Returns the imbalance after the plan, relative to the least possible with at most `replicas` replicas per key.
+/// Returns the imbalance after the plan, relative to the least possible with at most `replicas`
+/// replicas per key.
 fn over_the_bound(round: &Round, share: f64, replicas: f64) -> f64 {
     let carried = carried(round, &plan(round));
     let max = carried.values().max().unwrap();
@@ -66,7 +67,8 @@ fn two_hot_keys_that_met_on_one_task_are_replicated_in_one_round() {
 
 #[test]
 fn three_equal_hot_keys_on_eight_tasks_are_even_after_one_round() {
-    // With three replicas each there are nine on eight tasks. So only keys fit of which a task can carry two replicas.
+    // With three replicas each there are nine on eight tasks. So only keys fit of which a task can
+    // carry two replicas.
     for (spec, replicas, shares) in [
         ("", 1.0, [0.5, 1.0, 1.6, 2.5]),
         ("replicas 1..3", 3.0, [0.5, 0.8, 1.0, 1.4]),
@@ -106,7 +108,8 @@ fn a_hot_key_is_cut_out_once() {
 
 #[test]
 fn where_no_single_move_helps_one_hot_key_displaces_what_lies_elsewhere() {
-    // Moving either key to b or c overloads that task, unless it gives away its own load. Both keys fit nowhere else.
+    // Moving either key to b or c overloads that task, unless it gives away its own load. Both keys
+    // fit nowhere else.
     let round = hot_keys("abc", 2, 0.95, "");
     let plan = plan(&round);
     let displaced: Vec<_> = plan.moves().filter(|step| step.reason == Reason::Displace).collect();

@@ -1,4 +1,5 @@
-//! Settings of the spec and the operator: bands, newcomers, zones, homes, pins, freezes, other metrics, costs.
+//! Settings of the spec and the operator: bands, newcomers, zones, homes, pins, freezes, other
+//! metrics, costs.
 
 use crate::balance::plan;
 use crate::balance::tests::transcript::{
@@ -219,7 +220,8 @@ fn of_two_slices_as_hot_the_one_that_is_cheaper_to_move_goes() {
 
 #[test]
 fn load_in_flight_counts_on_both_sides() {
-    // b just took a slice from a, and many callers still ask a for it. So c is given the excess of d, not a.
+    // b just took a slice from a, and many callers still ask a for it. So c is given the excess of
+    // d, not a.
     let slices = slices("abcd", 32, 100)
         .replace("4000..____ b 100", "4000..____ b 600")
         .replace(" a 100", " a 90")
@@ -285,7 +287,8 @@ fn a_single_slice_that_claims_a_billion_units_moves_next_to_nothing() {
 
 #[test]
 fn a_lost_slice_is_served_whole_though_a_piece_of_it_is_given_on_in_the_same_round() {
-    // The task that takes the unserved slice is too hot then, and only a piece of it is small enough to move on.
+    // The task that takes the unserved slice is too hot then, and only a piece of it is small
+    // enough to move on.
     let slices = slices("ab", 32, 100).replacen(" a 100", " 3000", 1);
     let round = round(&format!("task a b\nband adaptive 2%\n{slices}"));
     let after = carried_out(&round, &plan(&round));

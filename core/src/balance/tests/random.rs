@@ -168,7 +168,8 @@ fn policy(prng: &mut SplitMix64) -> BalancePolicy {
     policy.spec.replicas = ReplicaBounds { min, max: min + prng.random_range(0..4_u64) as u32 };
     policy.spec.spread = one_in(prng, 2).then(|| String::from("zone"));
     if one_in(prng, 2) {
-        // Homes and pins do not overlap each other, because a job's spec is checked when it is applied.
+        // Homes and pins do not overlap each other, because a job's spec is checked when it is
+        // applied.
         let (low, high) = Slice::FULL.split_at(SliceKey(1 << 63)).unwrap();
         let home = |slice, region: &str| Home { slice, region: region.to_owned() };
         policy.spec.homes = vec![home(low, "eu"), home(high, "nowhere")];

@@ -24,8 +24,9 @@ pub(in crate::balance) const SINCE: Generation = Generation { incarnation: 1, nu
 /// * `label a zone=x`, `revision a v2`,
 /// * `0000..7fff a 900`: a slice, its tasks, its load,
 /// * `hot 1234 500`: a hot key and its load,
-/// * settings of the spec and the operator: `replicas 1..2`, `budget 5%`, `fill 25%`, `band fixed 2.5% of hint 1000`,
-///   `spread zone`, `home 0000..7fff eu`, `pin 0000..7fff a`, `frozen`,
+/// * settings of the spec and the operator: `replicas 1..2`, `budget 5%`, `fill 25%`,
+///   `band fixed 2.5% of hint 1000`, `spread zone`, `home 0000..7fff eu`, `pin 0000..7fff a`,
+///   `frozen`,
 /// * values in the order of the slices: `usual 1 2 3`, `cost 1 2 3`, `further 10% 1 2 3`.
 ///
 /// Missing digits of a key are zeros, or ones at the end of a range.
@@ -148,7 +149,8 @@ fn task_mut<'a>(assignment: &'a mut Assignment, name: &str) -> &'a mut Task {
     Arc::make_mut(assignment.tasks.get_mut(&session(name)).unwrap())
 }
 
-/// Adds a task as written in the language: a letter, then `*2` for its capacity or `-` if it leaves.
+/// Adds a task as written in the language: a letter, then `*2` for its capacity or `-` if it
+/// leaves.
 pub(in crate::balance) fn add_task(assignment: &mut Assignment, word: &str) {
     let name = &word[..1];
     let capacity = word.split_once('*').map_or(1.0, |(_, times)| times.parse().unwrap());

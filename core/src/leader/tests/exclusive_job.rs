@@ -153,8 +153,8 @@ impl Stage {
         self.happen(LeaderEvent::LeadershipConfirmed(leads));
     }
 
-    /// Lets time pass, with a `tick` at each deadline of the leader. Tasks renew their lease ten times a second, except
-    /// the silent ones.
+    /// Lets time pass, with a `tick` at each deadline of the leader. Tasks renew their lease ten
+    /// times a second, except the silent ones.
     pub(super) fn pass(&mut self, millis: u64, silent: &[SessionId]) {
         let end = self.now + Duration::from_millis(millis);
         let mut beat = self.now + Duration::from_millis(100);

@@ -227,7 +227,8 @@ fn what_was_proposed_and_fails_late_harms_nothing() {
     let (mut stage, slices) = draining();
     let transits = stage.transits();
     transits.into_iter().for_each(|transit| stage.answer(transit));
-    // The result of the proposal was unknown. The command was applied after the leader had given it up.
+    // The result of the proposal was unknown. The command was applied after the leader had given it
+    // up.
     let late = stage.proposed.pop_front().unwrap();
     stage.happen(LeaderEvent::ProposalFailed(late.clone()));
     stage.pass(100, &[]);

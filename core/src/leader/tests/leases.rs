@@ -136,8 +136,8 @@ fn an_end_that_came_to_nothing_is_proposed_until_it_happens() {
     stage.tick();
     for _ in 0..3 {
         assert!(matches!(stage.fail_next(), Command::EndSession { session: A, .. }));
-        // The task was never granted a lease, so it has none to lose. It would own slices that it cannot serve for as
-        // long as it sends heartbeats.
+        // The task was never granted a lease, so it has none to lose. It would own slices that it
+        // cannot serve for as long as it sends heartbeats.
         stage.renew(A);
         stage.pass(99, &[]);
         assert_eq!(stage.proposed, []);

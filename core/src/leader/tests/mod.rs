@@ -1,4 +1,5 @@
-//! The leader's handling of tasks that join, leave and carry load. The log has one node and applies commands at once.
+//! The leader's handling of tasks that join, leave and carry load. The log has one node and applies
+//! commands at once.
 
 mod exclusive_job;
 mod leases;
@@ -95,8 +96,8 @@ impl Scene {
         }
     }
 
-    /// Lets time pass. All tasks but the `silent` ones send heartbeats, and report the load that `load` gives for their
-    /// slices.
+    /// Lets time pass. All tasks but the `silent` ones send heartbeats, and report the load that
+    /// `load` gives for their slices.
     pub(super) fn pass(&mut self, seconds: u64, silent: &[SessionId], load: impl Fn(Slice) -> u64) {
         for second in 0..seconds * 10 {
             self.now += Duration::from_millis(100);
@@ -190,7 +191,8 @@ fn a_newcomer_under_load_is_filled_round_by_round() {
     assert!(scene.keys_of(newcomer) > 0.25, "{}", scene.keys_of(newcomer));
 }
 
-/// Returns the number of moves in the first round of a new leader, when one of two tasks reports nearly all load.
+/// Returns the number of moves in the first round of a new leader, when one of two tasks reports
+/// nearly all load.
 fn moves_of_a_new_leader(with_away: bool) -> u64 {
     let mut scene = Scene::new();
     let hot = scene.register(1);
@@ -469,8 +471,8 @@ fn name_of(scene: &Scene, session: SessionId) -> u64 {
     task.info.name.as_str()[1..].parse().unwrap()
 }
 
-/// Crashes the task with the key again and again. Each crashed task is back under its name a second later. Returns the
-/// names of the crashed tasks.
+/// Crashes the task with the key again and again. Each crashed task is back under its name a second
+/// later. Returns the names of the crashed tasks.
 fn poison(scene: &mut Scene, key: SliceKey, seconds: u64) -> Vec<u64> {
     let mut crashed = Vec::new();
     for second in 0..seconds {

@@ -1,7 +1,7 @@
 //! Odd reports of callers cause no wave of moves.
 //!
-//! The job has four tasks that count nothing, as behind an agent. Each of two callers has the keys of two tasks, so a
-//! wrong count of one caller makes the load look uneven.
+//! The job has four tasks that count nothing, as behind an agent. Each of two callers has the keys
+//! of two tasks, so a wrong count of one caller makes the load look uneven.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +45,8 @@ impl CalledJob {
         Arc::clone(&self.scene.state.jobs[&kv()].assignment)
     }
 
-    /// Lets windows pass, and returns the share of the keys that moved. `distort` makes the first caller's reports of
-    /// a window from the right one.
+    /// Lets windows pass, and returns the share of the keys that moved. `distort` makes the first
+    /// caller's reports of a window from the right one.
     fn run(
         &mut self,
         windows: u32,

@@ -50,8 +50,8 @@ impl Scene {
         rounds.next_back().unwrap()
     }
 
-    /// Returns the edits that an operator sees in a plan for the unchanged spec. `is_due` tells whether the round
-    /// begins now.
+    /// Returns the edits that an operator sees in a plan for the unchanged spec. `is_due` tells
+    /// whether the round begins now.
     fn plan_now(&self, is_due: bool) -> Vec<Edit> {
         let mut leader = self.leader.copy_for(&kv()).unwrap();
         if is_due {

@@ -120,8 +120,8 @@ fn where_all_tasks_are_replaced_the_keys_are_shared_at_once_and_the_load_after_t
                 "{tasks} tasks, {keys} keys, {how:?}: one has {found} x the mean"
             );
             scene.pass(20, &[], &load);
-            // With so few requests the band is as wide as chance for the unluckiest task. One or two requests per task
-            // are no measure.
+            // With so few requests the band is as wide as chance for the unluckiest task. One or
+            // two requests per task are no measure.
             let found = scene.peak_of_load(&load);
             let each = keys as f64 / tasks as f64;
             let band = 1.0 + (2.0 * (tasks as f64).ln() / each).sqrt();

@@ -114,7 +114,8 @@ fn the_hottest_keys_of_a_job_are_known_with_their_tasks() {
     assert!(
         busiest.len() == 5 && busiest.iter().all(|hot| hot.slice.width() > 1 && hot.load < total)
     );
-    // The load ends. The slices show the forecast, which falls more slowly, so their total must come from it, too.
+    // The load ends. The slices show the forecast, which falls more slowly, so their total must
+    // come from it, too.
     scene.pass(1, &[], |_| 1);
     let (all, total) = scene.leader.hottest(&scene.state, &kv(), usize::MAX);
     assert_eq!(all.iter().map(|hot| hot.load).sum::<Load>(), total);

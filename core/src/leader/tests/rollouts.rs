@@ -51,10 +51,11 @@ impl Scene {
     }
 }
 
-/// Returns the load moved by a rolling restart, as a share of all load and as a share of the necessary moves.
+/// Returns the load moved by a rolling restart, as a share of all load and as a share of the
+/// necessary moves.
 ///
-/// Each slice has to move once. Those of the first task have to move twice, because no restarted task is there yet to
-/// keep them.
+/// Each slice has to move once. Those of the first task have to move twice, because no restarted
+/// task is there yet to keep them.
 fn moved_by_a_rolling_restart(tasks: u64, to: &str, pause: u64) -> (f64, f64) {
     let mut scene = Scene::new();
     let old: Vec<SessionId> = (1..=tasks).map(|id| scene.begin(id, id, "v1")).collect();

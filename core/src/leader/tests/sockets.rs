@@ -31,8 +31,8 @@ fn report(scene: &mut Scene, task: SessionId, slices: &[Slice], closes_on_move: 
     scene.leader.receive_caller_report(scene.now, &kv(), report).unwrap().unwrap();
 }
 
-/// Drains a task of which 32 slices each have this many sockets. Returns how many slices it has left, at
-/// once and after each second.
+/// Drains a task of which 32 slices each have this many sockets. Returns how many slices it has
+/// left, at once and after each second.
 fn drain(sockets: u32, closes_on_move: bool, is_hurried: bool) -> Vec<usize> {
     let (mut scene, session) = two_tasks();
     let slices = slices_of(&scene, session);

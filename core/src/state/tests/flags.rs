@@ -1,4 +1,5 @@
-//! Pauses in the log: they are added, released and removed, and their ids are never reused after a restore.
+//! Pauses in the log: they are added, released and removed, and their ids are never reused after a
+//! restore.
 
 use super::*;
 use crate::pause_flags::{AtEnd, LASTS_MAX, PauseScope, RELEASE_MAX, ScopeError};

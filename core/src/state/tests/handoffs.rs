@@ -1,4 +1,5 @@
-//! Transcripts of hand-offs: every way in which one can continue, and the commands refused meanwhile.
+//! Transcripts of hand-offs: every way in which one can continue, and the commands refused
+//! meanwhile.
 
 use super::transcript::{Scene, check, check_with, plan};
 use super::*;
@@ -24,7 +25,8 @@ fn an_owner_is_asked_before_its_slice_is_anothers() {
 
 #[test]
 fn an_act_fits_the_step_that_it_needs_and_changes_nothing_elsewhere() {
-    // The result of each step without a hand-off, in the preparing phase, and in the releasing phase.
+    // The result of each step without a hand-off, in the preparing phase, and in the releasing
+    // phase.
     let owned = ["a@4 #4", "a@4 #4, preparing for b", "a@4 #4, releasing for b", "b@5 #7", "stale"];
     let [kept, _, releasing, given, stale] = owned;
     for (act, idle, preparing, released) in [
@@ -75,7 +77,8 @@ fn nobody_speaks_for_another_hand_off_than_the_one_that_is() {
 
 #[test]
 fn a_hand_off_goes_one_step_a_command() {
-    // An owner that was never told to release cannot have released. Both steps in one command are refused.
+    // An owner that was never told to release cannot have released. Both steps in one command are
+    // refused.
     let mut scene = Scene::new(Exclusive, "a b");
     scene.act("- -> a");
     scene.act("a -> b");
@@ -374,7 +377,8 @@ fn an_owner_that_lapsed_speaks_for_itself_and_nobody_else_does() {
 #[test]
 fn an_owner_that_is_back_after_its_lease_has_what_nobody_else_got() {
     let check = |names: &str, text: &str| check_with(&[Feature::Resume], Exclusive, names, text);
-    // The generation after @ tells the process whether its state in memory is valid. The token is always new.
+    // The generation after @ tells the process whether its state in memory is valid. The token is
+    // always new.
     check(
         "a b",
         "- -> a     | a@4 #4

@@ -164,8 +164,8 @@ fn step(
     Some((id, act))
 }
 
-/// Checks each owner that lost a key. Its session has ended, or it was releasing exactly this slice to the new owner.
-/// In the latter case it has acknowledged the release or its time is over.
+/// Checks each owner that lost a key. Its session has ended, or it was releasing exactly this slice
+/// to the new owner. In the latter case it has acknowledged the release or its time is over.
 fn owners_were_told(
     command: &Command,
     old: &Assignment,

@@ -1,4 +1,5 @@
-//! The state after restoring a backup. Nothing in it may be confused with the old cluster, which may still be running.
+//! The state after restoring a backup. Nothing in it may be confused with the old cluster, which
+//! may still be running.
 
 use super::transcript::Scene;
 use super::*;

@@ -5,20 +5,22 @@ use std::fmt::Write;
 use super::*;
 use crate::key_hash::SliceKey;
 
-/// Applies the commands in `text` to a job with these tasks, and checks the result of each. Tasks with a `+` after
-/// their name prepare for slices.
+/// Applies the commands in `text` to a job with these tasks, and checks the result of each. Tasks
+/// with a `+` after their name prepare for slices.
 ///
 /// Commands:
 ///
-/// * `a -> b`: a move; `-` stands for no task, and `80: a -> b` moves the slice that begins at these digits,
+/// * `a -> b`: a move; `-` stands for no task, and `80: a -> b` moves the slice that begins at
+///   these digits,
 /// * `split 80`, `merge`,
 /// * `drain a`, `undrain a`, `join a`, `end a`,
 /// * `again a`: the process registers again, and declares its own session stopped,
-/// * `release`, `acknowledged a`, `lapsed`, `switch`, `abort`: steps of the last hand-off, or with `of 6` of the one
-///   that began in this generation.
+/// * `release`, `acknowledged a`, `lapsed`, `switch`, `abort`: steps of the last hand-off, or with
+///   `of 6` of the one that began in this generation.
 ///
-/// A result is a text such as `a@5 #5, preparing for b`: the task with its `since`, the token, and the hand-off.
-/// `stale` means that no hand-off fits the step. Other refusals are written as `no` and a part of the message.
+/// A result is a text such as `a@5 #5, preparing for b`: the task with its `since`, the token, and
+/// the hand-off. `stale` means that no hand-off fits the step. Other refusals are written as `no`
+/// and a part of the message.
 pub(super) fn check(kind: Consistency, names: &str, text: &str) {
     check_with(&[], kind, names, text);
 }
@@ -111,8 +113,9 @@ impl Scene {
         self.apply(command)
     }
 
-    /// Applies a command and checks the general rules. A refused command changes nothing. Any other creates a new
-    /// generation with a matching delta, and each task that gets a slice gets a greater token than any before.
+    /// Applies a command and checks the general rules. A refused command changes nothing. Any other
+    /// creates a new generation with a matching delta, and each task that gets a slice gets a
+    /// greater token than any before.
     pub(super) fn apply(&mut self, command: Command) -> String {
         let before = self.state.clone();
         let joins = match &command {
@@ -175,7 +178,8 @@ pub(super) fn plan(base: Generation, edits: Vec<Edit>) -> Command {
     Command::ApplyPlan { job: kv(), plan }
 }
 
-/// Checks that each new owner of a key has a greater token than all before, and that no token ever shrinks.
+/// Checks that each new owner of a key has a greater token than all before, and that no token ever
+/// shrinks.
 pub(super) fn tokens_grow(old: &Assignment, new: &Assignment) {
     for (slice, now) in new.slices.iter() {
         for (_, before) in old.slices.touching(slice) {
@@ -187,8 +191,8 @@ pub(super) fn tokens_grow(old: &Assignment, new: &Assignment) {
     }
 }
 
-/// Returns true if the same tasks serve the slice, some with a later `since`. A merge in an affinity job has this
-/// effect.
+/// Returns true if the same tasks serve the slice, some with a later `since`. A merge in an
+/// affinity job has this effect.
 fn is_merged(before: &SliceAssignment, now: &SliceAssignment) -> bool {
     let same = |replica: &Replica| before.replicas.of(replica.session).is_some();
     let old = before.replicas.as_slice();

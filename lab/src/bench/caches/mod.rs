@@ -1,8 +1,9 @@
-//! `mandoline bench caches`: Mandoline, nginx's ring and HAProxy's bounded ring, each in front of real caches of limited
-//! capacity.
+//! `mandoline bench caches`: Mandoline, nginx's ring and HAProxy's bounded ring, each in front of
+//! real caches of limited capacity.
 //!
-//! All trials run at the same time, each with caches of its own and the same keys. A trial warms its caches up, makes
-//! the change of its case, and measures the hit rate. Then it raises the rate step by step until a request fails.
+//! All trials run at the same time, each with caches of its own and the same keys. A trial warms
+//! its caches up, makes the change of its case, and measures the hit rate. Then it raises the rate
+//! step by step until a request fails.
 
 mod servers;
 mod load;
@@ -26,14 +27,14 @@ use crate::bench::processes::{HAPROXY, NGINX};
 
 /// Compares Mandoline with nginx and HAProxy in front of real caches
 ///
-/// Starts caches (nginx) and balancers as separate processes on loopback. They stop with this command.
-/// It takes about seven minutes. The cases:
+/// Starts caches (nginx) and balancers as separate processes on loopback. They stop with this
+/// command. It takes about seven minutes. The cases:
 ///   steady  six caches
 ///   grown   two caches, then six
 ///   slow    four caches at half of their capacity, but one is four times slower
 ///
-/// HITS%, BUSIEST% (of the mean) and FAILED% are those of the time after the warm-up and the change.
-/// HIGHEST-RATE is the last step without a failed request, in requests a second.
+/// HITS%, BUSIEST% (of the mean) and FAILED% are those of the time after the warm-up and the
+/// change. HIGHEST-RATE is the last step without a failed request, in requests a second.
 ///
 /// Example: mandoline bench caches --json
 #[derive(Debug, Args)]

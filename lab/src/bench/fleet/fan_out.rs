@@ -1,4 +1,5 @@
-//! The cases with watchers: changes that go to all of them, slow ones among them, and many that connect at once.
+//! The cases with watchers: changes that go to all of them, slow ones among them, and many that
+//! connect at once.
 
 use std::fmt;
 use std::net::{SocketAddr, TcpStream};
@@ -100,7 +101,8 @@ pub(super) async fn changes(
     })
 }
 
-/// Replaces the session of the first task, and returns the new one. That is one delta with the task's slices.
+/// Replaces the session of the first task, and returns the new one. That is one delta with the
+/// task's slices.
 async fn restart_task(server: &Server, stopped: u64) -> anyhow::Result<u64> {
     let mut session = Session::register(connect(server.address).await?, 1, stopped, None);
     let mut scratch = scratch();

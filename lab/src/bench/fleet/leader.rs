@@ -33,7 +33,8 @@ pub(super) struct LeaderCost {
     updates: u64,
 }
 
-/// Measures a leader whose tasks send heartbeats and reports. With `huge_report`, one task reports 100,000 slices.
+/// Measures a leader whose tasks send heartbeats and reports. With `huge_report`, one task reports
+/// 100,000 slices.
 pub(super) async fn at_rest(
     program: &Path,
     size: JobSize,

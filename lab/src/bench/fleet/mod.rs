@@ -1,7 +1,7 @@
 //! `mandoline bench fleet`: what thousands of tasks and watchers cost an assigner.
 //!
-//! Each case starts an assigner process of its own. This process plays all tasks and watchers, each on its own
-//! connection. The kernel counts the assigner's processor time and memory.
+//! Each case starts an assigner process of its own. This process plays all tasks and watchers, each
+//! on its own connection. The kernel counts the assigner's processor time and memory.
 
 mod streams;
 mod server;
@@ -128,7 +128,8 @@ impl FleetArgs {
     }
 }
 
-/// Raises the limit of open files, which the assigner inherits. Fails if the largest case does not fit.
+/// Raises the limit of open files, which the assigner inherits. Fails if the largest case does not
+/// fit.
 fn check_open_files(args: &FleetArgs) -> Result<(), UserError> {
     let connections = args.cases().map(|case| args.connections(case)).max().unwrap_or_default();
     let needed = connections + OTHER_FILES;
@@ -205,5 +206,6 @@ fn row(result: &(impl Display + Serialize)) -> (String, Value) {
     (result.to_string(), json!(result))
 }
 
-/// The assigner keeps 288 descriptors for its peers and files, and the benchmark makes some calls of its own.
+/// The assigner keeps 288 descriptors for its peers and files, and the benchmark makes some calls
+/// of its own.
 const OTHER_FILES: u64 = 300;

@@ -57,7 +57,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Starts an assigner whose job has these tasks already. Task `n` has session `n`, counted from 1.
+    /// Starts an assigner whose job has these tasks already. Task `n` has session `n`, counted
+    /// from 1.
     pub(super) async fn start(program: &Path, size: JobSize) -> anyhow::Result<Self> {
         let cluster = Cluster::describe(program, 1)?;
         restore(&cluster, &state(size)?).await?;
@@ -158,7 +159,8 @@ async fn restore(cluster: &Cluster, state: &ClusterState) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Encodes a snapshot in format 1 (`assigner/src/raft/record.rs`), which every program under test reads.
+/// Encodes a snapshot in format 1 (`assigner/src/raft/record.rs`), which every program under test
+/// reads.
 fn snapshot_file(state: &ClusterState) -> Vec<u8> {
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let backup = pb::Backup { saved_at_ms: 0, version, latest: true, state: Some(state.into()) };

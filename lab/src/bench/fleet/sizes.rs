@@ -1,4 +1,5 @@
-//! The case `sizes`: a whole cluster at work, and the usage of each process. `docs/sizes.md` rests on it.
+//! The case `sizes`: a whole cluster at work, and the usage of each process. `docs/sizes.md` rests
+//! on it.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -45,7 +46,8 @@ pub(super) struct ClusterUsage {
     proxy: ProcessUsage,
     /// More than the changes: the balancer has moved slices, too.
     updates_per_second: f64,
-    /// The slices that the balancer moved. They go to each task and watcher, beside those of the changes.
+    /// The slices that the balancer moved. They go to each task and watcher, beside those of the
+    /// changes.
     moves_per_second: f64,
     disk_mib: f64,
     /// The traffic of tasks and watchers, without the headers of TCP.
@@ -162,7 +164,8 @@ async fn sample(addresses: [SocketAddr; 4]) -> anyhow::Result<Sample> {
     Ok((Instant::now(), pages))
 }
 
-/// Sends the load reports of one caller in ten, until an error. They name little load, so nothing moves.
+/// Sends the load reports of one caller in ten, until an error. They name little load, so nothing
+/// moves.
 async fn report_load(leader: SocketAddr, size: ClusterSize) -> anyhow::Result<()> {
     let callers = size.callers.div_ceil(10);
     let every = default_spec().report_every;
@@ -237,7 +240,8 @@ impl fmt::Display for ClusterUsage {
 const PROCESSOR: &str = "process_cpu_seconds_total";
 const MEMORY: &str = "process_resident_memory_bytes";
 const MIB: f64 = (1 << 20) as f64;
-/// The number of intervals between the samples of a measurement. Each page costs its process a little.
+/// The number of intervals between the samples of a measurement. Each page costs its process a
+/// little.
 const INTERVALS: u32 = 6;
 /// A caller with 200 requests a second names about so many slices in a report.
 const REPORTED_SLICES: u64 = 1_000;

@@ -1,7 +1,8 @@
-//! Clients that cost little: one gRPC call, or one watch by server-sent events, on a connection of its own.
+//! Clients that cost little: one gRPC call, or one watch by server-sent events, on a connection of
+//! its own.
 //!
-//! The sockets never block and wake nobody. The benchmark visits them in turns, so ten thousand of them need neither
-//! tasks nor timers.
+//! The sockets never block and wake nobody. The benchmark visits them in turns, so ten thousand of
+//! them need neither tasks nor timers.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -50,7 +51,8 @@ pub(super) struct GrpcStream {
 }
 
 impl GrpcStream {
-    /// Begins a call. The server may send `window_bytes` of messages, and this client never grants more.
+    /// Begins a call. The server may send `window_bytes` of messages, and this client never grants
+    /// more.
     pub(super) fn open(socket: TcpStream, path: &str, window_bytes: u32) -> Self {
         let mut unsent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         let setting = [&INITIAL_WINDOW_SETTING[..], &window_bytes.to_be_bytes()].concat();
@@ -195,7 +197,8 @@ impl EventStream {
         Ok(Self { socket, received: Vec::new(), has_head: false })
     }
 
-    /// Returns the number of events that have ended since the last call. The server ends a chunk with each event.
+    /// Returns the number of events that have ended since the last call. The server ends a chunk
+    /// with each event.
     pub(super) fn read(&mut self, scratch: &mut [u8]) -> anyhow::Result<usize> {
         read_available(&mut self.socket, scratch, &mut self.received)?;
         if !self.has_head {

@@ -1,7 +1,7 @@
 //! The floods: their data and their amount. All of it is cheap to send, and work to receive.
 //!
-//! A flood has a fixed pace and ends with the measurement. So the figures show the proxy's cost, and not how fast this
-//! process can send.
+//! A flood has a fixed pace and ends with the measurement. So the figures show the proxy's cost,
+//! and not how fast this process can send.
 
 /// One kind of flood.
 #[derive(Clone, Copy, Debug)]
@@ -11,7 +11,8 @@ pub(crate) struct FloodKind {
     pub(crate) connections: usize,
     /// Returns the first data of a connection.
     pub(crate) opens: fn() -> Vec<u8>,
-    /// Returns the data for every further ten milliseconds. The number counts from 0 on each connection.
+    /// Returns the data for every further ten milliseconds. The number counts from 0 on each
+    /// connection.
     pub(crate) goes_on: fn(u32) -> Vec<u8>,
     /// True if the client reads the answers.
     pub(crate) reads: bool,
@@ -150,8 +151,8 @@ pub(crate) const KINDS: [FloodKind; 20] = [
     FloodKind {
         name: "h1_unwanted_bodies",
         connections: 8,
-        // The task refuses the method at once, and the proxy closes the connection, since nobody needs the rest of the
-        // body.
+        // The task refuses the method at once, and the proxy closes the connection, since nobody
+        // needs the rest of the body.
         opens: || {
             b"POST /kv/flood HTTP/1.1\r\nhost: flood\r\ncontent-length: 100000\r\n\r\n".to_vec()
         },

@@ -63,7 +63,8 @@ impl SlowService {
         Ok((service, address))
     }
 
-    /// Answers the requests of a connection. They have no body, and the last part of their path is the client's number.
+    /// Answers the requests of a connection. They have no body, and the last part of their path is
+    /// the client's number.
     async fn serve(self: Arc<Self>, mut stream: TcpStream) {
         let mut buffer = Vec::new();
         while stream.read_buf(&mut buffer).await.is_ok_and(|length| length > 0) {

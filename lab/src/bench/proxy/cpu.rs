@@ -24,7 +24,8 @@ pub(crate) fn on_core(
     command
 }
 
-/// Adds up the processor time of a process's threads. Ended threads are missing, but none that serves requests ends.
+/// Adds up the processor time of a process's threads. Ended threads are missing, but none that
+/// serves requests ends.
 pub(crate) fn used(process: u32) -> anyhow::Result<Duration> {
     let threads = format!("/proc/{process}/task");
     let mut nanos = 0;

@@ -17,7 +17,8 @@ pub(crate) struct IdleMemory {
     pub(crate) kib: f64,
 }
 
-/// Opens connections, sends one request on each, and looks at what the proxy has kept some seconds later.
+/// Opens connections, sends one request on each, and looks at what the proxy has kept some seconds
+/// later.
 pub(crate) async fn measure(proxy: &RunningContender) -> anyhow::Result<IdleMemory> {
     let resident = || memory_kib(proxy.process.id(), "VmRSS:");
     let warm = open(proxy, WARM).await?;

@@ -57,7 +57,8 @@ impl LoadKind {
         }
     }
 
-    /// Returns the number of connections. What is under way at the end counts for nothing, so large responses have few.
+    /// Returns the number of connections. What is under way at the end counts for nothing, so large
+    /// responses have few.
     const fn connections(self) -> u16 {
         if matches!(self, Self::Large) { 4 } else { CONNECTIONS }
     }
@@ -160,7 +161,8 @@ async fn run_once(
     }
 }
 
-/// Measures the latency of requests: one after another from one client, or at half of the proxy's capacity from several.
+/// Measures the latency of requests: one after another from one client, or at half of the proxy's
+/// capacity from several.
 pub(crate) async fn latency(
     address: SocketAddr,
     connections: u16,
@@ -181,7 +183,8 @@ pub(crate) async fn latency(
     if connections == 1 {
         words.push(&time);
     } else {
-        // The clients begin one after the other. Otherwise all would send at the same moments, and wait for each other.
+        // The clients begin one after the other. Otherwise all would send at the same moments, and
+        // wait for each other.
         words.extend([&requests, &pace, "-r1", "--rate-period=1ms"]);
     }
     let urls = urls(address);

@@ -1,9 +1,10 @@
-//! `mandoline bench proxy`: the processor time of a request in our proxy, compared with nginx and HAProxy.
+//! `mandoline bench proxy`: the processor time of a request in our proxy, compared with nginx and
+//! HAProxy.
 //!
-//! All proxies run at the same time, each with one worker on the first core, and are loaded in turns or together. The load and
-//! the tasks use the second core. The kernel counts the processor time of each proxy's threads. A ratio is the median of
-//! the ratios in each round, so other work on the machine affects both sides alike. The configurations are in
-//! `lab/bench/proxy/`.
+//! All proxies run at the same time, each with one worker on the first core, and are loaded in
+//! turns or together. The load and the tasks use the second core. The kernel counts the processor
+//! time of each proxy's threads. A ratio is the median of the ratios in each round, so other work
+//! on the machine affects both sides alike. The configurations are in `lab/bench/proxy/`.
 
 pub(in crate::bench) mod origin;
 pub(in crate::bench) mod cpu;
@@ -38,9 +39,9 @@ use crate::bench::proxy::ratios::{RoundCosts, median};
 
 /// Measures the processor time of a request in the proxy, compared with nginx and HAProxy
 ///
-/// Needs their Debian packages, and names the missing ones; see lab/bench/proxy/README.md. Everything runs
-/// on loopback and stops with this command. The figures hold for this machine at this moment, so they
-/// do not change the exit code: it is 1 only if requests failed.
+/// Needs their Debian packages, and names the missing ones; see lab/bench/proxy/README.md.
+/// Everything runs on loopback and stops with this command. The figures hold for this machine at
+/// this moment, so they do not change the exit code: it is 1 only if requests failed.
 ///
 /// Examples:
 ///   mandoline bench proxy --quick
@@ -59,8 +60,8 @@ pub(crate) struct ProxyBenchArgs {
     /// Length of each load, in seconds
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=600))]
     seconds: u16,
-    /// Load all proxies at the same time, and start them anew for each round. Their requests cost more, but the
-    /// ratios vary less
+    /// Load all proxies at the same time, and start them anew for each round. Their requests cost
+    /// more, but the ratios vary less
     #[arg(long)]
     together: bool,
     /// Measure only these proxies
@@ -221,7 +222,8 @@ async fn loaded(
     Ok((one.contender, used, load))
 }
 
-/// Shuts the proxies down. A build that counts what it executes (`deploy/build`) writes its counts when it ends.
+/// Shuts the proxies down. A build that counts what it executes (`deploy/build`) writes its counts
+/// when it ends.
 async fn end(running: Vec<RunningContender>) -> anyhow::Result<()> {
     for one in &running {
         one.process.terminate()?;
@@ -232,8 +234,9 @@ async fn end(running: Vec<RunningContender>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures the latency that each proxy adds to a direct request, with one connection and with 64 slow ones. Direct and
-/// proxied requests take turns, so the time to wake up a process is the same for all.
+/// Measures the latency that each proxy adds to a direct request, with one connection and with 64
+/// slow ones. Direct and proxied requests take turns, so the time to wake up a process is the same
+/// for all.
 async fn added(
     proxies: &[&RunningContender],
     task: SocketAddr,

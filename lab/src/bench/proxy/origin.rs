@@ -1,8 +1,9 @@
-//! The four tasks behind the compared proxies: one process with one thread, so that a request costs as little as
-//! possible outside the proxy.
+//! The four tasks behind the compared proxies: one process with one thread, so that a request costs
+//! as little as possible outside the proxy.
 //!
-//! They answer a request with 512 bytes, one for `.../bytes/N` with N bytes, `.../cached/..` with a lifetime, and gRPC with one message of 64 bytes and
-//! trailers. They read the request's body first, since nginx takes a task that does not read it for broken.
+//! They answer a request with 512 bytes, one for `.../bytes/N` with N bytes, `.../cached/..` with a
+//! lifetime, and gRPC with one message of 64 bytes and trailers. They read the request's body
+//! first, since nginx takes a task that does not read it for broken.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

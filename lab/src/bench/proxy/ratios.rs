@@ -1,4 +1,5 @@
-//! The results of all rounds: a median for each contender, and for each pair the median of their ratios within a round.
+//! The results of all rounds: a median for each contender, and for each pair the median of their
+//! ratios within a round.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -119,8 +119,8 @@ impl BusyDay {
         Ok(())
     }
 
-    /// Starts a clerk at the assigners or at the distributor, and drops the oldest one. The distributor also gets a
-    /// short watch by server-sent events.
+    /// Starts a clerk at the assigners or at the distributor, and drops the oldest one. The
+    /// distributor also gets a short watch by server-sent events.
     async fn replace_caller(
         &mut self,
         client: &AssignerClient,
@@ -264,7 +264,8 @@ fn start_task(client: &AssignerClient, job: &JobName, number: u64) -> Result<Dem
 }
 
 impl EventCounts {
-    /// Returns true if over a tenth of the changes failed. Each second has a caller, and two changes or more.
+    /// Returns true if over a tenth of the changes failed. Each second has a caller, and two
+    /// changes or more.
     pub(super) const fn have_often_failed(&self) -> bool {
         self.failed_changes * 5 > self.callers
     }

@@ -1,6 +1,7 @@
 //! `mandoline bench soak`: does a process grow while tasks, callers and settings come and go?
 //!
-//! Each task, caller, job and route has a new name. So a table that forgets nothing grows with each of them.
+//! Each task, caller, job and route has a new name. So a table that forgets nothing grows with each
+//! of them.
 
 mod usage;
 mod servers;

@@ -1,4 +1,5 @@
-//! The processes of a run: new assigners or the user's, and a distributor and a proxy of this command.
+//! The processes of a run: new assigners or the user's, and a distributor and a proxy of this
+//! command.
 
 use std::fs::Permissions;
 use std::net::SocketAddr;
@@ -83,7 +84,8 @@ impl Servers {
         Ok(Self { client, own, members, access, dir })
     }
 
-    /// Starts a distributor and a proxy for a job. The proxy includes the document with the job's name.
+    /// Starts a distributor and a proxy for a job. The proxy includes the document with the job's
+    /// name.
     pub(super) async fn start_edge(&self, job: &JobName) -> anyhow::Result<Edge> {
         let assigners: Vec<&str> = self.client.addresses.iter().map(Address::as_str).collect();
         let assigners = assigners.join(",");
@@ -129,8 +131,8 @@ impl Servers {
         Ok(EdgeProcess { address, _process: process })
     }
 
-    /// Returns the metrics of each process, with its name. The tasks and callers are this process. The page of a silent
-    /// process is empty.
+    /// Returns the metrics of each process, with its name. The tasks and callers are this process.
+    /// The page of a silent process is empty.
     pub(super) async fn metrics(&self, edge: &Edge) -> Vec<(String, MetricsPage)> {
         let mut pages = Vec::new();
         for (number, member) in (1..).zip(&self.members) {

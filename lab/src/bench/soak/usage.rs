@@ -101,8 +101,9 @@ impl UsageLog {
     }
 }
 
-/// Returns the value that nine samples in ten do not exceed. Memory and disk of an assigner rise and fall with each
-/// snapshot, and this is near their top. A burst of connections raises too few samples to count.
+/// Returns the value that nine samples in ten do not exceed. Memory and disk of an assigner rise
+/// and fall with each snapshot, and this is near their top. A burst of connections raises too few
+/// samples to count.
 fn level(samples: &[(u64, f64)]) -> f64 {
     let mut values: Vec<f64> = samples.iter().map(|(_, value)| *value).collect();
     values.sort_by(f64::total_cmp);

@@ -19,7 +19,8 @@ pub struct Decoder {
     limit: usize,
 }
 
-/// A block that cannot be decoded. Since the tables of both sides may differ from here on, the connection has to end.
+/// A block that cannot be decoded. Since the tables of both sides may differ from here on, the
+/// connection has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a header block cannot be decoded")]
 pub struct BlockError;

@@ -5,8 +5,9 @@ use http::header::{HeaderName, HeaderValue};
 use crate::hpack::is_connection_specific;
 use crate::hpack::static_table::{self, LINES, PSEUDO_LINES};
 
-/// Encodes the header blocks of one direction of a connection. It uses the static table alone: a proxy's fields pass once,
-/// so that to index and to compress them costs both sides more than the bytes do.
+/// Encodes the header blocks of one direction of a connection. It uses the static table alone: a
+/// proxy's fields pass once, so that to index and to compress them costs both sides more than the
+/// bytes do.
 #[derive(Debug, Default)]
 pub struct Encoder {
     has_begun: bool,
@@ -18,7 +19,8 @@ impl Encoder {
     pub fn begin(&mut self) {
         self.block.clear();
         if !std::mem::replace(&mut self.has_begun, true) {
-            // The other side need not keep a table. This also answers whatever size it asks for later (RFC 7541, 4.2).
+            // The other side need not keep a table. This also answers whatever size it asks for
+            // later (RFC 7541, 4.2).
             self.block.push(0x20);
         }
     }

@@ -1,5 +1,5 @@
-//! The Huffman code of strings (RFC 7541, appendix B). It is canonical: codes of one length follow each other in the order of
-//! their symbols, so the lengths say it all.
+//! The Huffman code of strings (RFC 7541, appendix B). It is canonical: codes of one length follow
+//! each other in the order of their symbols, so the lengths say it all.
 
 /// The length of each symbol's code. The last one ends a string and never occurs in one.
 #[rustfmt::skip]
@@ -32,8 +32,8 @@ struct Code {
     /// All symbols, by the length of their codes and then by value.
     symbols: [u16; 257],
     by_length: [Codes; LONGEST + 1],
-    /// For each beginning of eight bits: the symbol whose code it begins with, and the length of that code; or 0 if it is
-    /// longer.
+    /// For each beginning of eight bits: the symbol whose code it begins with, and the length of
+    /// that code; or 0 if it is longer.
     short: [(u8, u8); 256],
 }
 

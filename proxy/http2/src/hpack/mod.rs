@@ -63,7 +63,8 @@ fn is_connection_specific(name: &str) -> bool {
 }
 
 impl Field {
-    /// Reads a field. One that breaks the rules is a field all the same, so that the table keeps its order.
+    /// Reads a field. One that breaks the rules is a field all the same, so that the table keeps
+    /// its order.
     fn new(name: Http2FieldName, name_bytes: usize, value: Bytes) -> Self {
         let size = name_bytes + value.len() + FIELD_OVERHEAD;
         Self { name, value: HeaderValue::from_maybe_shared(value).ok(), size, name_bytes }

@@ -22,7 +22,8 @@ pub(super) fn index_of(name: &str) -> Option<usize> {
     of_length.iter().find(|place| LINES[**place].0 == name).map(|place| place + 1)
 }
 
-/// The place of each line, by the length of its name, and where each length begins and ends. Few names share a length.
+/// The place of each line, by the length of its name, and where each length begins and ends. Few
+/// names share a length.
 static BY_LENGTH: ([(usize, usize); LONGEST_NAME + 1], [usize; LINES.len()]) = {
     let mut lengths = [(0, 0); LONGEST_NAME + 1];
     let mut places = [0; LINES.len()];

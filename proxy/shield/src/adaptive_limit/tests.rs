@@ -145,7 +145,8 @@ fn a_task_with_enough_time_has_no_limit() {
     for proxies in [1, 4] {
         // 800 requests in a second are all that it can do.
         let mut task = Simulation::new(proxies, 8, 10, 600.0);
-        // At times many requests come together, and look like an overload. Some then wait for a moment.
+        // At times many requests come together, and look like an overload. Some then wait for a
+        // moment.
         let report = task.run(60.0);
         assert!(report.held < 0.01 && report.latency < 12.0, "{proxies}: {report:?}");
     }

@@ -19,7 +19,8 @@ struct Proxies {
     questions: usize,
 }
 
-/// What happens at a certain time to a request that needs a slot, or to what a proxy tells the owner.
+/// What happens at a certain time to a request that needs a slot, or to what a proxy tells the
+/// owner.
 struct Message {
     at: u64,
     proxy: usize,

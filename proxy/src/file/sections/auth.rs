@@ -1,5 +1,5 @@
-//! The sections `auth` and `verified_headers` of a proxy's configuration file: how callers prove who they are, and how
-//! tasks learn it.
+//! The sections `auth` and `verified_headers` of a proxy's configuration file: how callers prove
+//! who they are, and how tasks learn it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The section `shield.challenge` of a proxy's configuration file: the proof of work for suspicious clients.
+//! The section `shield.challenge` of a proxy's configuration file: the proof of work for suspicious
+//! clients.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -32,17 +33,19 @@ pub(crate) struct ChallengeSection {
 
 /// The time that a pass lasts. People see the page once a day at most.
 const LIFETIME: Duration = Duration::from_secs(24 * 3_600);
-/// The shortest and longest pass. It counts from the challenge, which may be ten minutes old when its answer comes. Browsers keep no
-/// cookie longer than 400 days.
+/// The shortest and longest pass. It counts from the challenge, which may be ten minutes old when
+/// its answer comes. Browsers keep no cookie longer than 400 days.
 const LIFETIME_MIN: Duration = Duration::from_secs(15 * 60);
 const LIFETIME_MAX: Duration = Duration::from_secs(400 * 24 * 3_600);
 
-/// The number of hashes for a pass: a fifth of a second in a browser on a laptop, and some two seconds on a slow phone.
+/// The number of hashes for a pass: a fifth of a second in a browser on a laptop, and some two
+/// seconds on a slow phone.
 const WORK: u32 = 300_000;
 /// The most hashes. A slow phone needs a minute or two for them.
 const WORK_MAX: u32 = 10_000_000;
 
-/// The key of a proxy without a text of keys. It lasts as long as the process, so a reload of the configuration keeps passes.
+/// The key of a proxy without a text of keys. It lasts as long as the process, so a reload of the
+/// configuration keeps passes.
 static OWN_KEY: LazyLock<PassKeys> = LazyLock::new(PassKeys::random);
 
 impl ChallengeSection {

@@ -1,5 +1,5 @@
-//! The section `documents` of a proxy's configuration file: the documents with more of the configuration, and the cache
-//! that keeps them.
+//! The section `documents` of a proxy's configuration file: the documents with more of the
+//! configuration, and the cache that keeps them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -124,8 +124,8 @@ impl DocumentsSection {
             })
     }
 
-    /// Adds the routes of the documents to those of the file, and all that these routes need. Returns the likely
-    /// mistakes in the documents.
+    /// Adds the routes of the documents to those of the file, and all that these routes need.
+    /// Returns the likely mistakes in the documents.
     pub(crate) fn add_to(
         &self,
         sections: &mut FileSections,
@@ -134,7 +134,8 @@ impl DocumentsSection {
         if self.include.is_empty() {
             return Ok(vec![]);
         }
-        // Without any document, the proxy must not fall back to the one job of a proxy without routes.
+        // Without any document, the proxy must not fall back to the one job of a proxy without
+        // routes.
         let routes = sections.routes.get_or_insert_default();
         let mut all_warnings = Vec::new();
         for (name, document) in documents.by_name.iter().filter(|(name, _)| self.includes(name)) {
@@ -181,7 +182,8 @@ impl IncludedSections {
 }
 
 impl LimitedDocuments {
-    /// Fails if a document has more than it may. Its other sections could reach the tasks of any job by their addresses.
+    /// Fails if a document has more than it may. Its other sections could reach the tasks of any
+    /// job by their addresses.
     fn check(&self, added: &IncludedSections, source: &str) -> Result<(), UserError> {
         let others = [
             ("jobs", !added.jobs.is_empty()),
@@ -202,7 +204,8 @@ impl LimitedDocuments {
     }
 }
 
-/// Checks a document as far as it can be judged without the proxies that use it: configurations and scripts.
+/// Checks a document as far as it can be judged without the proxies that use it: configurations and
+/// scripts.
 pub fn check_document(name: &DocumentName, text: &str) -> Result<(), UserError> {
     match name.as_str().rsplit_once('.') {
         Some((_, "yaml" | "yml")) => {

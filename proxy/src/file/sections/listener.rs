@@ -103,7 +103,8 @@ impl FromStr for FileMode {
 }
 
 impl ListenerSection {
-    /// Warns if the mode locks the owner out. Most likely, a program wrote the octal mode as a decimal number.
+    /// Warns if the mode locks the owner out. Most likely, a program wrote the octal mode as a
+    /// decimal number.
     pub(crate) fn warning(&self) -> Option<UserError> {
         let FileMode(mode) = self.mode?;
         if mode & 0o600 == 0o600 {

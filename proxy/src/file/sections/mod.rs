@@ -1,6 +1,8 @@
-//! The sections of a proxy's configuration file that have no flags, such as routes, jobs, timeouts and limits.
+//! The sections of a proxy's configuration file that have no flags, such as routes, jobs, timeouts
+//! and limits.
 //!
-//! Missing fields have their defaults. For an unknown field, the error names its line and a likely correction.
+//! Missing fields have their defaults. For an unknown field, the error names its line and a likely
+//! correction.
 
 pub(crate) mod names;
 pub(crate) mod limits;

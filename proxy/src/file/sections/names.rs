@@ -44,7 +44,8 @@ macro_rules! names {
 }
 
 names! {
-    /// The name of a lookup: in routes, in metrics, and in the path of the request that clears its cache.
+    /// The name of a lookup: in routes, in metrics, and in the path of the request that clears its
+    /// cache.
     LookupName, "a lookup", None;
     /// The name of an auth method: in routes, in metrics, and in the header `mandoline-auth`.
     AuthName, "an auth method", Some(ANONYMOUS);
@@ -64,7 +65,8 @@ fn parse_name(text: &str, what: &str, reserved: Option<&str>) -> Result<Arc<str>
     ))
 }
 
-/// Adds a hint to the error about an unknown name: the known name that was most likely meant, or else `hint`.
+/// Adds a hint to the error about an unknown name: the known name that was most likely meant, or
+/// else `hint`.
 pub(crate) fn suggest<'a>(
     failure: UserError,
     name: &str,

@@ -1,4 +1,5 @@
-//! The sections `jobs` and `pools` of a proxy's configuration file. A pool has servers without sharding.
+//! The sections `jobs` and `pools` of a proxy's configuration file. A pool has servers without
+//! sharding.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -65,7 +66,8 @@ struct HealthSection {
     bad: Option<u32>,
 }
 
-/// Default time between two health checks: within a factor of two of HAProxy and of Envoy's examples.
+/// Default time between two health checks: within a factor of two of HAProxy and of Envoy's
+/// examples.
 const fn usual_interval() -> Duration {
     Duration::from_secs(5)
 }
@@ -75,7 +77,8 @@ const fn usual_timeout() -> Duration {
     Duration::from_secs(2)
 }
 
-/// Default numbers of successful checks in a row for a healthy server, and of failed ones for an unhealthy server.
+/// Default numbers of successful checks in a row for a healthy server, and of failed ones for an
+/// unhealthy server.
 const HEALTHY_AFTER: u32 = 1;
 const UNHEALTHY_AFTER: u32 = 3;
 

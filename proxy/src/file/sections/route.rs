@@ -113,7 +113,8 @@ impl RouteSection {
         headers.collect()
     }
 
-    /// Warns about a name in braces in the path. Elsewhere it matches any text, but here only itself.
+    /// Warns about a name in braces in the path. Elsewhere it matches any text, but here only
+    /// itself.
     pub(crate) fn warning(&self) -> Option<UserError> {
         let Text(path) = self.path.as_ref()?;
         let text = path.to_string();
@@ -124,7 +125,8 @@ impl RouteSection {
         })
     }
 
-    /// Fails unless the route takes only these hosts, leads to one of these jobs or pools, and has neither a name nor a script.
+    /// Fails unless the route takes only these hosts, leads to one of these jobs or pools, and has
+    /// neither a name nor a script.
     pub(crate) fn check_limits(
         &self,
         hosts: &[Text<RouteHostPattern>],

@@ -239,7 +239,8 @@ impl ShieldRuleSection {
         texts: &NamedTexts,
         lists: &mut NetworkLists,
     ) -> Result<RequestConditions, UserError> {
-        // What lets requests pass has to be exact, and what stops them must not miss another spelling.
+        // What lets requests pass has to be exact, and what stops them must not miss another
+        // spelling.
         let is_exact = action == Some(RuleAction::Allow);
         let case = if is_exact { LetterCase::Matters } else { LetterCase::Ignored };
         let patterns = |all: &[String]| TextPatterns::new(all.iter().map(String::as_str), case);
@@ -296,7 +297,8 @@ impl ShieldRuleSection {
         }
     }
 
-    /// Returns the networks of the rule: those in the file as one list, and the lists that it names.
+    /// Returns the networks of the rule: those in the file as one list, and the lists that it
+    /// names.
     fn networks(
         &self,
         texts: &NamedTexts,

@@ -1,5 +1,5 @@
-//! A connection of HTTP/1.1: its requests, one after the other, and the tunnel that the last of them may become. One task
-//! reads the socket, serves the requests and writes the responses.
+//! A connection of HTTP/1.1: its requests, one after the other, and the tunnel that the last of
+//! them may become. One task reads the socket, serves the requests and writes the responses.
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -37,7 +37,8 @@ use crate::stages::serve::{LINGER_BYTES, LINGER_WAIT, serve};
 use crate::stages::tunnel::{ProtocolSwitch, Tunnel};
 use crate::workers::Worker;
 
-/// A client's connection while it is busy. In between only the socket is left: there may be many of them.
+/// A client's connection while it is busy. In between only the socket is left: there may be many of
+/// them.
 struct BusyConnection<'a> {
     worker: &'a Rc<Worker>,
     client: Rc<ClientInfo>,
@@ -79,7 +80,8 @@ struct Asked {
     keeps_alive: bool,
 }
 
-/// The time that a connection counts as busy after a request. Then it gives back the memory for serving requests.
+/// The time that a connection counts as busy after a request. Then it gives back the memory for
+/// serving requests.
 const BUSY_WAIT: Duration = Duration::from_secs(2);
 
 /// Serves requests until the connection ends or switches to another protocol.
@@ -261,7 +263,8 @@ impl<'a> BusyConnection<'a> {
         serve(Rc::clone(self.worker), Rc::clone(&self.client), request, link)
     }
 
-    /// Waits for a response, and writes interim ones. Returns `None` if the client disconnects first.
+    /// Waits for a response, and writes interim ones. Returns `None` if the client disconnects
+    /// first.
     async fn response(
         &self,
         mut served: Pin<&mut impl Future<Output = Response<Download>>>,
@@ -283,7 +286,8 @@ impl<'a> BusyConnection<'a> {
     async fn send(&self, asked: &Asked, mut response: Response<Download>) -> Option<()> {
         let keeps_alive = self.complete(asked, &mut response);
         let (head, body) = response.into_parts();
-        // Only the wait for the next request finishes a queued response, so queue only if another request may follow.
+        // Only the wait for the next request finishes a queued response, so queue only if another
+        // request may follow.
         let may_queue = keeps_alive
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && self.input.is_body_over();
@@ -307,8 +311,8 @@ impl<'a> BusyConnection<'a> {
         None
     }
 
-    /// Reads on for a moment after the last response. Closing a socket with unread bytes would reset it, and the client
-    /// might lose the response.
+    /// Reads on for a moment after the last response. Closing a socket with unread bytes would
+    /// reset it, and the client might lose the response.
     async fn linger(&self) {
         let mut left = LINGER_BYTES;
         let discarded = poll_fn(|context| self.input.poll_discard(context, &mut left));
@@ -344,7 +348,8 @@ impl<'a> BusyConnection<'a> {
             Poll::Ready(Err(error)) => {
                 self.log_broken(&error);
                 if asked.version == Version::HTTP_10 {
-                    // A proper end would say that the response is whole. If this fails, nothing else can tell the client.
+                    // A proper end would say that the response is whole. If this fails, nothing
+                    // else can tell the client.
                     let stream = self.input.stream.borrow();
                     let socket = SockRef::from(BufferedSocket::of(&stream));
                     drop(socket.set_linger(Some(Duration::ZERO)));

@@ -1,9 +1,12 @@
-//! A connection of HTTP/2: its requests, side by side, and what a client may do wrong before it is ended.
+//! A connection of HTTP/2: its requests, side by side, and what a client may do wrong before it is
+//! ended.
 //!
-//! The requests are let in a few at a time, so that a hundred that come at once do not stand before everyone else's. A worker goes round over
-//! whatever is ready, in the order in which it became so. A client that asks for a hundred things by HTTP/1.1 has a hundred connections or
-//! waits for itself; by HTTP/2 all of them are ready at once, from one read. So of each connection a few begin in one round, and the rest
-//! in the rounds after it: where nobody else has anything to do they follow at once.
+//! The requests are let in a few at a time, so that a hundred that come at once do not stand before
+//! everyone else's. A worker goes round over whatever is ready, in the order in which it became so.
+//! A client that asks for a hundred things by HTTP/1.1 has a hundred connections or waits for
+//! itself; by HTTP/2 all of them are ready at once, from one read. So of each connection a few
+//! begin in one round, and the rest in the rounds after it: where nobody else has anything to do
+//! they follow at once.
 //!
 //! # Limits
 //!
@@ -54,8 +57,8 @@ pub(crate) struct Usher {
 
 type Waiting = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Begin in one round. What they send to one task then leaves in one write. Before they wait for their tasks, they usually cost a quarter of a
-/// millisecond together.
+/// Begin in one round. What they send to one task then leaves in one write. Before they wait for
+/// their tasks, they usually cost a quarter of a millisecond together.
 const AT_ONCE: usize = 16;
 /// A round is over by then, or so short that it does not matter.
 const ROUND: Duration = Duration::from_millis(1);
@@ -287,7 +290,8 @@ impl Http2Driver {
                 let (head, _) = ProxyError::HeadTooLong.response().into_parts();
                 return stream.respond(head.status, &head.headers, true);
             };
-            // Boxed, since the runtime copies a new task several times, and this is by far its largest part.
+            // Boxed, since the runtime copies a new task several times, and this is by far its
+            // largest part.
             Box::pin(answer(&context, stream, *head, is_end, may_be_reset)).await;
         });
     }
@@ -353,17 +357,19 @@ impl Http2Driver {
     }
 }
 
-/// The bytes that a client may leave unread before the proxy reads no more of it. Otherwise it could fill the memory with answers.
+/// The bytes that a client may leave unread before the proxy reads no more of it. Otherwise it
+/// could fill the memory with answers.
 const UNREAD_MAX: usize = 256 << 10;
-/// How often a silent client is asked whether it is still there, and how long it may take to say so.
+/// How often a silent client is asked whether it is still there, and how long it may take to say
+/// so.
 const PING_EVERY: Duration = Duration::from_secs(30);
 const PONG_WAIT: Duration = Duration::from_secs(20);
 /// How often a connection looks at the clock, at least.
 const TICK_MAX: Duration = Duration::from_secs(5);
 /// From so many on the client's requests wait for a moment, whether they are reset right away.
 const RESETS_USUAL: u32 = 8;
-/// Frames that carry nothing, in one second. Measuring a path's bandwidth takes a ping in each round trip, on a LAN thousands a
-/// second.
+/// Frames that carry nothing, in one second. Measuring a path's bandwidth takes a ping in each
+/// round trip, on a LAN thousands a second.
 const EMPTY_MAX: u32 = 10_000;
 const EMPTY_WITHIN: Duration = Duration::from_secs(1);
 

@@ -35,7 +35,8 @@ pub(crate) struct RequestContext {
     worker: Rc<Worker>,
     client: Rc<ClientInfo>,
     stop: CancellationToken,
-    // Longer than all that the proxy may wait for itself. What makes no progress for so long waits for a client that does not read.
+    // Longer than all that the proxy may wait for itself. What makes no progress for so long waits
+    // for a client that does not read.
     patience: Duration,
 }
 
@@ -144,7 +145,8 @@ fn begin_response(
     (!is_end).then(|| OutgoingBody::new(body))
 }
 
-/// Goes on with a request until the client ends its stream, or nothing has happened to the request for too long.
+/// Goes on with a request until the client ends its stream, or nothing has happened to the request
+/// for too long.
 async fn patiently<T>(
     mut request: Pin<&mut impl Future<Output = T>>,
     stream: &StreamHandle,
@@ -167,7 +169,8 @@ async fn patiently<T>(
     done
 }
 
-/// Ends when a task was woken by nothing else for `length`, or up to twice as long: it asks the clock only when `length` is over.
+/// Ends when a task was woken by nothing else for `length`, or up to twice as long: it asks the
+/// clock only when `length` is over.
 struct Patience {
     length: Duration,
     deadline: Deadline,

@@ -1,4 +1,5 @@
-//! One client's connection: whom it is for, how it is encrypted, which HTTP is spoken on it, and its requests until it ends.
+//! One client's connection: whom it is for, how it is encrypted, which HTTP is spoken on it, and
+//! its requests until it ends.
 //!
 //! The proxy closes a connection in these cases. The counters begin with `mandoline_proxy_`.
 //!
@@ -220,8 +221,9 @@ async fn last_request(stop: &CancellationToken) {
     Box::pin(sleep(LAST_REQUEST_WAIT)).await;
 }
 
-/// How long a connection of HTTP/1.1 that is kept goes on when the proxy stops. A client that is busy sends its next request in this
-/// time and is told with the answer that the connection ends; to close at once would cut off a request that is on its way.
+/// How long a connection of HTTP/1.1 that is kept goes on when the proxy stops. A client that is
+/// busy sends its next request in this time and is told with the answer that the connection ends;
+/// to close at once would cut off a request that is on its way.
 const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 
 /// Reads the header that a trusted sender must begin with.
@@ -238,7 +240,8 @@ async fn proxy_header(plain: &mut BufferedSocket) -> Result<ProxyHeader, OpenErr
     }
 }
 
-/// Says whether the client begins with what a client of HTTP/2 begins with, and puts back what was read.
+/// Says whether the client begins with what a client of HTTP/2 begins with, and puts back what was
+/// read.
 async fn begins_http2(plain: &mut BufferedSocket, wait: Duration) -> Result<bool, OpenError> {
     let until = Instant::now() + wait;
     let mut read = BytesMut::with_capacity(FIRST_READ_BYTES);
@@ -275,8 +278,8 @@ mod tests {
         size_of::<R>()
     }
 
-    /// tokio adds 112 bytes. The allocator's next larger block has 640. A box around whatever is only needed while requests are
-    /// served keeps the task small.
+    /// tokio adds 112 bytes. The allocator's next larger block has 640. A box around whatever is
+    /// only needed while requests are served keeps the task small.
     #[test]
     fn the_task_of_an_idle_connection_fits_into_512_bytes() {
         let bytes = size_of_result(connection);

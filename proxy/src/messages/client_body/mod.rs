@@ -1,7 +1,9 @@
-//! A request's body on its way to a task, kept while it is short so that it can be sent again to another one.
+//! A request's body on its way to a task, kept while it is short so that it can be sent again to
+//! another one.
 //!
-//! A `ClientBody` belongs to the request, an `Upload` to one try. A try that was given up may still be asked for frames by a
-//! connection that is about to end: it gets an error, never a frame that the next try is waiting for.
+//! A `ClientBody` belongs to the request, an `Upload` to one try. A try that was given up may still
+//! be asked for frames by a connection that is about to end: it gets an error, never a frame that
+//! the next try is waiting for.
 //!
 //! # Bodies that are refused
 //!
@@ -68,7 +70,8 @@ impl ClientBody {
         self.interims.as_ref()
     }
 
-    /// Keeps the body from the try that begins until the task wants it. Says no if the client has been asked for it already.
+    /// Keeps the body from the try that begins until the task wants it. Says no if the client has
+    /// been asked for it already.
     pub(crate) fn hold_back(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
@@ -83,8 +86,8 @@ impl ClientBody {
         }
     }
 
-    /// Gives what ends the rest of the body once its request has an answer. In HTTP/1.1 a client that was asked for the body goes on with it,
-    /// or its connection would end.
+    /// Gives what ends the rest of the body once its request has an answer. In HTTP/1.1 a client
+    /// that was asked for the body goes on with it, or its connection would end.
     pub(crate) fn rest(&self, is_http2: bool) -> Option<Rest> {
         let state = self.state.as_ref()?;
         let is_left = !state.borrow().is_over() && (is_http2 || state.borrow().held_back);
@@ -117,7 +120,8 @@ impl ClientBody {
         }
     }
 
-    /// Starts a try from the beginning, unless part of the body was sent and not kept. Earlier tries get nothing more.
+    /// Starts a try from the beginning, unless part of the body was sent and not kept. Earlier
+    /// tries get nothing more.
     pub(crate) fn begin_upload(&self) -> Option<Upload> {
         let Some(state) = &self.state else {
             return Some(Upload { state: None, attempt: 0, sent: 0, ended: true });
@@ -145,8 +149,8 @@ impl ClientBody {
         self.state.as_ref().is_none_or(|state| state.borrow().whole)
     }
 
-    /// Keeps the body for another try even if it is long: up to `most` bytes, and in this room. If the part that was
-    /// read does not fit there, the next try is the last.
+    /// Keeps the body for another try even if it is long: up to `most` bytes, and in this room. If
+    /// the part that was read does not fit there, the next try is the last.
     pub(crate) fn keep_up_to(&self, most: usize, room: &Rc<ByteBudget>) {
         let Some(state) = &self.state else { return };
         let fits = room.fits(self.kept_bytes());
@@ -216,8 +220,8 @@ impl ClientBody {
         Poll::Pending
     }
 
-    /// Reads on while nobody takes the body, up to about `most` bytes and only where there is room: `reserve` is asked for it
-    /// beforehand. May be given up at any time.
+    /// Reads on while nobody takes the body, up to about `most` bytes and only where there is room:
+    /// `reserve` is asked for it beforehand. May be given up at any time.
     pub(crate) async fn gather(
         &self,
         most: usize,
@@ -242,9 +246,11 @@ impl ClientBody {
             }
             let gathered = poll_fn(|context| state.borrow_mut().poll_gather(context)).await;
             match gathered {
-                // A piece that is longer than was thought is here: it stays, and no more is read beside it.
+                // A piece that is longer than was thought is here: it stays, and no more is read
+                // beside it.
                 Ok(length) if length > room && !reserve(length - room) => return Gathered::Full,
-                // Others have read at the same time, and what fitted one by one did not fit together.
+                // Others have read at the same time, and what fitted one by one did not fit
+                // together.
                 Ok(_) if !state.borrow().room.fits(0) => return Gathered::Full,
                 Ok(length) => room = room.saturating_sub(length),
                 Err(gathered) => return gathered,
@@ -293,7 +299,8 @@ impl ClientBody {
     }
 }
 
-/// What is left of a body when its request has an answer. When this is dropped, nobody wants it any more.
+/// What is left of a body when its request has an answer. When this is dropped, nobody wants it any
+/// more.
 pub(crate) struct Rest(Weak<RefCell<BodyState>>);
 
 impl Rest {

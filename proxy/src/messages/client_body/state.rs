@@ -21,17 +21,19 @@ use crate::messages::verified_headers::VerifiedHeaders;
 use crate::metrics::counters::{CounterId, Counters};
 use crate::own_responses::proxy_error::ProxyError;
 
-/// The longest body that is kept, in bytes: most writes of a cache or a shop fit, and a slower client's does not pile up.
+/// The longest body that is kept, in bytes: most writes of a cache or a shop fit, and a slower
+/// client's does not pile up.
 pub(crate) const REPLAY_MAX_BYTES: usize = 64 << 10;
 
-/// The most pieces that are kept, so that a body of single bytes does not cost more to list than to keep.
+/// The most pieces that are kept, so that a body of single bytes does not cost more to list than to
+/// keep.
 const PIECES_MAX: usize = 1024;
 
 /// A long body may have a piece for each packet of a slow network.
 const PIECE_USUAL_BYTES: usize = 1 << 10;
 
-/// Pieces shorter than this are joined where there are too many. Longer ones are not copied again, so that each byte is copied a few
-/// times at most, however a body is cut.
+/// Pieces shorter than this are joined where there are too many. Longer ones are not copied again,
+/// so that each byte is copied a few times at most, however a body is cut.
 const JOINED_BYTES: usize = 4 << 10;
 
 /// As much as comes in one piece where heads have the usual bound: the largest read.
@@ -124,7 +126,8 @@ impl Bound {
 const BROKEN: ProxyError =
     ProxyError::Malformed("the body of the request broke off or is not well formed");
 
-/// Copies a short piece behind the first few. Each would keep the whole buffer of its read in memory.
+/// Copies a short piece behind the first few. Each would keep the whole buffer of its read in
+/// memory.
 fn to_keep(data: &Bytes, before: usize) -> Bytes {
     if before >= 16 && data.len() < JOINED_BYTES {
         Bytes::copy_from_slice(data)
@@ -155,7 +158,8 @@ fn join(pieces: &mut VecDeque<Bytes>) {
 }
 
 impl BodyState {
-    /// Begins with a body of which nothing was read. `waits` is there if the client waits for leave to send it.
+    /// Begins with a body of which nothing was read. `waits` is there if the client waits for leave
+    /// to send it.
     pub(super) fn new(
         source: RequestBody,
         room: &Rc<ByteBudget>,
@@ -304,7 +308,8 @@ impl BodyState {
             self.attempt += 1;
             self.at = 0;
             join(&mut self.kept);
-            // A long body has many pieces that are long enough: looking at all of them again has to be worth it.
+            // A long body has many pieces that are long enough: looking at all of them again has to
+            // be worth it.
             self.join_at = PIECES_MAX.max(2 * self.kept.len());
         }
         Poll::Ready(Ok(data.len()))

@@ -63,7 +63,8 @@ impl Body for Upload {
     }
 
     fn is_end_stream(&self) -> bool {
-        // With a known length the last byte is the end; the end of a chunked body shows only when it is asked for.
+        // With a known length the last byte is the end; the end of a chunked body shows only when
+        // it is asked for.
         let Some(state) = &self.state else { return true };
         self.ended || state.borrow().length.is_some_and(|length| self.sent >= length)
     }

@@ -1,6 +1,7 @@
 //! Asks suspicious clients for a proof of work, and gives them a pass for it.
 //!
-//! Browsers get a page, and other clients JSON. Both send the proof in a header, and get the pass as a cookie.
+//! Browsers get a page, and other clients JSON. Both send the proof in a header, and get the pass
+//! as a cookie.
 //!
 //! A pass belongs to the client's network and `User-Agent`. So browsers behind one address are each
 //! asked once, and a script there that copies both a pass and its `User-Agent` gets in. The page
@@ -41,7 +42,8 @@ pub(crate) fn answer_proof(
     if has_pass(challenge, (head, client)) {
         return Some(answer(ChallengeReason::Solved, StatusCode::NO_CONTENT, HeaderMap::new(), ""));
     }
-    // Also sent when another site leads here by a form, as after a payment, or shows the page in a frame.
+    // Also sent when another site leads here by a form, as after a payment, or shows the page in a
+    // frame.
     let scope = if is_https { "; SameSite=None; Secure; Partitioned" } else { "; SameSite=Lax" };
     let seconds = challenge.lifetime().as_secs();
     let cookie = format!("{PASS}={pass}; Path=/; Max-Age={seconds}; HttpOnly{scope}");
@@ -120,7 +122,8 @@ fn takes_pages(headers: &HeaderMap) -> bool {
     accepted.any(|line| line.to_str().is_ok_and(|line| line.contains("text/html")))
 }
 
-/// Returns what a pass is bound to: the client's network and browser. A client may take any address of its network.
+/// Returns what a pass is bound to: the client's network and browser. A client may take any address
+/// of its network.
 fn identity(head: &Parts, client: IpAddr) -> Vec<u8> {
     let mut identity = Vec::new();
     identity.add_network(client, 32, 64);

@@ -1,4 +1,5 @@
-//! The page that asks a browser for a proof of work. Its script does the work, and everything is in the page itself.
+//! The page that asks a browser for a proof of work. Its script does the work, and everything is in
+//! the page itself.
 
 use std::sync::LazyLock;
 
@@ -10,8 +11,8 @@ use ring::digest::{SHA256, digest};
 struct Page {
     before: String,
     after: String,
-    /// Allows the page's own script and style, and requests to the site itself. Other sites may show the page in a frame, as they
-    /// may show the page that the visitor wants.
+    /// Allows the page's own script and style, and requests to the site itself. Other sites may
+    /// show the page in a frame, as they may show the page that the visitor wants.
     policy: HeaderValue,
 }
 
@@ -34,7 +35,8 @@ static PAGE: LazyLock<Page> = LazyLock::new(|| {
     }
 });
 
-/// Returns the page. `is_form` says that the browser has sent a form, which the page cannot send again.
+/// Returns the page. `is_form` says that the browser has sent a form, which the page cannot send
+/// again.
 pub(super) fn page(challenge: &str, bound: u32, answers: u32, is_form: bool) -> String {
     let Page { before, after, .. } = &*PAGE;
     let form = if is_form { " data-form" } else { "" };
@@ -62,7 +64,8 @@ mod tests {
             )
         );
         assert!(!page.contains("{script}") && !page.contains("{style}"));
-        // A policy by hash allows no attributes with code, and an end tag would end the script early.
+        // A policy by hash allows no attributes with code, and an end tag would end the script
+        // early.
         assert!(!page.contains("://") && !page.contains(" style=") && !page.contains(" onclick="));
         assert_eq!(page.matches("</script>").count(), 1);
     }

@@ -1,4 +1,5 @@
-//! Compresses responses for clients that accept it, if the route says so. `decoder` reads compressed requests.
+//! Compresses responses for clients that accept it, if the route says so. `decoder` reads
+//! compressed requests.
 //!
 //! Responses that are ranges or have a `Content-Encoding` stay as they are. A compressed response
 //! loses `Content-Length`, `Accept-Ranges` and digests of its content, and its `Vary` lists
@@ -18,7 +19,8 @@ use crate::config::compression::{ContentCoding, ResponseCoding};
 use crate::config::conditions::content_length;
 use crate::preferences::weighted;
 
-/// What a client accepts for the response to one request. It is found before headers are changed for the task.
+/// What a client accepts for the response to one request. It is found before headers are changed
+/// for the task.
 pub(crate) struct AcceptedCoding {
     coding: Option<ResponseCoding>,
     // The weak entity tags that the client knows, if it asks whether they still hold.
@@ -26,7 +28,8 @@ pub(crate) struct AcceptedCoding {
 }
 
 impl AcceptedCoding {
-    /// Chooses among a route's codings: the one that the client likes best, and of several the route's first.
+    /// Chooses among a route's codings: the one that the client likes best, and of several the
+    /// route's first.
     pub(crate) fn of(request: &HeaderMap, offered: &[ResponseCoding]) -> Self {
         // Some clients would rather have it as it is.
         let plain = preference(request, "identity");
@@ -52,12 +55,14 @@ impl AcceptedCoding {
         self.coding = None;
     }
 
-    /// Changes the head of a response that can be compressed. Returns the coding of its body, if the client accepts one.
+    /// Changes the head of a response that can be compressed. Returns the coding of its body, if
+    /// the client accepts one.
     pub(crate) fn begin(self, head: &mut Parts, has_content: bool) -> Option<ResponseCoding> {
         let headers = &mut head.headers;
         if head.status == StatusCode::NOT_MODIFIED {
             self.weaken_known(headers);
-            // It has the header that the whole response would have (RFC 9110, 15.4.5), as far as it says what that is.
+            // It has the header that the whole response would have (RFC 9110, 15.4.5), as far as it
+            // says what that is.
             if headers.get(header::CONTENT_TYPE).is_none_or(is_text) {
                 vary_by_coding(headers);
             }
@@ -81,8 +86,8 @@ impl AcceptedCoding {
         Some(coding)
     }
 
-    /// Gives a client its own entity tag back, which became weak when the response was compressed. With another one it
-    /// would not refresh what it has (RFC 9111, 4.3.4).
+    /// Gives a client its own entity tag back, which became weak when the response was compressed.
+    /// With another one it would not refresh what it has (RFC 9111, 4.3.4).
     fn weaken_known(&self, headers: &mut HeaderMap) {
         let Some(weak) = headers.get(header::ETAG).and_then(weak) else { return };
         let known = self.known.as_ref().is_some_and(|known| {
@@ -102,8 +107,8 @@ fn vary_by_coding(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns how much a client likes a coding, in thousandths. Without `Accept-Encoding` it gets none, since old clients
-/// send nothing and understand nothing.
+/// Returns how much a client likes a coding, in thousandths. Without `Accept-Encoding` it gets
+/// none, since old clients send nothing and understand nothing.
 fn preference(request: &HeaderMap, coding: &str) -> u16 {
     let mut named = None;
     let mut any = None;
@@ -171,7 +176,8 @@ const OF_PLAIN_BYTES: [HeaderName; 5] = [
     HeaderName::from_static("repr-digest"),
 ];
 
-/// Returns a strong entity tag as a weak one: the meaning is the same, and the bytes differ (RFC 9110, 8.8.1).
+/// Returns a strong entity tag as a weak one: the meaning is the same, and the bytes differ (RFC
+/// 9110, 8.8.1).
 fn weak(tag: &HeaderValue) -> Option<HeaderValue> {
     let strong = tag.as_bytes().starts_with(b"\"");
     strong.then(|| HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).ok()).flatten()

@@ -1,8 +1,8 @@
-//! One try: a request goes to one task, gateway or server, by a connection that was kept or by a new one, and what came of it is
-//! counted.
+//! One try: a request goes to one task, gateway or server, by a connection that was kept or by a
+//! new one, and what came of it is counted.
 //!
-//! A kept connection may be closing at the moment when it is used. Where the other side has not looked at the request, or to ask
-//! again does no harm, it is sent once more by another.
+//! A kept connection may be closing at the moment when it is used. Where the other side has not
+//! looked at the request, or to ask again does no harm, it is sent once more by another.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -37,11 +37,12 @@ use crate::upstreams::pool::upstream::{
 };
 use crate::upstreams::target::{NextHop, RequestTarget};
 
-/// How often a connection may turn out of no use before the task counts as not reached: one that lets each request go by GOAWAY or
-/// REFUSED_STREAM is no better than one that accepts none.
+/// How often a connection may turn out of no use before the task counts as not reached: one that
+/// lets each request go by GOAWAY or REFUSED_STREAM is no better than one that accepts none.
 const UNTOUCHED_MAX: usize = 4;
 
-/// What the exchange says of one try: the beginning of the time for its answer, and its place in a trace.
+/// What the exchange says of one try: the beginning of the time for its answer, and its place in a
+/// trace.
 pub(crate) type Attempt = (Instant, Option<TraceContext>);
 
 /// Sends a request, and waits for the head of its answer.
@@ -57,7 +58,8 @@ pub(crate) async fn exchange(
     let mut kept_may_do = true;
     let mut untouched = 0;
     loop {
-        // A kept connection that turns out closed costs nothing but the look, so this loop ends with a new one.
+        // A kept connection that turns out closed costs nothing but the look, so this loop ends
+        // with a new one.
         let kept = if kept_may_do { worker.pool.kept(upstream, version) } else { None };
         let mut checkout = match kept {
             Some(checkout) => checkout,
@@ -122,7 +124,8 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Counts the cost that a server named. Pools have no keys to count it for, and model servers count in tokens.
+/// Counts the cost that a server named. Pools have no keys to count it for, and model servers count
+/// in tokens.
 fn count_cost(forwarded: &ForwardedRequest<'_>, cost: Result<f64, HeaderValue>) {
     let ForwardedRequest { worker, admitted, key, .. } = forwarded;
     match cost {
@@ -136,8 +139,8 @@ fn count_cost(forwarded: &ForwardedRequest<'_>, cost: Result<f64, HeaderValue>) 
     }
 }
 
-/// Sends a request on one connection, and waits for the head of the final response. The inner error says what is known of
-/// the request.
+/// Sends a request on one connection, and waits for the head of the final response. The inner error
+/// says what is known of the request.
 async fn send(
     forwarded: &ForwardedRequest<'_>,
     target: &RequestTarget,
@@ -166,8 +169,8 @@ async fn send(
     })
 }
 
-/// Waits until the body of a model's answer begins. Servers send the head while the request is still in their queue. As
-/// long as the client has not got the head, another server can answer.
+/// Waits until the body of a model's answer begins. Servers send the head while the request is
+/// still in their queue. As long as the client has not got the head, another server can answer.
 async fn first_token(
     response: TaskResponse,
     checkout: &mut Checkout,
@@ -189,7 +192,8 @@ pub(crate) fn http_version(forwarded: &ForwardedRequest<'_>, upstream: &Upstream
     upstream.http_version(forwarded.admitted.route.options().protocol, forwarded.needs_http2)
 }
 
-/// Says when nobody waits for an answer any longer: the client of gRPC, by its own word, or the route's owner.
+/// Says when nobody waits for an answer any longer: the client of gRPC, by its own word, or the
+/// route's owner.
 pub(crate) fn deadline(
     observed: &Exchange,
     options: &RouteOptions,
@@ -203,8 +207,8 @@ pub(crate) fn deadline(
     [patience, total].into_iter().flatten().min()
 }
 
-/// Waits for an answer as long as the body gets on at the route's rate at least, and for `limit` after it last did; in no case longer
-/// than to the deadline.
+/// Waits for an answer as long as the body gets on at the route's rate at least, and for `limit`
+/// after it last did; in no case longer than to the deadline.
 async fn within<T>(
     forwarded: &ForwardedRequest<'_>,
     mut answer: Pin<&mut impl Future<Output = T>>,
@@ -287,7 +291,8 @@ pub(crate) async fn attempt(
     answer
 }
 
-/// Returns true if an answer tells how busy the task is. An error is quick, or late for its own reasons.
+/// Returns true if an answer tells how busy the task is. An error is quick, or late for its own
+/// reasons.
 fn tells_load(answer: &Result<Answer, AttemptError>) -> bool {
     answer.as_ref().is_ok_and(|(response, _)| {
         !response.status().is_server_error() && response.status() != StatusCode::TOO_MANY_REQUESTS
@@ -313,10 +318,11 @@ fn judged(answer: &Result<Answer, AttemptError>) -> Option<Verdict> {
     }
 }
 
-/// Sends a request to a gateway of the region that its key lives in, and to the next where one is not reached. There it may be
-/// forwarded once more, to its task.
+/// Sends a request to a gateway of the region that its key lives in, and to the next where one is
+/// not reached. There it may be forwarded once more, to its task.
 ///
-/// If packets to a region vanish, a request on a connection that was used in the last 4 s waits as long as those in progress: up to 20 s.
+/// If packets to a region vanish, a request on a connection that was used in the last 4 s waits as
+/// long as those in progress: up to 20 s.
 async fn by_gateway(
     request: &ForwardedRequest<'_>,
     region: &Region,
@@ -368,7 +374,8 @@ async fn by_gateway(
     Err(AttemptError::Final(ProxyError::RegionUnreachable(region.clone())))
 }
 
-/// Says whether only the end of an answer tells how the call went: gRPC's, if its head holds no status.
+/// Says whether only the end of an answer tells how the call went: gRPC's, if its head holds no
+/// status.
 fn says_at_its_end(response: &Response<ResponseBody>) -> bool {
     response.status() == StatusCode::OK
         && !response.headers().contains_key("grpc-status")

@@ -1,5 +1,5 @@
-//! What a request looks like on its way to a task or a server, and an answer on its way back: the same message, in the words of the
-//! connection that it goes by.
+//! What a request looks like on its way to a task or a server, and an answer on its way back: the
+//! same message, in the words of the connection that it goes by.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -122,20 +122,23 @@ pub(crate) fn request<'a>(
     Ok(TaskRequest { method: &head.method, target, headers, body: upload })
 }
 
-/// Takes out of an answer what its task says of its load. What cannot be read is as good as nothing, for the client waits.
+/// Takes out of an answer what its task says of its load. What cannot be read is as good as
+/// nothing, for the client waits.
 pub(crate) fn load(response: &mut Response<ResponseBody>) -> Option<Utilisation> {
     remove_rare(response.headers_mut(), &LOAD)?.to_str().ok()?.parse().ok()
 }
 
-/// Takes the cost of the request out of its answer. Returns the header as the error if it is no cost.
+/// Takes the cost of the request out of its answer. Returns the header as the error if it is no
+/// cost.
 pub(crate) fn cost(response: &mut Response<ResponseBody>) -> Option<Result<f64, HeaderValue>> {
     let header = remove_rare(response.headers_mut(), &COST)?;
     let cost = header.to_str().ok().and_then(|text| text.parse().ok());
     Some(cost.filter(|cost| (0.0..=COST_MAX_UNITS).contains(cost)).ok_or(header))
 }
 
-/// Finds in an answer that the task took no part in the request, so another try may help: it does not own the key, hands it off, or has no
-/// lease. A server that knows nothing of assignments may have reasons of its own for a 421 or a 503, and its answer goes to the client.
+/// Finds in an answer that the task took no part in the request, so another try may help: it does
+/// not own the key, hands it off, or has no lease. A server that knows nothing of assignments may
+/// have reasons of its own for a 421 or a 503, and its answer goes to the client.
 pub(crate) fn refused(response: &Response<ResponseBody>, is_grpc: bool) -> Option<AttemptError> {
     match response.status() {
         StatusCode::MISDIRECTED_REQUEST | StatusCode::SERVICE_UNAVAILABLE => {}
@@ -181,7 +184,8 @@ fn named<T: FromStr>(headers: &HeaderMap, field: &HeaderName) -> Option<T> {
     headers.get(field)?.to_str().ok()?.parse().ok()
 }
 
-/// Leaves one reading of where the answer ends: the parser has chosen it by the rules, so what speaks against it goes.
+/// Leaves one reading of where the answer ends: the parser has chosen it by the rules, so what
+/// speaks against it goes.
 fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
     let no_body = matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     let headers = response.headers();

@@ -1,8 +1,9 @@
-//! From a target to an answer: one try, and others where the first may be repeated. `retry` decides what follows a try; this does it:
-//! it finds out who gets the request next, and what it waits for before that.
+//! From a target to an answer: one try, and others where the first may be repeated. `retry` decides
+//! what follows a try; this does it: it finds out who gets the request next, and what it waits for
+//! before that.
 //!
-//! While a task has the request, the leader may declare that task lost. A request that may be repeated is then sent to the next owner as
-//! well, and the first answer counts.
+//! While a task has the request, the leader may declare that task lost. A request that may be
+//! repeated is then sent to the next owner as well, and the first answer counts.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -31,8 +32,8 @@ use crate::stages::tunnel::ProtocolSwitch;
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::ANY_KEY;
 
-/// How long a request waits for news of a task that refuses its key by the newest assignment, before that task is asked again. Its
-/// session may be back by then.
+/// How long a request waits for news of a task that refuses its key by the newest assignment,
+/// before that task is asked again. Its session may be back by then.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The search for a task that answers a request.
@@ -43,7 +44,8 @@ struct OwnerSearch<'a> {
 }
 
 impl OwnerSearch<'_> {
-    /// Finds the next task after one that has not answered. Fails if there is no use in another try.
+    /// Finds the next task after one that has not answered. Fails if there is no use in another
+    /// try.
     async fn after_error(
         &mut self,
         target: &RequestTarget,
@@ -110,7 +112,8 @@ impl OwnerSearch<'_> {
         self.or_owner_to_come(next.flatten()).await
     }
 
-    /// Holds the request until its slice has settled by an assignment newer than `told`, and finds its owner then.
+    /// Holds the request until its slice has settled by an assignment newer than `told`, and finds
+    /// its owner then.
     async fn settled_owner(&mut self, told: Generation) -> Result<RequestTarget, ProxyError> {
         self.held.until_settled(told).await?;
         self.exchange.resume(self.held.total_wait());
@@ -122,8 +125,8 @@ impl OwnerSearch<'_> {
         admitted.job.owners.route_except(*key, &worker.pool, None)
     }
 
-    /// Returns the next task. If nobody owns the key any more, it holds the request until somebody does: its task may be back already,
-    /// and get its keys in a moment.
+    /// Returns the next task. If nobody owns the key any more, it holds the request until somebody
+    /// does: its task may be back already, and get its keys in a moment.
     async fn or_owner_to_come(
         &mut self,
         next: Option<RequestTarget>,
@@ -141,8 +144,9 @@ impl OwnerSearch<'_> {
         Err(ProxyError::Unserved)
     }
 
-    /// Finds a task other than `lost` that serves the key. While there is none the request is held, until there is one or `returns`
-    /// is ready. Returns `None` if that took too long, and `Some(None)` if no task is expected at all.
+    /// Finds a task other than `lost` that serves the key. While there is none the request is held,
+    /// until there is one or `returns` is ready. Returns `None` if that took too long, and
+    /// `Some(None)` if no task is expected at all.
     async fn other_owner(
         &mut self,
         lost: SessionId,
@@ -179,7 +183,8 @@ async fn answers_again(request: &ForwardedRequest<'_>, target: &RequestTarget) {
     }
 }
 
-/// The stage `forward`: sends a request to its task, and once more to the fresh owner if it may be repeated.
+/// The stage `forward`: sends a request to its task, and once more to the fresh owner if it may be
+/// repeated.
 pub(crate) async fn forward(
     request: &mut IncomingRequest,
     admitted: &Admitted,
@@ -225,8 +230,8 @@ pub(crate) async fn forward(
 }
 
 impl OwnerSearch<'_> {
-    /// Sends a request to one task after the other, until one answers or there is no use in another try. What few
-    /// requests need is boxed, since else each would have room for it.
+    /// Sends a request to one task after the other, until one answers or there is no use in another
+    /// try. What few requests need is boxed, since else each would have room for it.
     async fn seek(
         &mut self,
         target: &mut RequestTarget,
@@ -245,7 +250,8 @@ impl OwnerSearch<'_> {
         }
     }
 
-    /// Sends a request to a task, and to the next owner as well if that task is declared lost before it answers.
+    /// Sends a request to a task, and to the next owner as well if that task is declared lost
+    /// before it answers.
     async fn ask(
         &mut self,
         target: &RequestTarget,
@@ -318,8 +324,9 @@ impl OwnerSearch<'_> {
     }
 }
 
-/// Gives the first answer of two tasks: one that was declared lost, and the next owner. Says whether it is the lost one's. If the next
-/// owner cannot be asked, the lost one may answer for as long as it could have before.
+/// Gives the first answer of two tasks: one that was declared lost, and the next owner. Says
+/// whether it is the lost one's. If the next owner cannot be asked, the lost one may answer for as
+/// long as it could have before.
 async fn first_answer(
     mut lost: Pin<&mut impl Future<Output = Result<Answer, AttemptError>>>,
     mut next: Pin<Box<impl Future<Output = Result<Answer, ProxyError>>>>,

@@ -1,9 +1,11 @@
-//! Whether a request is sent again after a try that brought no answer, and what it waits for before that.
+//! Whether a request is sent again after a try that brought no answer, and what it waits for before
+//! that.
 //!
-//! A request may be sent again when no task has acted on it: the task could not be reached, the connection was closed
-//! before the request was written, or the task answered 421, or 503 with `mandoline-transit`, which say so. After a connection that broke off before the
-//! answer it may be sent again only if its method promises that twice is as good as once (RFC 9110, 9.2.2). In each case
-//! its body must still be at hand.
+//! A request may be sent again when no task has acted on it: the task could not be reached, the
+//! connection was closed before the request was written, or the task answered 421, or 503 with
+//! `mandoline-transit`, which say so. After a connection that broke off before the answer it may be
+//! sent again only if its method promises that twice is as good as once (RFC 9110, 9.2.2). In each
+//! case its body must still be at hand.
 
 use std::time::Duration;
 
@@ -69,7 +71,8 @@ pub(crate) enum Failure {
     Unreached,
     /// A server of a pool has refused to begin the request, because it has enough others.
     Refused,
-    /// The task accepts connections, and cannot be spoken to: its certificate does not fit, or it lacks HTTP/2. That does not pass.
+    /// The task accepts connections, and cannot be spoken to: its certificate does not fit, or it
+    /// lacks HTTP/2. That does not pass.
     Unfit,
     /// The task broke off before it answered.
     Broken,
@@ -89,7 +92,8 @@ pub(crate) struct Tried {
     pub(crate) is_idempotent: bool,
     /// Whether each key has an owner. Servers of a pool own none.
     pub(crate) has_owner: bool,
-    /// Whether the lease of the task has ended, or may have: it says so, or no assigner with a leader answers the proxy.
+    /// Whether the lease of the task has ended, or may have: it says so, or no assigner with a
+    /// leader answers the proxy.
     pub(crate) is_cut_off: bool,
 }
 
@@ -100,13 +104,16 @@ pub(crate) enum Next {
     GiveUp,
     /// Ask the key's owner, after this pause.
     Ask { after: Duration },
-    /// Wait until the slice has settled by an assignment newer than this one, and ask its owner then.
+    /// Wait until the slice has settled by an assignment newer than this one, and ask its owner
+    /// then.
     AwaitMove(Generation),
     /// Wait a moment for a newer assignment, or for this one if the task has named one.
     AwaitNews(Option<Generation>),
-    /// After this pause, ask another task that serves the key; while there is none, wait for one, or for the same task to come back.
+    /// After this pause, ask another task that serves the key; while there is none, wait for one,
+    /// or for the same task to come back.
     AwaitOwner { after: Duration },
-    /// The same for a task that answers, and refuses the key by the newest assignment. It is asked again every second.
+    /// The same for a task that answers, and refuses the key by the newest assignment. It is asked
+    /// again every second.
     AwaitConsent { after: Duration },
 }
 
@@ -114,7 +121,8 @@ pub(crate) enum Next {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retries {
     tries: usize,
-    // The assignments of the proxy and of a task that lags, at the first pause for it. And the pauses since then.
+    // The assignments of the proxy and of a task that lags, at the first pause for it. And the
+    // pauses since then.
     proxy_knew: Generation,
     task_knew: Generation,
     lags: usize,
@@ -127,37 +135,43 @@ pub(crate) struct Retries {
     has_broken: bool,
 }
 
-/// How long a task that lags behind the proxy is given to hear that it owns the key, before it is asked again, and again.
-/// News reach tasks and proxies at the same moment, so the first pause does nearly always. The sum is longer than the election after
-/// a leader that died when it had told its last change to proxies alone.
+/// How long a task that lags behind the proxy is given to hear that it owns the key, before it is
+/// asked again, and again. News reach tasks and proxies at the same moment, so the first pause does
+/// nearly always. The sum is longer than the election after a leader that died when it had told its
+/// last change to proxies alone.
 const LAG_PAUSES_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 320, 640, 1280];
 
-/// The pauses before a request goes to a server of a pool again that had enough others. There may be no other server.
+/// The pauses before a request goes to a server of a pool again that had enough others. There may
+/// be no other server.
 const REFUSED_PAUSES_MS: [u64; 7] = [5, 10, 20, 40, 80, 160, 320];
 
-/// How often a request is sent in all. A move costs two or three tries, and up to ten if the new owner lags behind. So this is a slice
-/// that moves again and again as the request looks for it.
+/// How often a request is sent in all. A move costs two or three tries, and up to ten if the new
+/// owner lags behind. So this is a slice that moves again and again as the request looks for it.
 const TRIES_MAX: usize = 60;
 
-/// How often a request waits for the consent of a task that refuses its key by the newest assignment. At one second each, the longest
-/// wait for an owner ends before. Only replicas that all refuse get there, since the next one is asked at once.
+/// How often a request waits for the consent of a task that refuses its key by the newest
+/// assignment. At one second each, the longest wait for an owner ends before. Only replicas that
+/// all refuse get there, since the next one is asked at once.
 const CONTRADICTIONS_MAX: usize = 12;
 
-/// The same if the task and the proxy know the same assignment, and assigners answer. That is enough for a task that has just got its
-/// session back. Otherwise the two take the key from different places, and the client should soon hear of it.
+/// The same if the task and the proxy know the same assignment, and assigners answer. That is
+/// enough for a task that has just got its session back. Otherwise the two take the key from
+/// different places, and the client should soon hear of it.
 const DISAGREEMENTS_MAX: usize = 2;
 
-/// The pause after a second task in a row was not reached, doubled for each one more: of several replicas most may be gone.
+/// The pause after a second task in a row was not reached, doubled for each one more: of several
+/// replicas most may be gone.
 const UNREACHED_PAUSE: Duration = Duration::from_millis(5);
 const UNREACHED_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 impl Retries {
     /// Decides what follows a try that brought no answer.
     ///
-    /// An owner, fresh or not, that answers by an older assignment than the proxy's is asked again after a pause: in a move the
-    /// old owner, the proxy and the new owner hear of it in any order. If tasks go on to refuse the key by the newest assignment, the
-    /// request is held: their lease or session has ended, and the next assignment is late. A request that two tasks have broken off may
-    /// be what breaks them, so no third one gets it.
+    /// An owner, fresh or not, that answers by an older assignment than the proxy's is asked again
+    /// after a pause: in a move the old owner, the proxy and the new owner hear of it in any order.
+    /// If tasks go on to refuse the key by the newest assignment, the request is held: their lease
+    /// or session has ended, and the next assignment is late. A request that two tasks have broken
+    /// off may be what breaks them, so no third one gets it.
     pub(crate) fn next(&mut self, tried: &Tried) -> Next {
         self.tries += 1;
         let may_be_repeated = tried.failure != Failure::Broken || tried.is_idempotent;
@@ -165,7 +179,8 @@ impl Retries {
             return Next::GiveUp;
         }
         if tried.is_spilled {
-            // A task that cannot take what was spilled to it says nothing about the owner, which has not been asked yet.
+            // A task that cannot take what was spilled to it says nothing about the owner, which
+            // has not been asked yet.
             return Next::Ask { after: Duration::ZERO };
         }
         let told = match tried.failure {
@@ -184,8 +199,9 @@ impl Retries {
         self.await_news(Some(told), tried)
     }
 
-    /// The pauses begin anew if both the proxy and the task name another assignment. The proxy's alone is not enough: in a drain it
-    /// changes every few milliseconds, and short pauses would use up the tries before the task has its slice.
+    /// The pauses begin anew if both the proxy and the task name another assignment. The proxy's
+    /// alone is not enough: in a drain it changes every few milliseconds, and short pauses would
+    /// use up the tries before the task has its slice.
     fn after_lag(&mut self, chosen_by: Generation, told: Generation) -> Next {
         if chosen_by > self.proxy_knew && told != self.task_knew {
             self.proxy_knew = chosen_by;
@@ -223,7 +239,8 @@ impl Retries {
         Next::AwaitConsent { after: self.pause_before_next() }
     }
 
-    /// Returns the pause before another task is asked: none for the first, and longer ones for the next.
+    /// Returns the pause before another task is asked: none for the first, and longer ones for the
+    /// next.
     fn pause_before_next(&mut self) -> Duration {
         self.unreached += 1;
         let backoff = Backoff::new(UNREACHED_PAUSE, UNREACHED_PAUSE_MAX);
@@ -341,7 +358,8 @@ mod tests {
 
     #[test]
     fn a_burst_of_assignments_does_not_use_up_the_tries_of_a_task_that_lags() {
-        // A new owner waits up to a second for the last changes of its slice. Other hand-offs end meanwhile.
+        // A new owner waits up to a second for the last changes of its slice. Other hand-offs end
+        // meanwhile.
         for assignment_every_ms in [1, 20, 100] {
             let mut retries = Retries::default();
             let mut waited = Duration::ZERO;

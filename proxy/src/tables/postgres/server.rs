@@ -17,8 +17,8 @@ use crate::tables::remote::{self, RemoteTable};
 
 /// The most concurrent queries. Each one occupies a process of the server.
 const CONNECTIONS: usize = 4;
-/// The interval between checks of the listening connection, and the timeout of a check. A connection that was lost
-/// silently would report no changes.
+/// The interval between checks of the listening connection, and the timeout of a check. A
+/// connection that was lost silently would report no changes.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The time to wait before listening again after an error.
 const LISTEN_AGAIN: Duration = Duration::from_secs(1);
@@ -108,8 +108,8 @@ impl RemoteTable for PostgresSource {
     }
 }
 
-/// In this order: invalid in the encoding, invalid for the type, out of range, and a character that does not exist in
-/// the encoding.
+/// In this order: invalid in the encoding, invalid for the type, out of range, and a character that
+/// does not exist in the encoding.
 const NO_VALUE: [&str; 4] = ["22021", "22P02", "22003", "22P05"];
 /// The server cancelled the query because it took too long.
 const CANCELED: &str = "57014";

@@ -1,4 +1,5 @@
-//! A connection to a PostgreSQL server, for one kind of query. Keys and answers are text, independent of the types in the table.
+//! A connection to a PostgreSQL server, for one kind of query. Keys and answers are text,
+//! independent of the types in the table.
 
 use std::error::{self, Error as _};
 use std::future::poll_fn;
@@ -23,7 +24,8 @@ use crate::tables::postgres::PostgresTable;
 use crate::tables::secret::Secret;
 use crate::upstreams::pool::dial::{ConnectError, HttpVersion, Io, dial, name_of};
 
-/// A key as an untyped parameter. The server converts it to the type that the query compares it with.
+/// A key as an untyped parameter. The server converts it to the type that the query compares it
+/// with.
 #[derive(Debug)]
 struct KeyParameter<'a>(&'a [u8]);
 
@@ -53,8 +55,8 @@ impl ToSql for KeyParameter<'_> {
 struct ColumnText(Vec<u8>);
 
 impl ColumnText {
-    /// Returns true if the proxy can read values of this type. For other types [`as_text`] lets the server convert
-    /// them.
+    /// Returns true if the proxy can read values of this type. For other types [`as_text`] lets the
+    /// server convert them.
     fn is_readable(of: &Type) -> bool {
         is_text(of) || is_integer(of)
     }
@@ -87,8 +89,8 @@ impl<'a> FromSql<'a> for ColumnText {
     }
 }
 
-/// Wraps a query so that the server formats its first column as text. A cast to `text` would not do: it turns `t` into
-/// `true`.
+/// Wraps a query so that the server formats its first column as text. A cast to `text` would not
+/// do: it turns `t` into `true`.
 fn as_text(query: &str) -> String {
     let query = query.trim_end_matches(|c: char| c == ';' || c.is_whitespace());
     // The query has its own lines, because it may end with a comment.
@@ -139,13 +141,15 @@ pub(super) enum Rows {
 pub(crate) struct PostgresSession {
     client: Client,
     connection: AbortOnDropHandle<Result<(), Error>>,
-    /// True if the server must convert the answer to text, because the proxy cannot read the binary form of its type.
+    /// True if the server must convert the answer to text, because the proxy cannot read the binary
+    /// form of its type.
     as_text: bool,
     is_over: bool,
 }
 
 impl PostgresSession {
-    /// Connects and logs in. `hear` is called with the text of each notification on the channels of this connection.
+    /// Connects and logs in. `hear` is called with the text of each notification on the channels of
+    /// this connection.
     pub(super) async fn connect(
         to: &PostgresTable,
         within: Duration,
@@ -184,8 +188,9 @@ impl PostgresSession {
 
     /// Runs a query with the key as its only parameter.
     ///
-    /// The query is sent each time instead of being prepared. A prepared query would fail permanently after a change of
-    /// the table's types, and a connection pooler may run the next query in another process.
+    /// The query is sent each time instead of being prepared. A prepared query would fail
+    /// permanently after a change of the table's types, and a connection pooler may run the next
+    /// query in another process.
     pub(super) async fn ask(&mut self, query: &str, key: &[u8]) -> Result<Rows, SessionError> {
         let asked = self.rows(query, key).await;
         if let Err(SessionError::Server { is_last: true, .. }) = asked {
@@ -215,7 +220,8 @@ impl PostgresSession {
             if rows.try_next().await?.is_none() {
                 return Ok(Rows::One(value.map(|ColumnText(text)| text)));
             }
-            // The remaining rows would have to be read before the next answer, and there may be a million of them.
+            // The remaining rows would have to be read before the next answer, and there may be a
+            // million of them.
             self.is_over = rows.try_next().await?.is_some();
             return Ok(Rows::Two);
         }

@@ -1,8 +1,8 @@
 //! Queries an SQLite file, even if the user may write neither the file nor its directory.
 //!
-//! In WAL mode there are two more files while a process writes, and SQLite creates them even for reading. If it may not
-//! create them and no process writes, the file can be opened as immutable. The reader then has to check for changes
-//! itself.
+//! In WAL mode there are two more files while a process writes, and SQLite creates them even for
+//! reading. If it may not create them and no process writes, the file can be opened as immutable.
+//! The reader then has to check for changes itself.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -49,8 +49,8 @@ fn unwritten_stamp(file: &Path) -> Option<FileStamp> {
     if log_of(file).exists() { None } else { FileStamp::at(file) }
 }
 
-/// Opens a file. If it can only be opened as immutable, the result includes its stamp, and the connection is valid
-/// until that changes.
+/// Opens a file. If it can only be opened as immutable, the result includes its stamp, and the
+/// connection is valid until that changes.
 fn open(file: &Path, busy: Duration) -> Result<(Connection, Option<FileStamp>), SqliteOpenError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(file, flags)?;
@@ -97,9 +97,11 @@ fn resting_uri(file: &Path) -> String {
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The longest time to wait for a lock of a writer.
 const BUSY: Duration = Duration::from_millis(250);
-/// A query may take a quarter of the time that a request waits. So a slow one leaves time for the next queries.
+/// A query may take a quarter of the time that a request waits. So a slow one leaves time for the
+/// next queries.
 const SHARE: u32 = 4;
-/// The number of SQLite's steps between two checks of the time. They take a few milliseconds at most.
+/// The number of SQLite's steps between two checks of the time. They take a few milliseconds at
+/// most.
 const STEPS: i32 = 10_000;
 
 /// Queries an SQLite file.
@@ -235,8 +237,8 @@ impl SqliteSource {
     }
 }
 
-/// Returns a number that changes whenever another connection writes. Read it on the same connection as the table, and
-/// before the table. Then the data is at least as new as the number.
+/// Returns a number that changes whenever another connection writes. Read it on the same connection
+/// as the table, and before the table. Then the data is at least as new as the number.
 fn version(connection: &Connection) -> Result<i64, rusqlite::Error> {
     connection.query_row("pragma data_version", [], |row| row.get(0))
 }
@@ -380,8 +382,8 @@ mod tests {
     fn as_reader<T: Send>(act: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| {
-                // This affects only the current thread. Root can write everywhere; for other users the directory's mode
-                // is enough.
+                // This affects only the current thread. Root can write everywhere; for other users
+                // the directory's mode is enough.
                 if rustix::process::geteuid().is_root() {
                     rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
                 }

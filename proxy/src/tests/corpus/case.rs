@@ -1,4 +1,5 @@
-//! The text format of the corpus: the client's bytes, the task's response and the expected outcomes.
+//! The text format of the corpus: the client's bytes, the task's response and the expected
+//! outcomes.
 //!
 //! ```text
 //! # a comment

@@ -85,7 +85,8 @@ impl Frames {
             }
             RST_STREAM => {
                 let reply = self.streams.entry(stream).or_default();
-                // A reset after a complete response only means that the rest of the request is not needed.
+                // A reset after a complete response only means that the rest of the request is not
+                // needed.
                 reply.is_reset |= !reply.is_over;
                 reply.is_over = true;
             }
@@ -95,8 +96,8 @@ impl Frames {
     }
 }
 
-/// Returns the status from a response head (RFC 7541). It is the first header, and the response must be the first on
-/// its connection.
+/// Returns the status from a response head (RFC 7541). It is the first header, and the response
+/// must be the first on its connection.
 fn status(head: &[u8]) -> Option<u16> {
     let at = head.iter().position(|byte| byte & 0xe0 != 0x20)?;
     let indexed = [200, 204, 206, 304, 400, 404, 500];

@@ -1,10 +1,11 @@
-//! A corpus of requests and responses that are easy to misread. The proxy must reject each one or forward it with a
-//! single meaning.
+//! A corpus of requests and responses that are easy to misread. The proxy must reject each one or
+//! forward it with a single meaning.
 //!
-//! Each case runs against a proxy with a task that records its requests (`recorder`). It runs again with nginx, HAProxy
-//! and Apache between the two (`peers`), because each parses requests differently. The task must receive exactly the
-//! requests of the case, and the proxy's counters must match the peer's log. After each case another client sends a
-//! request over the same connection to the task, and must get its own response.
+//! Each case runs against a proxy with a task that records its requests (`recorder`). It runs again
+//! with nginx, HAProxy and Apache between the two (`peers`), because each parses requests
+//! differently. The task must receive exactly the requests of the case, and the proxy's counters
+//! must match the peer's log. After each case another client sends a request over the same
+//! connection to the task, and must get its own response.
 
 mod case;
 mod strict;
@@ -60,7 +61,8 @@ async fn apache_reads_what_was_meant() {
     check(recorder, Some(peer), b"").await;
 }
 
-/// Runs all cases on one proxy, each on a connection that begins with `first`, so that none may disturb the next.
+/// Runs all cases on one proxy, each on a connection that begins with `first`, so that none may
+/// disturb the next.
 async fn check(recorder: Recorder, peer: Option<Peer>, first: &'static [u8]) {
     let mut cases = case::all();
     // Invalid responses of a task concern only the task and the proxy.
@@ -394,7 +396,8 @@ impl Bench {
         timeout(Duration::from_secs(1), look).await.map_err(late)
     }
 
-    /// Returns the requests that the task should receive, by method and target, including those after the case.
+    /// Returns the requests that the task should receive, by method and target, including those
+    /// after the case.
     fn wanted<'a>(&self, case: &'a Case) -> Vec<(&'a str, Option<&'a Forwarded>)> {
         let forwarded = case.outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Forwarded(forwarded) => Some((&*forwarded.line, Some(forwarded))),

@@ -1,5 +1,5 @@
-//! Servers that often stand behind a proxy: nginx, HAProxy and Apache, here between the proxy and the recorder. Each
-//! parses the forwarded requests in its own way and logs them.
+//! Servers that often stand behind a proxy: nginx, HAProxy and Apache, here between the proxy and
+//! the recorder. Each parses the forwarded requests in its own way and logs them.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -118,7 +118,8 @@ impl Peer {
         peer
     }
 
-    /// Returns the requests logged so far. Each begins with method and target, and ends with a status.
+    /// Returns the requests logged so far. Each begins with method and target, and ends with a
+    /// status.
     pub(super) fn log(&self) -> Vec<String> {
         let log = fs::read(self.folder.join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);

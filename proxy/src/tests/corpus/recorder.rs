@@ -1,4 +1,5 @@
-//! A task that parses its requests as strictly as possible, records them, and answers with what it received.
+//! A task that parses its requests as strictly as possible, records them, and answers with what it
+//! received.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
-//! The strictest possible parser for HTTP/1.1. It rejects everything ambiguous, even if most servers accept it.
+//! The strictest possible parser for HTTP/1.1. It rejects everything ambiguous, even if most
+//! servers accept it.
 
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -38,8 +39,8 @@ pub(super) struct Strict {
     read: Vec<u8>,
 }
 
-/// Headers that must not be trailers, because a recipient that merges trailers into the head would trust them (RFC
-/// 9110, 6.5.1).
+/// Headers that must not be trailers, because a recipient that merges trailers into the head would
+/// trust them (RFC 9110, 6.5.1).
 const NO_TRAILERS: [&str; 10] = [
     "authorization",
     "connection",

@@ -1,7 +1,8 @@
-//! Ends a connection to a task from outside, wherever it is by then: with a request, in hyper, or in a tunnel.
+//! Ends a connection to a task from outside, wherever it is by then: with a request, in hyper, or
+//! in a tunnel.
 //!
-//! The owner of an exclusive slice may hang and come back after its lease, when another task owns the slice. What it has begun to answer
-//! ends with its lease.
+//! The owner of an exclusive slice may hang and come back after its lease, when another task owns
+//! the slice. What it has begun to answer ends with its lease.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +24,8 @@ impl Cut {
         self.reader.wake();
     }
 
-    /// Is ready with an error when the connection is to end. To be asked when there is nothing to read.
+    /// Is ready with an error when the connection is to end. To be asked when there is nothing to
+    /// read.
     pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<io::Error> {
         self.reader.register(context.waker());
         if !self.is_cut.load(Ordering::Acquire) {

@@ -1,4 +1,5 @@
-//! Getting through to a task, a gateway or a server: a socket, and TLS on it where that is asked for.
+//! Getting through to a task, a gateway or a server: a socket, and TLS on it where that is asked
+//! for.
 
 use std::io;
 use std::pin::Pin;
@@ -103,8 +104,9 @@ pub(crate) async fn dial(
     Ok((Io::Right(Box::new(stream)), is_http2))
 }
 
-/// Says in the log that the proxy's own certificate is of a time that is over or to come. The other side may not ask for it, so the
-/// connection is tried all the same; and if it does, this tells whoever runs the proxy what the other side's word does not.
+/// Says in the log that the proxy's own certificate is of a time that is over or to come. The other
+/// side may not ask for it, so the connection is tried all the same; and if it does, this tells
+/// whoever runs the proxy what the other side's word does not.
 fn complain_of_own(tls: &UpstreamTls, endpoint: &Endpoint) {
     let Some((chain, _)) = &tls.files().identity else { return };
     let Some(why) = tls.own.as_ref().and_then(|own| own_fault(own, now())) else { return };
@@ -145,8 +147,8 @@ impl TaskSocket {
         }
     }
 
-    /// Has the kernel notice an other side that has vanished: one that does not answer its probes, or takes nothing for `stall`. Zero
-    /// sets no such limit.
+    /// Has the kernel notice an other side that has vanished: one that does not answer its probes,
+    /// or takes nothing for `stall`. Zero sets no such limit.
     pub(crate) fn keep_alive(&self, stall: Duration) -> io::Result<()> {
         self.probe(&TcpKeepalive::new().with_time(KEEPALIVE), stall)
     }
@@ -173,8 +175,8 @@ impl TaskSocket {
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The same for one that is watched closely.
 const KEEPALIVE_CLOSE: Duration = Duration::from_secs(10);
-/// How long such a connection's other side may answer no probe and acknowledge nothing. Without a limit, the kernel would double its
-/// pauses for a quarter of an hour.
+/// How long such a connection's other side may answer no probe and acknowledge nothing. Without a
+/// limit, the kernel would double its pauses for a quarter of an hour.
 const STALL_CLOSE: Duration = Duration::from_secs(20);
 
 impl AsyncRead for TaskSocket {

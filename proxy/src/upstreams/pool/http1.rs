@@ -1,5 +1,5 @@
-//! An HTTP/1.1 connection to a task. It carries one request at a time and has no task of its own: the request that uses
-//! it reads and writes the socket.
+//! An HTTP/1.1 connection to a task. It carries one request at a time and has no task of its own:
+//! the request that uses it reads and writes the socket.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -35,7 +35,8 @@ use crate::upstreams::pool::fate::Fate;
 pub(crate) struct Http1Connection {
     io: Rc<RefCell<Io>>,
     received: BytesMut,
-    // Lends the buffer until a response needs a second read. From then on the buffer grows, and the connection keeps it.
+    // Lends the buffer until a response needs a second read. From then on the buffer grows, and the
+    // connection keeps it.
     buffers: Option<Rc<BufferPool>>,
     heads: HeadReader,
     limits: HeadLimits,
@@ -121,7 +122,8 @@ impl Http1Connection {
         }
     }
 
-    /// Returns true if the connection may be kept for another request once the whole request is sent.
+    /// Returns true if the connection may be kept for another request once the whole request is
+    /// sent.
     pub(crate) fn is_reusable(&self) -> bool {
         // An idle connection has nothing to read.
         self.keeps_alive && self.received.is_empty()
@@ -149,8 +151,9 @@ impl Http1Connection {
         self.upload.is_some()
     }
 
-    /// Begins to send a request. `is_checked` says that [`Self::is_open`] has just found nothing to read. Only then may the
-    /// request wait for the batch. Otherwise a read could come before the write, and hide that nothing was sent.
+    /// Begins to send a request. `is_checked` says that [`Self::is_open`] has just found nothing to
+    /// read. Only then may the request wait for the batch. Otherwise a read could come before the
+    /// write, and hide that nothing was sent.
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>, is_checked: bool) {
         self.allow_stall(
             request.body.size_hint().upper().is_none_or(|bytes| bytes > BUFFERED_BODY_BYTES),
@@ -158,8 +161,8 @@ impl Http1Connection {
         self.writer.begin(is_checked, |message| message.begin_request(request));
     }
 
-    /// Sets whether the task may leave data unread. The kernel takes that for a lost machine, too. So during a long body only the
-    /// proxy's own timeouts count.
+    /// Sets whether the task may leave data unread. The kernel takes that for a lost machine, too.
+    /// So during a long body only the proxy's own timeouts count.
     fn allow_stall(&mut self, may_stall: bool) {
         if std::mem::replace(&mut self.may_stall, may_stall) == may_stall {
             return;
@@ -174,8 +177,8 @@ impl Http1Connection {
         });
     }
 
-    /// Sends the request, which has this method, and waits for the head of the final response. Calls `interim` with each
-    /// response before it.
+    /// Sends the request, which has this method, and waits for the head of the final response.
+    /// Calls `interim` with each response before it.
     pub(crate) fn poll_response(
         &mut self,
         context: &mut Context<'_>,
@@ -188,7 +191,8 @@ impl Http1Connection {
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && framing::keeps_alive(head.version, &head.headers);
         if !self.writer.is_idle() {
-            // A client may send its whole body before it reads the answer, so neither may wait for the other.
+            // A client may send its whole body before it reads the answer, so neither may wait for
+            // the other.
             let writer = Rc::clone(&self.writer);
             let upload = poll_fn(move |context| writer.poll(context).map_err(Http1Error::from));
             self.upload = Some(AbortOnDropHandle::new(spawn_local(upload)));
@@ -202,7 +206,8 @@ impl Http1Connection {
         interim: &mut impl FnMut(ResponseHead),
     ) -> Poll<Result<ResponseHead, Http1Error>> {
         match self.writer.poll_or_queue(context) {
-            // A task may refuse a long body with an answer and close the connection. That answer can still be read.
+            // A task may refuse a long body with an answer and close the connection. That answer
+            // can still be read.
             Poll::Ready(Err(SendError::Broken(_))) => self.keeps_alive = false,
             Poll::Ready(Ok(())) | Poll::Pending => {}
             Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
@@ -219,7 +224,8 @@ impl Http1Connection {
         }
     }
 
-    /// Waits until something has come behind the head of a response, and `is_too_little` no longer holds for it.
+    /// Waits until something has come behind the head of a response, and `is_too_little` no longer
+    /// holds for it.
     pub(crate) fn poll_readable(
         &mut self,
         context: &mut Context<'_>,
@@ -254,7 +260,8 @@ impl Http1Connection {
         Poll::Ready(None)
     }
 
-    /// Fails if the rest of the request's body cannot be used, because its answer then belongs to nothing.
+    /// Fails if the rest of the request's body cannot be used, because its answer then belongs to
+    /// nothing.
     fn poll_upload(&mut self, context: &mut Context<'_>) -> Result<(), Http1Error> {
         let Some(upload) = &mut self.upload else { return Ok(()) };
         let Poll::Ready(ended) = Pin::new(upload).poll(context) else { return Ok(()) };
@@ -290,7 +297,8 @@ impl Http1Connection {
         poll_read_buf(Pin::new(&mut *io), context, &mut self.received).map_err(Http1Error::Broken)
     }
 
-    /// Waits until the request's body is written. After an early answer the client may still be sending it.
+    /// Waits until the request's body is written. After an early answer the client may still be
+    /// sending it.
     pub(crate) async fn sent(&mut self) -> Result<(), Http1Error> {
         match self.upload.take() {
             // An upload is only aborted together with its connection.
@@ -299,7 +307,8 @@ impl Http1Connection {
         }
     }
 
-    /// Returns the socket after a switch to another protocol, with the bytes that came behind the response.
+    /// Returns the socket after a switch to another protocol, with the bytes that came behind the
+    /// response.
     pub(crate) fn into_parts(self) -> Option<(Io, Bytes)> {
         drop(self.writer);
         Some((Rc::into_inner(self.io)?.into_inner(), self.received.freeze()))

@@ -1,8 +1,10 @@
-//! Connections that carry many requests at a time (HTTP/2): few for each task, the first that has room, so that it stays hot and the
-//! rest grow idle and are closed. A new one is opened where all are full, or about to end.
+//! Connections that carry many requests at a time (HTTP/2): few for each task, the first that has
+//! room, so that it stays hot and the rest grow idle and are closed. A new one is opened where all
+//! are full, or about to end.
 //!
-//! Nobody waits for another: each request has a window of its own, and the connection's is as large as all of them together, so
-//! that a hundred clients who take nothing leave the next one all it needs.
+//! Nobody waits for another: each request has a window of its own, and the connection's is as large
+//! as all of them together, so that a hundred clients who take nothing leave the next one all it
+//! needs.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -33,7 +35,8 @@ use crate::messages::task_request::TaskRequest;
 use crate::upstreams::pool::dial::Io;
 use crate::upstreams::pool::fate::Fate;
 
-/// Opens streams on a connection. The connection closes when this is dropped and the last stream has ended.
+/// Opens streams on a connection. The connection closes when this is dropped and the last stream
+/// has ended.
 pub(crate) struct Http2Connection {
     streams: Rc<RefCell<Streams>>,
     is_abandoned: Rc<Cell<bool>>,
@@ -106,7 +109,8 @@ impl Http2Connection {
         self.streams.borrow().connection.room() > 0
     }
 
-    /// Returns how many requests the task allows at a time, or a little more: some may be over that are still read.
+    /// Returns how many requests the task allows at a time, or a little more: some may be over that
+    /// are still read.
     pub(crate) fn streams_max(&self) -> usize {
         let streams = self.streams.borrow();
         streams.connection.room().saturating_add(streams.inboxes.len())
@@ -157,7 +161,8 @@ impl Http2Request {
             sent?;
         }
         let head = ready!(stream.poll_head(context))?;
-        // A client may send its whole body before it reads the answer, so neither may wait for the other.
+        // A client may send its whole body before it reads the answer, so neither may wait for the
+        // other.
         let mut body = StreamBody::new(Rc::clone(stream), &head.headers);
         body.upload = upload.take().map(|mut body| {
             let stream = Rc::clone(stream);
@@ -209,7 +214,8 @@ async fn drive(mut io: Io, streams: Rc<RefCell<Streams>>, is_abandoned: Rc<Cell<
     }
 }
 
-/// Requests at a time on one connection: what servers commonly allow, so that none waits for leave (RFC 9113, 6.5.2).
+/// Requests at a time on one connection: what servers commonly allow, so that none waits for leave
+/// (RFC 9113, 6.5.2).
 pub(crate) const STREAMS_MAX: usize = 100;
 /// Connections to one task: 3,200 requests at a time for each worker, after which they share.
 const CONNECTIONS_MAX: usize = 32;
@@ -217,18 +223,19 @@ const CONNECTIONS_MAX: usize = 32;
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The same of all answers: a hundred windows, and a little more.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// How long a connection is kept that carries nothing. Longer than one of HTTP/1.1, for its end never catches a request half way: a
-/// server that closes says which requests it has not looked at.
+/// How long a connection is kept that carries nothing. Longer than one of HTTP/1.1, for its end
+/// never catches a request half way: a server that closes says which requests it has not looked at.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// One worker's connections to one task.
 #[derive(Default)]
 pub(crate) struct SharedConnections {
-    /// How many requests the latest connection could carry, if that is known. The next one begins with it, until the task says
-    /// more.
+    /// How many requests the latest connection could carry, if that is known. The next one begins
+    /// with it, until the task says more.
     known: Rc<Cell<Option<usize>>>,
     all: RefCell<Vec<Rc<SharedConnection>>>,
-    /// One request opens a connection, and those that come meanwhile wait for it. Held while it is opened.
+    /// One request opens a connection, and those that come meanwhile wait for it. Held while it is
+    /// opened.
     pub(crate) opening: Mutex<()>,
     /// How often that failed.
     pub(crate) failures: Cell<u64>,
@@ -276,7 +283,8 @@ impl SharedConnections {
         slot
     }
 
-    /// Lets go of connections that have ended, or were not used for long. Says when one was used last, if any is left.
+    /// Lets go of connections that have ended, or were not used for long. Says when one was used
+    /// last, if any is left.
     pub(crate) fn sweep(&self, now: Instant) -> Option<Instant> {
         let mut all = self.all.borrow_mut();
         all.retain(|shared| {

@@ -1,6 +1,6 @@
-//! One worker's connections to tasks, gateways and servers. HTTP/1.1 carries one request at a time on each, the last used first, so
-//! that the rest grow old and are closed: as many as there are requests in flight, and `idle_per_task` more for each task. HTTP/2
-//! carries many on few.
+//! One worker's connections to tasks, gateways and servers. HTTP/1.1 carries one request at a time
+//! on each, the last used first, so that the rest grow old and are closed: as many as there are
+//! requests in flight, and `idle_per_task` more for each task. HTTP/2 carries many on few.
 
 mod cut;
 pub(crate) mod fate;
@@ -32,7 +32,8 @@ use crate::upstreams::pool::http1::Http1Connection;
 use crate::upstreams::pool::http2::Http2Connection;
 use crate::upstreams::pool::upstream::{Checkout, ResponseBody, Sender, Upstream};
 
-/// Connections to tasks, by session: a task that comes back is another one, and gets no old connection.
+/// Connections to tasks, by session: a task that comes back is another one, and gets no old
+/// connection.
 pub(crate) struct ConnectionPool {
     // Each request looks here, and a tree of few entries costs less than a hash.
     upstreams: Rc<RefCell<BTreeMap<SessionId, Rc<Upstream>>>>,
@@ -48,18 +49,20 @@ pub(crate) struct ConnectionPool {
     drivers: TaskTracker,
 }
 
-/// A task that nothing was sent to for so long is forgotten, its counters too. Longer than any scrape interval.
+/// A task that nothing was sent to for so long is forgotten, its counters too. Longer than any
+/// scrape interval.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// How long a connection may take to become ready for its next request before it is closed. It waits only for a request
-/// body that the task did not want to the end, or for the end of a refusal.
+/// How long a connection may take to become ready for its next request before it is closed. It
+/// waits only for a request body that the task did not want to the end, or for the end of a
+/// refusal.
 const READY_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a task has left whose lease is over: an answer that it gave before may be on its way.
 const LAST_ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// How often a task that was not reached is asked for a connection. A server that restarts is down for longer; and one that broke off a
-/// request may be about to end, which the next look shows.
+/// How often a task that was not reached is asked for a connection. A server that restarts is down
+/// for longer; and one that broke off a request may be about to end, which the next look shows.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// What is read of an answer that nobody wants: more costs more than a new connection.
@@ -170,8 +173,8 @@ impl ConnectionPool {
         opened
     }
 
-    /// Waits until a task that was not reached accepts connections again. One request looks while the others wait for it, however many
-    /// there are.
+    /// Waits until a task that was not reached accepts connections again. One request looks while
+    /// the others wait for it, however many there are.
     pub(crate) async fn reached(&self, upstream: &Rc<Upstream>, version: HttpVersion) {
         sleep(LOOK_EVERY).await;
         let _turn = upstream.looking.lock().await;
@@ -240,8 +243,8 @@ impl ConnectionPool {
         });
     }
 
-    /// Keeps a connection whose answer nobody reads to the end, once that has come: a task that gives slices away refuses many
-    /// requests, and each with a sentence.
+    /// Keeps a connection whose answer nobody reads to the end, once that has come: a task that
+    /// gives slices away refuses many requests, and each with a sentence.
     pub(crate) fn give_back_unread(&self, mut answer: ResponseBody, mut checkout: Box<Checkout>) {
         if answer.is_over() {
             return self.give_back(*checkout);

@@ -1,4 +1,5 @@
-//! One task, gateway or server, as one worker knows it: its connections, and a request's hold on one of them.
+//! One task, gateway or server, as one worker knows it: its connections, and a request's hold on
+//! one of them.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -46,7 +47,8 @@ pub(crate) struct Upstream {
     // Of the connections that are open, and some that were.
     cuts: RefCell<Vec<Weak<Cut>>>,
     used: Cell<Instant>,
-    // The last `sweep`. What is kept after it counts from there, since the clock costs more than to keep a connection.
+    // The last `sweep`. What is kept after it counts from there, since the clock costs more than to
+    // keep a connection.
     swept: Cell<Instant>,
     limit: usize,
     /// Held by the request that looks whether the task accepts connections again.
@@ -222,7 +224,8 @@ impl Upstream {
         }
     }
 
-    /// Closes connections that were not used for so long, and says since when nothing was sent there; nothing if some are left.
+    /// Closes connections that were not used for so long, and says since when nothing was sent
+    /// there; nothing if some are left.
     pub(crate) fn sweep(&self, now: Instant, idle_for: Duration) -> Option<Instant> {
         self.swept.set(now);
         let mut idle = self.idle.borrow_mut();
@@ -289,8 +292,9 @@ impl Checkout {
         }
     }
 
-    /// Sends the request, which has this method, and waits for the head of the final response. Calls `interim` with each
-    /// response before it, which only HTTP/1.1 shows. An error says what is known of the request.
+    /// Sends the request, which has this method, and waits for the head of the final response.
+    /// Calls `interim` with each response before it, which only HTTP/1.1 shows. An error says what
+    /// is known of the request.
     pub(crate) fn poll_response(
         &mut self,
         context: &mut Context<'_>,
@@ -315,8 +319,9 @@ impl Checkout {
         })
     }
 
-    /// Waits until a response's body has something to read, and leaves it there. In HTTP/1.1 it waits for more of a
-    /// stream while `is_too_little` holds for its data. In HTTP/2 the stream's window would not allow that.
+    /// Waits until a response's body has something to read, and leaves it there. In HTTP/1.1 it
+    /// waits for more of a stream while `is_too_little` holds for its data. In HTTP/2 the stream's
+    /// window would not allow that.
     pub(crate) fn poll_body(
         &mut self,
         context: &mut Context<'_>,
@@ -358,7 +363,8 @@ impl Checkout {
         }
     }
 
-    /// Returns the socket after a switch to another protocol, with the bytes that came behind the response.
+    /// Returns the socket after a switch to another protocol, with the bytes that came behind the
+    /// response.
     pub(crate) fn into_stream(self) -> Option<(Io, Bytes)> {
         match self.sender {
             Sender::Http1(connection) => connection.into_parts(),

@@ -115,8 +115,8 @@ where
         }
     }
 
-    /// Sends the request to a gateway of the key's region, or to the next one if that is unreachable. The gateway may
-    /// forward it once more, to its task.
+    /// Sends the request to a gateway of the key's region, or to the next one if that is
+    /// unreachable. The gateway may forward it once more, to its task.
     pub(super) async fn by_gateway(
         &mut self,
         region: &Region,
@@ -140,7 +140,8 @@ where
                     gateways.answered(&gateway);
                     return match self.refusal(&answer) {
                         None => Ok(answer),
-                        // The gateway has our assignment, and still does not consider itself a gateway of the region.
+                        // The gateway has our assignment, and still does not consider itself a
+                        // gateway of the region.
                         Some(Refusal::NotOwner(known)) if known == generation => {
                             Err(SendError::Final(RouteError::Astray(gateway)))
                         }
@@ -193,7 +194,8 @@ where
     }
 }
 
-/// The delay before the first check if the task still exists. Nearly all answers come sooner, and need no check.
+/// The delay before the first check if the task still exists. Nearly all answers come sooner, and
+/// need no check.
 const LIVENESS_CHECK_AFTER: Duration = Duration::from_millis(100);
 
 /// Waits until a task is no longer part of the job: it has left, or the leader declared it lost.
@@ -235,8 +237,8 @@ fn is_caller_error(error: &(dyn Error + 'static)) -> bool {
     causes(error).filter_map(<dyn Error>::downcast_ref).any(hyper::Error::is_user)
 }
 
-/// Returns true if the request reached no task. Either no connection was accepted, or it closed before the request was
-/// written, as connections of a leaving task do.
+/// Returns true if the request reached no task. Either no connection was accepted, or it closed
+/// before the request was written, as connections of a leaving task do.
 fn is_unreached(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|error| {
         error.is::<tonic::ConnectError>()

@@ -18,7 +18,8 @@ pub enum RouteError {
     /// No task accepted the request.
     #[error(transparent)]
     GaveUp(#[from] AttemptsError),
-    /// The assignment may be older than allowed: see [`Routing::max_staleness`](crate::http::route::Routing::max_staleness).
+    /// The assignment may be older than allowed: see
+    /// [`Routing::max_staleness`](crate::http::route::Routing::max_staleness).
     #[error(transparent)]
     TooOld(#[from] StaleAssignment),
     /// The task's address is not valid in a URI.
@@ -37,8 +38,8 @@ pub enum RouteError {
         "this key lives in region {0}, and no gateway there answers: check the gateways and the network"
     )]
     Lost(Region),
-    /// The request came from another region, and the key lives in a third region, or in that one according to this
-    /// region's assignment.
+    /// The request came from another region, and the key lives in a third region, or in that one
+    /// according to this region's assignment.
     #[error(
         "this key lives in region {region} by generation {generation}, but the request has no hops left to go there"
     )]

@@ -41,8 +41,8 @@ where
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// Answers by path: `/kv/KEY` at once with the task's name, `/host/KEY` with the host, `/echo/KEY` with the body as it
-/// comes, `/upgrade/KEY` after an upgrade.
+/// Answers by path: `/kv/KEY` at once with the task's name, `/host/KEY` with the host, `/echo/KEY`
+/// with the body as it comes, `/upgrade/KEY` after an upgrade.
 async fn handle(name: String, request: Request<Incoming>) -> Result<Response<Any>, Infallible> {
     let via = request.headers().get(VIA).cloned();
     let path = request.uri().path().to_owned();
@@ -118,8 +118,8 @@ async fn whoever_is_asked_the_owner_answers() {
             assert_eq!(text(answer).await, owner);
         }
     }
-    // The key has moved, and the clerk does not know yet. The old owner refuses, and the clerk learns the news
-    // meanwhile.
+    // The key has moved, and the clerk does not know yet. The old owner refuses, and the clerk
+    // learns the news meanwhile.
     let made = fleet.give_quietly(&[(SliceKey::MIN, 1)]);
     let path = format!("/kv/{}", key_in(true));
     let (answer, ()) = tokio::join!(ask(&fleet, 1, &path, any(Empty::new())), async {
@@ -172,7 +172,8 @@ async fn who_reads_slowly_slows_the_sender_down() {
     });
     let path = format!("/echo/{}", key_in(true));
     let mut answer = ask(&fleet, 0, &path, any(StreamBody::new(receive))).await;
-    // The client does not read the answer. Only the buffers of the kernel and of HTTP fill, on each hop.
+    // The client does not read the answer. Only the buffers of the kernel and of HTTP fill, on each
+    // hop.
     let part = Bytes::from(vec![7; 64 * 1024]);
     let mut sent = 0;
     while let Ok(Ok(())) =

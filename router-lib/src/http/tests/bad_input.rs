@@ -218,7 +218,8 @@ async fn a_task_that_accepts_and_never_answers_costs_the_caller_s_own_time() {
         let gone = async { (was_asked.recv().await, has_left.recv().await) };
         tokio::time::timeout(PATIENCE, gone).await.unwrap_or_else(|_| panic!("{what} hangs"));
     };
-    // The caller has its own timeout, with and without an application in between. The owner notices that it has left.
+    // The caller has its own timeout, with and without an application in between. The owner notices
+    // that it has left.
     let late = tokio::time::timeout(SHORT, route(&fleet.clerk, &["a"])).await;
     assert!(late.is_err(), "the owner never answers");
     soon("straight").await;
@@ -374,7 +375,8 @@ async fn a_forwarded_request_that_comes_back_ends() {
     assert_eq!(answer.headers()[PROXY_STATUS], "t1; error=destination_unavailable");
     let sentence = answer.into_body().collect().await.unwrap().to_bytes();
     assert!(sentence.starts_with(b"no task accepted key"), "{sentence:?}");
-    // A request that was here before is a loop. Without hops left, a task that is not the owner refuses it.
+    // A request that was here before is a loop. Without hops left, a task that is not the owner
+    // refuses it.
     let layer = forwards(&Clerk::frozen(Arc::clone(&elsewhere)), &elsewhere);
     let mut request = with_keys(&["a"]);
     request.headers_mut().insert(VIA, HeaderValue::from_static("2 t7, 2 t2"));

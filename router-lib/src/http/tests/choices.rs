@@ -1,5 +1,5 @@
-//! The choice of a replica. gRPC channels, HTTP clients and forwarding applications share one loop, so one test is
-//! enough.
+//! The choice of a replica. gRPC channels, HTTP clients and forwarding applications share one loop,
+//! so one test is enough.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ fn clerk() -> Clerk {
     Clerk::frozen(Arc::new(made))
 }
 
-/// Sends a few hundred requests in turn; the second task gives this answer to all of its own. Returns the number of
-/// those.
+/// Sends a few hundred requests in turn; the second task gives this answer to all of its own.
+/// Returns the number of those.
 async fn answered_so(answer: Answers) -> usize {
     let clerk = clerk();
     let client = service_fn(move |request: Request<ReplayBody<Empty<Bytes>>>| async move {

@@ -1,4 +1,5 @@
-//! Tasks of a job in this process, each with its own socket, and a gRPC service with all four kinds of calls.
+//! Tasks of a job in this process, each with its own socket, and a gRPC service with all four kinds
+//! of calls.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -216,8 +217,8 @@ pub(super) async fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 type Strings = Pin<Box<dyn Stream<Item = Result<String, Status>> + Send>>;
 
-/// A gRPC service that puts its name before each message. It answers each message, or by `/t.Echo/All` all of them at
-/// once.
+/// A gRPC service that puts its name before each message. It answers each message, or by
+/// `/t.Echo/All` all of them at once.
 #[derive(Clone)]
 pub(super) struct Echo(pub(super) String);
 

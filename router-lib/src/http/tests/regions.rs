@@ -1,4 +1,5 @@
-//! Backhaul and routes between regions: the gateway, the number of hops, and the errors of unreachable gateways.
+//! Backhaul and routes between regions: the gateway, the number of hops, and the errors of
+//! unreachable gateways.
 
 use std::sync::Arc;
 
@@ -34,8 +35,8 @@ fn gateways(home: &str, beyond: &[String]) -> Gateways {
     Gateways::new(home.parse().unwrap(), beyond).unwrap()
 }
 
-/// Returns three tasks. `t1` is in eu with the lower half of the keys, `t2` in us with the upper half. `t3` in us is
-/// the gateway of `t1`.
+/// Returns three tasks. `t1` is in eu with the lower half of the keys, `t2` in us with the upper
+/// half. `t3` in us is the gateway of `t1`.
 async fn two_regions() -> Fleet {
     let mut fleet = Fleet::of(3).await;
     for (task, region) in fleet.tasks.iter_mut().zip(["eu", "us", "us"]) {

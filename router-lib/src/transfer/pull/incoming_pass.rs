@@ -12,7 +12,8 @@ use crate::transfer::pull::error::{PullError, corrupt_error};
 use crate::transfer::source::{SourcePart, source_channel};
 use crate::transfer::{HandOff, State};
 
-/// The staged state of the application. It is discarded with its last reference, unless it was committed.
+/// The staged state of the application. It is discarded with its last reference, unless it was
+/// committed.
 pub(super) struct StagedState {
     pub(super) state: Arc<dyn State>,
     pub(super) hand_off: HandOff,
@@ -75,8 +76,8 @@ impl IncomingPass {
         Ok(())
     }
 
-    /// Checks the end, and waits for the application's import. Does so once: if the connection breaks right after, the
-    /// end comes again.
+    /// Checks the end, and waits for the application's import. Does so once: if the connection
+    /// breaks right after, the end comes again.
     pub(super) async fn end(&mut self, hand_off: HandOff, end: &PassEnd) -> Result<(), PullError> {
         let meant = PassEnd {
             hand_off: hand_off.id,

@@ -27,15 +27,16 @@ pub struct PendingExport {
     pub slice: Slice,
     /// The new task.
     pub to: Party,
-    /// The key that signs the new task's pulls. `None`: the new task has to show the token of this one.
+    /// The key that signs the new task's pulls. `None`: the new task has to show the token of this
+    /// one.
     pub key: Option<PullKey>,
     /// The current pass. It is the last one once the slice has no guards and accepts none.
     pub due: Pass,
 }
 
 impl PendingExports {
-    /// Finds the slices that are about to leave `me`. `is_quiet` tells if a slice being released has lost its last
-    /// guard.
+    /// Finds the slices that are about to leave `me`. `is_quiet` tells if a slice being released
+    /// has lost its last guard.
     pub fn of(assignment: &Assignment, me: Party, is_quiet: impl Fn(HandOffId) -> bool) -> Self {
         let leaving = |(slice, assigned): (Slice, &SliceAssignment)| {
             let transit = assigned.transit.as_deref()?;

@@ -17,8 +17,8 @@ use crate::transfer::tests::kit::{
     App, MIB, NEW, OLD, Old, Way, bulk_fails, hand_off, later, puller, soon,
 };
 
-/// Relays bytes, and breaks each connection after a set number of bytes to the puller. After the last number it stays
-/// open. After a break it can refuse connections until the test allows them.
+/// Relays bytes, and breaks each connection after a set number of bytes to the puller. After the
+/// last number it stays open. After a break it can refuse connections until the test allows them.
 struct Relay {
     address: Address,
     passed: watch::Sender<u32>,

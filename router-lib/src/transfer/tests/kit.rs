@@ -52,7 +52,8 @@ pub(super) enum Way {
     Stops,
 }
 
-/// The application of both sides. It records its calls, and measures how far one side is ahead of the other.
+/// The application of both sides. It records its calls, and measures how far one side is ahead of
+/// the other.
 pub(super) struct App {
     // The bytes of the bulk pass and of the last pass.
     pub(super) sizes: [u64; 2],

@@ -1,4 +1,5 @@
-//! Two tasks on real sockets: moving state, broken connections, faulty peers, and misbehaving applications.
+//! Two tasks on real sockets: moving state, broken connections, faulty peers, and misbehaving
+//! applications.
 
 mod kit;
 mod passes;

@@ -58,8 +58,8 @@ async fn an_import_that_is_slow_makes_the_export_wait() {
     let mut import = old.import();
     let bulk = import.bulk(later());
     let hangs = async {
-        // The import hangs after half. The export continues up to its limit. One chunk is not being read, since the
-        // import hangs between two.
+        // The import hangs after half. The export continues up to its limit. One chunk is not being
+        // read, since the import hangs between two.
         let bound = 4 * MIB + (AHEAD_MAX_BYTES - CHUNK_MAX_BYTES) as u64;
         while old.app.written.load(Ordering::SeqCst) < bound {
             tokio::task::yield_now().await;

@@ -18,8 +18,8 @@ import (
 	"mandoline"
 )
 
-// counter includes since, because a request can still run after its key has left. Its count must not be found when the
-// key comes back.
+// counter includes since, because a request can still run after its key has left. Its count must
+// not be found when the key comes back.
 type counter struct {
 	key   string
 	since mandoline.Generation

@@ -1,8 +1,9 @@
 //! Gives the re-implementation the inputs of Dicer's own code, and compares the results.
 //!
-//! Each round of the recording has a load map, finer than our slices, with its own tolerance, bounds and tasks. Two
-//! measures follow the recording and differ from those of this crate. The spread includes the reserved load. Churn
-//! counts each new replica of a key, even if it replaces one of another task.
+//! Each round of the recording has a load map, finer than our slices, with its own tolerance,
+//! bounds and tasks. Two measures follow the recording and differ from those of this crate. The
+//! spread includes the reserved load. Churn counts each new replica of a key, even if it replaces
+//! one of another task.
 
 use mandoline_core::key_hash::SliceKey;
 use serde::Deserialize;
@@ -67,7 +68,8 @@ impl Recorded {
         members
     }
 
-    /// Returns the load map as keys, spread evenly over each run. A run of a single key is a hot key.
+    /// Returns the load map as keys, spread evenly over each run. A run of a single key is a hot
+    /// key.
     fn interval(&self) -> Interval {
         let firsts: Vec<u64> = self.load_map.iter().map(|run| place(&run.0)).collect();
         let mut keys = Vec::new();
@@ -129,8 +131,8 @@ fn recorded_answers_are_like_those_of_the_original() {
     let mut ours: Vec<Figures> = Vec::new();
     let mut theirs: Vec<Figures> = Vec::new();
     let mut dicer = Dicer::new(DicerConfig::default());
-    // All thousand rounds give the same picture, but take a minute in a debug build. Their medians are .0160 and .0137
-    // over the mean, and a churn of .546 and .552.
+    // All thousand rounds give the same picture, but take a minute in a debug build. Their medians
+    // are .0160 and .0137 over the mean, and a churn of .546 and .552.
     for line in text.lines().take(60) {
         let round: Recorded = serde_json::from_str(line).unwrap();
         let members = round.members();
