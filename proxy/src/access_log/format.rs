@@ -167,6 +167,11 @@ pub enum LogLineFormatError {
 }
 
 impl LogField {
+    /// Returns a regular expression for the names of fields.
+    pub(crate) fn pattern() -> String {
+        format!("^({}|header:.+)$", FIELDS.map(|(name, _)| name).join("|"))
+    }
+
     /// Returns the names of all fields except headers.
     pub fn names() -> impl Iterator<Item = &'static str> {
         FIELDS.iter().map(|(name, _)| *name)

@@ -31,7 +31,7 @@ pub(crate) struct AccessLogSection {
     format: Option<Spanned<String>>,
     /// The fields of a JSON line. The default is all except `query` and headers. Values end after 2
     /// KiB.
-    #[schemars(length(min = 1))]
+    #[schemars(length(min = 1), inner(pattern(LogField::pattern())))]
     fields: Option<Vec<Spanned<String>>>,
     /// The share of requests to log. Failed requests are always logged.
     #[schemars(extend("default" = "100%"))]
