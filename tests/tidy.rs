@@ -180,6 +180,35 @@ fn every_file_says_what_it_is() {
 }
 
 #[test]
+fn comments_wrap_at_100_columns() {
+    let mut broken = Vec::new();
+    for (name, text) in sources().iter().filter(|(name, _)| !name.starts_with("tests/released/")) {
+        let mut is_code = false;
+        for (number, line) in (1..).zip(text.lines()) {
+            let Some(comment) = line.trim_start().strip_prefix("//") else { continue };
+            let comment = comment.trim_start_matches(['/', '!']);
+            is_code ^= comment.starts_with(" ```");
+            let is_prose =
+                !is_code && !["  ", " |", " Example"].iter().any(|it| comment.starts_with(it));
+            if is_prose && line.chars().count() > 100 {
+                broken.push(format!("{name}:{number}"));
+            }
+        }
+    }
+    report("comments wrap at 100 columns, except code and tables", &broken);
+}
+
+#[test]
+fn the_architecture_names_only_files_that_exist() {
+    let page = read(&root().join("ARCHITECTURE.md"));
+    let paths = page.split('`').skip(1).step_by(2).filter(|code| code.contains('/'));
+    let exists =
+        |path: &&str| ["", "proxy/src"].iter().any(|it| root().join(it).join(path).exists());
+    let missing: Vec<String> = paths.filter(|path| !exists(path)).map(str::to_owned).collect();
+    report("ARCHITECTURE.md names only files that exist", &missing);
+}
+
+#[test]
 fn crates_use_only_what_stands_left_of_them() {
     let packages: BTreeMap<String, &str> = EDGES
         .iter()
@@ -198,10 +227,7 @@ fn crates_use_only_what_stands_left_of_them() {
             }
         }
     }
-    report(
-        "core <- proto <- distributor <- assigner; distributor <- router-lib <- proxy; core <- sim",
-        &broken,
-    );
+    report("a crate uses only the crates that `EDGES` allows it", &broken);
 }
 
 fn package(manifest: &str) -> String {
