@@ -6,4 +6,6 @@ pub mod number;
 pub mod text;
 pub mod units;
 pub mod yaml_file;
-pub mod schema;
+pub mod text_form;
+#[cfg(feature = "schema")]
+mod schema;

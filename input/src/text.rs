@@ -63,11 +63,12 @@ pub(crate) fn parse_text<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display
 }
 
 /// Lets types that are written as text read themselves from files. Each needs a
-/// [`TextForm`](crate::schema::TextForm).
+/// [`TextForm`](crate::text_form::TextForm), for the schema that a test generates.
 #[macro_export]
 macro_rules! read_from_text {
     ($($type:ident),+ $(,)?) => {
         $(
+            #[cfg(test)]
             $crate::same_schema!($type = $crate::text::Text<Self>);
 
             impl<'de> serde::Deserialize<'de> for $type {

@@ -14,45 +14,36 @@ use mandoline_server::access_config::{
     AccessConfig, ClusterTls, ClusterTlsFiles, read_revocation_lists,
 };
 use mandoline_server::certificate_check::fault_of_files;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::access_file::follow_access_file;
 
 /// Access to and from other processes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args, Deserialize)]
 // The heading is also that of all later arguments of a command, so these are the last ones.
 #[command(next_help_heading = "Access")]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "access")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "access"))]
 pub struct AccessArgs {
     /// Certificate of this process, PEM
     #[arg(long, env = "MANDOLINE_TLS_CERT", value_name = "FILE")]
-    #[schemars(description = "The proxy's certificate (PEM).")]
     pub tls_cert: Option<PathBuf>,
     /// Private key of the certificate, PEM
     #[arg(long, env = "MANDOLINE_TLS_KEY", value_name = "FILE")]
-    #[schemars(description = "The private key of `tls_cert` (PEM).")]
     pub tls_key: Option<PathBuf>,
     /// Certificate authority (CA) of the other processes, PEM; turns on TLS for calls
     #[arg(long, env = "MANDOLINE_TLS_CA", value_name = "FILE")]
-    #[schemars(description = "The CA of the other processes (PEM). It turns on TLS for calls.")]
     pub tls_ca: Option<PathBuf>,
     /// File with the cluster's token; or put the token itself into MANDOLINE_TOKEN
     #[arg(long, env = "MANDOLINE_TOKEN_FILE", value_name = "FILE")]
-    #[schemars(description = "A file with the token that calls carry.")]
     pub token_file: Option<PathBuf>,
     /// File with the callers that this server knows by name, and what each may do:
     /// `mandoline access init` writes one
     #[arg(long, env = "MANDOLINE_ACCESS_FILE", value_name = "FILE")]
-    #[schemars(
-        description = "A file with the callers that may use `watch_listen`, and their rights."
-    )]
     pub access_file: Option<PathBuf>,
     /// Lists of the certificates that the authority revoked (CRL), PEM; for callers in the access
     /// file
     #[arg(long, env = "MANDOLINE_TLS_CRL", value_name = "FILE")]
-    #[schemars(description = "The revocation lists (PEM) for the callers in `access_file`.")]
     pub tls_crl: Option<PathBuf>,
     /// Allow plain text without a token on any address; only for networks that nobody else can
     /// reach
@@ -63,19 +54,11 @@ pub struct AccessArgs {
         require_equals = true,
         default_missing_value = "true"
     )]
-    #[schemars(
-        description = "Allows plain text without a token on any address. Use it only on an isolated \
-            network."
-    )]
-    #[schemars(extend("default" = false))]
+    #[cfg_attr(feature = "schema", schemars(extend("default" = false)))]
     pub insecure: Option<bool>,
     /// Host names that browsers and scripts may use for this server if it requires no token. IP
     /// addresses and names of private networks are always allowed
     #[arg(long, env = "MANDOLINE_KNOWN_HOST", value_name = "NAME,..", value_delimiter = ',')]
-    #[schemars(
-        description = "Host names for the proxy's own ports, besides addresses, private names and the \
-            machine's name."
-    )]
     pub known_host: Option<Vec<String>>,
 }
 

@@ -11,8 +11,8 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mandoline_core::user_error::UserError;
+use mandoline_proxy::file::SCHEMA;
 use mandoline_proxy::file::options::ProxyArgs;
-use mandoline_proxy::file::schema::schema;
 use mandoline_proxy::process;
 
 /// Sends each request to the task that owns its key
@@ -67,7 +67,7 @@ pub(crate) async fn run(command: ProxyCommand) -> Result<ExitCode, UserError> {
         Some(ProxySubcommand::Explain(args)) => explain_command::run(*args).await,
         Some(ProxySubcommand::Test(args)) => test_command::run(&args),
         Some(ProxySubcommand::Schema) => {
-            println!("{:#}", schema());
+            print!("{SCHEMA}");
             Ok(ExitCode::SUCCESS)
         }
     }

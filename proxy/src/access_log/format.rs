@@ -168,6 +168,7 @@ pub enum LogLineFormatError {
 
 impl LogField {
     /// Returns a regular expression for the names of fields.
+    #[cfg(test)]
     pub(crate) fn pattern() -> String {
         format!("^({}|header:.+)$", FIELDS.map(|(name, _)| name).join("|"))
     }

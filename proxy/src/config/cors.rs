@@ -6,31 +6,29 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
 use mandoline_input::text::Text;
+use mandoline_input::text_form::TextForm;
 use mandoline_input::units::HumanDuration;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::config::headers::FieldName;
 use crate::config::invalid_text::InvalidText;
 use crate::own_responses::refusals::ReadyAnswer;
 
 /// The pages of other origins that may read responses. Browsers ask before they send most requests
 /// of such pages, and the proxy answers them itself.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "cors")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "cors"))]
 pub struct CorsConfig {
     /// The origins, such as `https://app.example`, `https://*.app.example`, or `*` for all.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     pub origins: Vec<CorsOrigin>,
     /// Whether browsers may send cookies. This needs named origins.
     #[serde(default)]
     pub credentials: bool,
     /// Further response headers that pages may read.
     #[serde(default)]
-    #[schemars(with = "Vec<FieldName>")]
+    #[cfg_attr(test, schemars(with = "Vec<crate::config::headers::FieldName>"))]
     pub expose: Vec<Text<HeaderName>>,
     /// How long browsers cache a preflight. Without it, most use 5s.
     pub max_age: Option<HumanDuration>,

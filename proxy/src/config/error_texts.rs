@@ -7,8 +7,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
-use schemars::JsonSchema;
+use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -17,9 +16,9 @@ use crate::preferences::weighted;
 
 /// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the
 /// text (RFC 9457).
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(transparent)]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct ErrorTexts(BTreeMap<ErrorStatus, String>);
 
 /// A status such as `404`, or all of a class, such as `5xx`.

@@ -7,18 +7,17 @@ use std::str::FromStr;
 
 use http::header::{self, HeaderName};
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
-use schemars::JsonSchema;
+use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 use crate::template::{TemplatePart, parse_template};
 
 /// Changes to the headers of a request or response.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "head")]
-#[schemars(description = "Changes to the headers of a request or a response.")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "head"))]
+#[cfg_attr(test, schemars(description = "Changes to the headers of a request or a response."))]
 pub struct HeaderRules {
     /// The headers to remove, before any is set.
     pub remove: Vec<FieldName>,

@@ -2,23 +2,22 @@
 
 use mandoline_input::units::AsBytes;
 use mandoline_lua::budget::CallLimits;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};
 use crate::descriptors::{self, CONNECTIONS_MAX};
 
 /// The limits of a proxy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "limits")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "limits"))]
 pub struct ProxyLimits {
     /// The most client connections, up to 1,000,000. Further ones get a 503. The default is four
     /// fifths of the limit on open files.
     ///
     /// The default leaves room for other files within the process's limit of open files. One more
     /// client gets a 503 and is disconnected.
-    #[schemars(extend("default" = null))]
+    #[cfg_attr(test, schemars(extend("default" = null)))]
     pub connections: usize,
     /// The largest head, 8KiB to 1MiB. A larger request gets a 431, and a larger response becomes a
     /// 502.
@@ -71,7 +70,7 @@ pub struct ProxyLimits {
     /// The most open tunnels, up to 1,000,000. Further upgrades get a 503.
     pub tunnels: usize,
     /// The most instructions for one call of a script, 1,000 to 10,000,000.
-    #[schemars(range(min = 1_000, max = 10_000_000))]
+    #[cfg_attr(test, schemars(range(min = 1_000, max = 10_000_000)))]
     pub script_instructions: u32,
     /// The memory that one call of a script may add, 16KiB to 32MiB.
     #[serde(with = "AsBytes")]

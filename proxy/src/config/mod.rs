@@ -38,12 +38,10 @@ use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_input::text::from_text;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;
 use crate::config::error::{ProxyConfigError, reject};
-use crate::config::headers::FieldName;
 use crate::config::id::ProxyId;
 use crate::config::limits::{ProxyLimits, check_range};
 use crate::config::listener::ListenerConfig;
@@ -201,15 +199,15 @@ impl Deref for CheckedConfig {
 
 /// A request header that asks for debug information. Clients in the trusted networks get it in the
 /// response.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "debug")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "debug"))]
 pub struct DebugHeader {
     /// The networks of the clients that may ask.
     pub networks: Vec<IpNetwork>,
     /// The header that asks, with any value, and carries the explanation. Tasks never see it.
     #[serde(default = "usual_debug_header", deserialize_with = "from_text")]
-    #[schemars(with = "FieldName", extend("default" = "mandoline-explain"))]
+    #[cfg_attr(test, schemars(with = "crate::config::headers::FieldName", extend("default" = "mandoline-explain")))]
     pub header: HeaderName,
 }
 

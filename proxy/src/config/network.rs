@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 

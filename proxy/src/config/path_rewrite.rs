@@ -6,18 +6,17 @@ use std::str::FromStr;
 use http::Uri;
 use http::uri::PathAndQuery;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use mandoline_shield::spelling::encoded_byte;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 
 /// Another beginning for the path of requests on their way to a task. Keys and conditions see the
 /// path of the client.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "rewrite")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "rewrite"))]
 pub struct PathRewrite {
     /// Whole segments to remove from the start of paths that have them.
     pub strip: Option<PathPrefix>,

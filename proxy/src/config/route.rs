@@ -5,7 +5,6 @@ use std::time::Duration;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::name::JobName;
 use mandoline_input::units::{ByteSize, HumanDuration};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::auth::AcceptedAuth;
@@ -46,9 +45,9 @@ pub struct RouteConfig {
 
 /// What happens to the requests of a route, and to their responses. In a configuration file these
 /// fields stand beside the conditions and the destination.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct RouteOptions {
     /// A cookie to make for new clients, as in `Set-Cookie` without a value. It is `HttpOnly`,
     /// `Secure` over HTTPS, and by default `Path=/; SameSite=Lax`.
@@ -77,7 +76,7 @@ pub struct RouteOptions {
     pub body_bytes: Option<ByteSize>,
     /// The protocols that clients may upgrade to. `h2c`, `h2`, `h3`, `HTTP`, `TLS` and
     /// `connect-udp` are forbidden, because they would bypass the proxy.
-    #[schemars(extend("default" = ["websocket"]))]
+    #[cfg_attr(test, schemars(extend("default" = ["websocket"])))]
     pub upgrades: Option<Vec<Upgrade>>,
     /// Whether to `close` or `keep` a tunnel when its key moves. By default its task decides.
     pub on_move: Option<OnMove>,

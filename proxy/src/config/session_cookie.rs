@@ -6,7 +6,7 @@ use std::str::FromStr;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_source::KeySource;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 
 use crate::config::invalid_text::{InvalidText, shown};
 

@@ -10,11 +10,10 @@ use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::named_enum;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::Challenge;
 use mandoline_shield::rate::{RateLimit, RequestRate};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::condition_index::{ClientFindings, ConditionIndex, Places};
@@ -41,9 +40,9 @@ pub struct ShieldConfig {
 }
 
 /// How tasks are protected from too many requests.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "overload")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "overload"))]
 pub struct OverloadConfig {
     /// How many requests each task gets at a time from this proxy. By default the proxy measures
     /// that.

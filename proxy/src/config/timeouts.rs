@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use mandoline_input::units::AsDuration;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};
 
 /// The timeouts of a proxy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "timeouts")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "timeouts"))]
 pub struct Timeouts {
     /// How long a task may take to accept a connection.
     ///

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mandoline_core::task::{Address, AddressError};
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 use crate::config::tls::UpstreamTls;

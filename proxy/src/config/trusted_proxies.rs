@@ -6,23 +6,22 @@ use std::str::FromStr;
 
 use http::header::{self, HeaderName};
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
-use schemars::JsonSchema;
+use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 use crate::config::network::IpNetwork;
 
 /// The proxies in front of this one, and the forwarding headers that it trusts and sends.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "forwarded")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "forwarded"))]
 pub struct TrustedProxies {
     /// The networks of the proxies in front. 127.0.0.1 also covers Unix sockets.
     pub trusted: Vec<IpNetwork>,
     /// The headers that those proxies always set themselves. Other forwarding headers are removed.
     /// Do not name both `x-forwarded-for` and `forwarded`.
-    #[schemars(extend("default" = ["x-forwarded-for", "x-forwarded-proto"]))]
+    #[cfg_attr(test, schemars(extend("default" = ["x-forwarded-for", "x-forwarded-proto"])))]
     pub headers: Vec<ForwardingHeader>,
     /// Whether tasks get `X-Forwarded-For`, `-Proto` and `-Host` besides `Forwarded`.
     pub x_forwarded: bool,

@@ -5,16 +5,15 @@ use std::str::FromStr;
 
 use http::header::HeaderValue;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
-use schemars::JsonSchema;
+use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;
 
 /// What happens to a tunnel when its task loses its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub enum OnMove {
     /// The proxy ends it, so the client reconnects to the new owner.
     Close,

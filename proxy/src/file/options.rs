@@ -13,59 +13,40 @@ use mandoline_core::task::Address;
 use mandoline_input::text::Text;
 use mandoline_input::units::{ByteSize, HumanDuration};
 use mandoline_terminal::access_args::AccessArgs;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::id::ProxyId;
-use crate::file::key_form::KeyForm;
 use crate::file::sections::FileSections;
 
-/// The options of a proxy, from flags, environment and file.
+/// The options of `mandoline proxy`. Flags and environment variables override its file. There,
+/// relative paths start at the file's folder, but at the working directory for `handover`,
+/// `access_log.to`, the files of `access`, and each `cache` except that of `documents`.
 ///
 /// In the file, the sections stand beside the options that have flags.
-#[derive(Clone, Debug, Default, Args, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(title = "Mandoline proxy")]
-#[schemars(
-    description = "The configuration file of `mandoline proxy`. Flags and environment variables override it. \
-    Relative paths start at the file's folder, but at the working directory for `handover`, \
-    `access_log.to`, the files of `access`, and each `cache` except that of `documents`."
-)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(title = "Mandoline proxy"))]
 pub struct ProxyArgs {
     /// A YAML file with these options; flags and environment variables override it
     #[arg(long, env = "MANDOLINE_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
-    /// Address for requests [default: 127.0.0.1:8080]
+    /// Address for requests, without TLS; not beside `listeners` [default: 127.0.0.1:8080]
     #[arg(long, env = "MANDOLINE_LISTEN", value_name = "IP:PORT")]
-    #[schemars(
-        description = "The address for requests, without TLS. It cannot stand beside `listeners`."
-    )]
-    #[schemars(extend("default" = "127.0.0.1:8080"))]
-    #[schemars(with = "Option<Text<SocketAddr>>")]
+    #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:8080")))]
     pub listen: Option<SocketAddr>,
     /// Address for operators: status page (/), /metrics, /livez, /readyz, /explain and /reload.
     /// Anyone who can reach it can reload the configuration [default: 127.0.0.1:7480]
     #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
-    #[schemars(
-        description = "The address of the status page, `/metrics`, `/livez`, `/readyz` and `/reload`. It \
-            has no authentication, so keep it private."
-    )]
-    #[schemars(extend("default" = "127.0.0.1:7480"))]
-    #[schemars(with = "Option<Text<SocketAddr>>")]
+    #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:7480")))]
     pub admin: Option<SocketAddr>,
     /// Name of this proxy in the header Via; proxies that forward to each other need different
     /// names [default: random]
     #[arg(long, env = "MANDOLINE_PROXY_ID", value_name = "NAME")]
-    #[schemars(
-        description = "The proxy's name in `Via`, by default a random one. Proxies in a row need different \
-            names."
-    )]
     pub id: Option<Text<ProxyId>>,
-    /// The job to send requests to [default: kv]
+    /// The job to send requests to, if there are no `routes` [default: kv]
     #[arg(long, env = "MANDOLINE_JOB")]
-    #[schemars(description = "The job of all requests, if there are no `routes`.")]
-    #[schemars(extend("default" = "kv"))]
+    #[cfg_attr(test, schemars(extend("default" = "kv")))]
     pub job: Option<Text<JobName>>,
     /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME,
     /// metadata:NAME, cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or
@@ -73,34 +54,28 @@ pub struct ProxyArgs {
     /// of these; GROUP/KEY keeps a group together, such as header:tenant/header:user [default:
     /// path:1]
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE")]
-    #[schemars(description = "Where requests have their key, if there are no `routes`.")]
-    #[schemars(with = "Option<Text<KeyForm>>")]
-    #[schemars(extend("default" = "path:1"))]
+    #[cfg_attr(
+        test,
+        schemars(description = "Where requests have their key, if there are no `routes`.")
+    )]
+    #[cfg_attr(test, schemars(with = "Option<Text<crate::file::schema::KeyForm>>"))]
+    #[cfg_attr(test, schemars(extend("default" = "path:1")))]
     pub key: Option<Text<KeyFrom>>,
-    /// Addresses of the assigners [default: 127.0.0.1:7400]
+    /// Addresses of the assigners, or of distributors [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
-    #[schemars(description = "The addresses of the assigners, or of distributors.")]
-    #[schemars(extend("default" = ["127.0.0.1:7400"]))]
+    #[cfg_attr(test, schemars(extend("default" = ["127.0.0.1:7400"])))]
     pub assigners: Option<Vec<Text<Address>>>,
     /// Other proxies and tasks to ask for the assignment while no assigner answers: their
     /// --watch-listen addresses
     #[arg(long, env = "MANDOLINE_WATCH_PEERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
-    #[schemars(
-        description = "Other proxies and tasks to ask for the assignment while no assigner answers."
-    )]
     pub watch_peers: Option<Vec<Text<Address>>>,
-    /// Address for other processes that watch the assignment [default: none]
+    /// Address for other processes that watch the assignment, and for proxies that share rate
+    /// limits [default: none]
     #[arg(long, env = "MANDOLINE_WATCH_LISTEN", value_name = "IP:PORT")]
-    #[schemars(
-        description = "The address at which others can watch the assignment, and proxies share rate limits."
-    )]
-    #[schemars(with = "Option<Text<SocketAddr>>")]
+    #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>"))]
     pub watch_listen: Option<SocketAddr>,
     /// Region of this proxy, as in the tasks' label region; required with --gateway [default: none]
     #[arg(long, env = "MANDOLINE_REGION")]
-    #[schemars(
-        description = "The proxy's region, as in the tasks' label `region`. `gateways` needs it."
-    )]
     pub region: Option<Text<Region>>,
     /// A gateway of another region, such as one of its proxies. It gets the requests for keys of
     /// that region. Repeat the option for more gateways. If a region has no gateway, requests go
@@ -112,74 +87,45 @@ pub struct ProxyArgs {
         value_delimiter = ','
     )]
     #[serde(rename = "gateways")]
-    #[schemars(description = "The gateways of other regions, each as `REGION=HOST:PORT`.")]
     pub gateways: Option<Vec<Text<Gateway>>>,
     /// Zone of this proxy, as in the tasks' label zone: replicas in this zone come first, unless
     /// they are overloaded [default: none]
     #[arg(long, env = "MANDOLINE_ZONE")]
-    #[schemars(
-        description = "The proxy's zone. It prefers replicas there, unless they are overloaded."
-    )]
     pub zone: Option<String>,
     /// Maximum age of the assignment: requests get a 503 if no source has sent updates for this
     /// long [default: no limit]
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
-    #[schemars(
-        description = "Requests get a 503 if no source has confirmed the assignment for this long. \
-            Unlimited by default."
-    )]
     pub max_staleness: Option<HumanDuration>,
     /// Whether all turns of an LLM session pass this proxy, which may then place sessions away from
     /// their owners [default: a guess, by the servers' metrics]
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[schemars(
-        description = "Whether all turns of an LLM session pass this proxy. By default the proxy guesses."
-    )]
     pub llm_alone: Option<bool>,
-    /// File for the last assignment, to start from if no assigner answers [default: none]
+    /// File for the last assignment, to start from if no assigner answers; with `routes`, set it
+    /// under `jobs` [default: none]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
-    #[schemars(
-        description = "A file that keeps the assignment, for a start without assigners. With `routes`, set \
-            it under `jobs` instead."
-    )]
     pub cache: Option<PathBuf>,
     /// Socket file for upgrades without downtime: a new process with the same file takes over the
     /// listening sockets, and the old one finishes its requests [default: none]
     #[arg(long, env = "MANDOLINE_HANDOVER", value_name = "FILE")]
-    #[schemars(
-        description = "A socket file through which a new process takes over the listening sockets."
-    )]
     pub handover: Option<PathBuf>,
-    /// Number of cores to use [default: all]
+    /// Number of cores to use, 1 to 1,024 [default: all]
     #[arg(long, env = "MANDOLINE_WORKERS")]
-    #[schemars(
-        description = "The number of worker threads, 1 to 1,024. By default there is one for each core."
-    )]
     pub workers: Option<NonZeroUsize>,
     /// How long a request may wait while the slice of its key moves to another task [default: 30s]
     #[arg(long, env = "MANDOLINE_HOLD_WAIT", value_name = "DURATION")]
-    #[schemars(
-        description = "How long a request may wait while its slice moves, before it gets a 503."
-    )]
-    #[schemars(extend("default" = "30s"))]
+    #[cfg_attr(test, schemars(extend("default" = "30s")))]
     pub hold_wait: Option<HumanDuration>,
-    /// How many requests may wait at a time; further ones get a 503 [default: 10000]
+    /// How many requests may wait for moves and pauses together, up to 1,000,000; further ones get
+    /// a 503 [default: 10000]
     #[arg(long, env = "MANDOLINE_HOLD_REQUESTS", value_name = "NUMBER")]
-    #[schemars(
-        description = "How many requests may wait for moves and pauses together, up to 1,000,000. Further \
-            ones get a 503."
-    )]
-    #[schemars(extend("default" = 10000))]
+    #[cfg_attr(test, schemars(extend("default" = 10000)))]
     pub hold_requests: Option<usize>,
     /// Memory for the heads and bodies of waiting requests [default: 64MiB]
     #[arg(long, env = "MANDOLINE_HOLD_BYTES", value_name = "SIZE")]
-    #[schemars(description = "The memory for the heads and bodies of waiting requests.")]
-    #[schemars(extend("default" = "64MiB"))]
+    #[cfg_attr(test, schemars(extend("default" = "64MiB")))]
     pub hold_bytes: Option<ByteSize>,
+    /// The credentials for calls to assigners, and the protection of `watch_listen`
     #[command(flatten)]
-    #[schemars(
-        description = "The credentials for calls to assigners, and the protection of `watch_listen`."
-    )]
     pub(crate) access: AccessArgs,
     #[arg(skip)]
     #[serde(rename = "..")]

@@ -6,19 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mandoline_core::user_error::UserError;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
 use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 
 /// The transport to the tasks of a job, or to the servers of a pool.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub(crate) struct TransportSection {
     /// The HTTP version towards the tasks or servers.
-    #[schemars(extend("default" = "auto"))]
+    #[cfg_attr(test, schemars(extend("default" = "auto")))]
     protocol: UpstreamProtocol,
     /// Turns on TLS towards the tasks or servers.
     pub(crate) tls: Option<TaskTlsSection>,
@@ -33,10 +32,13 @@ impl TransportSection {
 }
 
 /// TLS to tasks and servers.
-#[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Eq)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "task_tls")]
-#[schemars(description = "TLS towards a task, a pool's server, a table or a service.")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "task_tls"))]
+#[cfg_attr(
+    test,
+    schemars(description = "TLS towards a task, a pool's server, a table or a service.")
+)]
 pub(crate) struct TaskTlsSection {
     /// A file with the CAs of the server's certificate (PEM).
     ca: PathBuf,

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::KEY_MAX_BYTES;
 use mandoline_input::units::{AsBytes, AsDuration};
-use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::error::TrySendError;
@@ -36,9 +35,9 @@ pub type Translation = Option<Arc<[u8]>>;
 const WAITING_MAX: usize = 10_000;
 
 /// The limits of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct LookupLimits {
     /// How long a request waits for the table, 1ms to 24h.
     #[serde(rename = "timeout", with = "AsDuration")]

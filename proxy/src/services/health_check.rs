@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use mandoline_access::tls_advice::describe;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use mandoline_proto::external::grpc_health::health_client::HealthClient;
 use mandoline_proto::external::grpc_health::{HealthCheckRequest, ServingStatus};
 use tokio::time::timeout;

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mandoline_core::user_error::chain;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_proto::external::otlp_traces::trace_service_client::TraceServiceClient;
 use mandoline_proto::external::otlp_traces::{

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
 use mandoline_http1::encode::percent_encode;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use serde_json::Value;
 
 use crate::config::invalid_text::InvalidText;

@@ -3,6 +3,9 @@
 
 /// Files that both accept.
 pub(super) const GOOD: &[&str] = &[
+    "{routes: [{job: kv, cors: {origins: 'https://*.a.org', expose: 'x-a, x-b'}}]}",
+    "{shield: {rules: [{name: a, host: 'a.org, b.org', action: refuse}]}}",
+    "{access_log: {to: stdout, fields: [shield]}}",
     "{shield: {}}",
     "{shield: {default_rules: [], dry_run: true}}",
     "{shield: {default_rules: scanner-tools, rules: []}}",

@@ -5,7 +5,7 @@ mod reference;
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file;
-use mandoline_proxy::file::schema::schema;
+use mandoline_proxy::file::SCHEMA;
 use mandoline_proxy::file::settings::ProxySettings;
 use serde_json::Value;
 
@@ -29,6 +29,10 @@ const IDENTITY: &str = "-----BEGIN PRIVATE KEY-----
 MC4CAQAwBQYDK2VwBCIEIHNRx3SnhXlh7OrFLCFPdMEvJsxHcKZwQOdQxPPMGYTZ
 -----END PRIVATE KEY-----
 ";
+
+fn schema() -> Value {
+    serde_json::from_str(SCHEMA).unwrap()
+}
 
 /// Returns the error of a file, if it has one.
 async fn fault(yaml: &str) -> Option<String> {

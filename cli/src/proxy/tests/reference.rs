@@ -1,10 +1,10 @@
-//! Writes `docs/proxy/settings.md` from the schema. After a change of a field, run the test with
-//! `MANDOLINE_BLESS=1`.
+//! Writes `docs/proxy/settings.md` from the schema, if `MANDOLINE_BLESS` is set.
 
 use std::fmt::Write as _;
 
-use mandoline_proxy::file::schema::schema;
 use serde_json::Value;
+
+use crate::proxy::tests::schema;
 
 #[test]
 fn the_page_of_settings_says_what_the_schema_says() {
@@ -59,7 +59,10 @@ fn kind(schema: &Value, rules: &Value) -> String {
     match rules["type"].as_str().unwrap_or_else(|| panic!("no type: {rules}")) {
         "object" => {
             let named = rules["patternProperties"].as_object().and_then(|all| all.values().next());
-            format!("map of {}", kind(schema, named.unwrap_or(&rules["additionalProperties"])))
+            format!(
+                "map of {}",
+                kind(schema, named.unwrap_or_else(|| &rules["additionalProperties"]))
+            )
         }
         "string" => "text".to_owned(),
         other => other.to_owned(),
@@ -100,7 +103,7 @@ fn text(value: &Value) -> String {
 
 const HEAD: &str = "# Settings of the proxy
 
-<!-- Generated from the doc comments of the types: see cli/src/proxy/tests/reference.rs. -->
+<!-- Generated from the doc comments of the types: see proxy/src/file/schema.rs. -->
 
 This page lists every field of the [proxy's](../proxy.md) file, and `mandoline proxy schema` prints
 the same as JSON Schema. Most fields of the top level are flags, too: `hold_wait` is `--hold-wait`.

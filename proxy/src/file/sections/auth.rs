@@ -15,14 +15,12 @@ use mandoline_input::text::Text;
 use mandoline_input::units::AsDuration;
 use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use schemars::JsonSchema;
 use serde::Deserialize;
 use tracing::warn;
 
 use crate::config::auth::{AcceptedAuth, CredentialSource};
 use crate::config::headers::{FieldName, HeaderKey};
 use crate::config::timeouts::TIMEOUT_MAX;
-use crate::file::key_form::KeyForm;
 use crate::file::named_texts::NamedTexts;
 use crate::file::remote_texts::RemoteText;
 use crate::file::sections::names::{ANONYMOUS, suggest};
@@ -34,15 +32,20 @@ use crate::services::plan::{AuthPlan, ProofPlan};
 use crate::upstreams::http_client::ServiceUrl;
 
 /// A way for callers to prove who they are.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "auth")]
-#[schemars(description = "An auth method. It has exactly one of `jwt`, `api_keys` and `service`.")]
-#[schemars(extend("oneOf" = [
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "auth"))]
+#[cfg_attr(
+    test,
+    schemars(
+        description = "An auth method. It has exactly one of `jwt`, `api_keys` and `service`."
+    )
+)]
+#[cfg_attr(test, schemars(extend("oneOf" = [
     { "required": ["jwt"] },
     { "required": ["api_keys"] },
     { "required": ["service"], "not": { "required": ["from"] } },
-]))]
+])))]
 pub(crate) struct AuthSection {
     /// Accepts JSON web tokens.
     jwt: Option<JwtSection>,
@@ -52,14 +55,14 @@ pub(crate) struct AuthSection {
     service: Option<ServiceSection>,
     /// Where the head has the proof, such as `cookie:session`. The default is `Authorization:
     /// Bearer` for tokens, and `x-api-key` for API keys.
-    #[schemars(with = "Option<Text<KeyForm>>")]
+    #[cfg_attr(test, schemars(with = "Option<Text<crate::file::schema::KeyForm>>"))]
     from: Option<Text<KeyFrom>>,
 }
 
 /// JSON web tokens.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "jwt")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "jwt"))]
 struct JwtSection {
     /// The issuer's JWK set: its `jwks_uri`, a file, or `document:NAME`.
     keys: String,
@@ -70,16 +73,16 @@ struct JwtSection {
     #[serde(default)]
     audiences: Vec<String>,
     /// The claim that names the caller, such as `client_id` for machines.
-    #[schemars(extend("default" = "sub"))]
+    #[cfg_attr(test, schemars(extend("default" = "sub")))]
     subject: Option<String>,
     /// The TLS settings for the issuer. By default the system's CAs apply.
     tls: Option<TaskTlsSection>,
 }
 
 /// A service that decides about each request.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "auth_service")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "auth_service"))]
 struct ServiceSection {
     /// An `http://` or `https://` URL, or `grpc://HOST:PORT` for Envoy's `ext_authz`.
     url: Text<AuthServiceUrl>,
@@ -238,9 +241,9 @@ pub(crate) fn accepted_auth(
 }
 
 /// The headers that tell tasks who sends a request.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "verified_headers")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "verified_headers"))]
 pub(crate) struct VerifiedHeadersSection {
     /// A file with the Ed25519 key (PEM) that signs `mandoline-assertion`.
     pub(crate) signing_key: Option<PathBuf>,

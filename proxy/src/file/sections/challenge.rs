@@ -9,25 +9,24 @@ use std::time::Duration;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::{Challenge, PassKeys};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::file::named_texts::NamedTexts;
 
 /// The proof of work that `action: challenge` asks for.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "challenge")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "challenge"))]
 pub(crate) struct ChallengeSection {
     /// A file or `document:NAME` with up to 8 keys that sign passes, newest first. By default each
     /// process has a random key.
     pub(crate) keys: Option<PathBuf>,
     /// How long a pass lasts, 15m to 9600h.
-    #[schemars(extend("default" = "24h"))]
+    #[cfg_attr(test, schemars(extend("default" = "24h")))]
     lifetime: Option<HumanDuration>,
     /// How many hashes a client computes on average, up to 10,000,000. A slow phone does about
     /// 150,000 a second.
-    #[schemars(range(max = 10_000_000), extend("default" = 300000))]
+    #[cfg_attr(test, schemars(range(max = 10_000_000), extend("default" = 300000)))]
     work: Option<NonZeroU32>,
 }
 

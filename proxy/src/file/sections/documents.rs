@@ -10,11 +10,10 @@ use mandoline::documents::{DocumentName, Documents};
 use mandoline_core::name::JobName;
 use mandoline_core::purges::PURGES_DOCUMENT;
 use mandoline_core::user_error::UserError;
-use mandoline_input::schema::TextForm;
 use mandoline_input::text::{Text, TextOr};
+use mandoline_input::text_form::TextForm;
 use mandoline_input::yaml_file::deserializer::Spanned;
 use mandoline_input::yaml_file::{self, ParsedFile};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::limits::ProxyLimits;
@@ -31,9 +30,9 @@ use crate::file::sections::route::{RouteSection, ambiguity_error};
 use crate::file::sections::shield::ShieldRuleSection;
 
 /// The documents that a proxy uses.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "documents")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "documents"))]
 pub(crate) struct DocumentsSection {
     /// The documents with more configuration: names that may end with `*`, or entries with limits.
     #[serde(default)]
@@ -43,9 +42,9 @@ pub(crate) struct DocumentsSection {
 }
 
 /// Documents that may only have routes, from these hosts to these jobs and pools.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "limited_documents")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "limited_documents"))]
 struct LimitedDocuments {
     /// The name of the limited documents, which may end with `*`. If several entries match, all
     /// their limits apply.

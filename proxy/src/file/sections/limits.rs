@@ -5,23 +5,22 @@ use std::path::{Path, PathBuf};
 use http::header::{HeaderName, HeaderValue};
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::{ByteSize, HumanDuration};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::{PauseExemptions, ProxyConfig};
 use crate::response_cache::CacheLimits;
 
 /// The memory of the cache.
-#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "response_cache")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "response_cache"))]
 pub(crate) struct CacheMemorySection {
     /// The memory for all responses. Those that were not used lately make room.
-    #[schemars(extend("default" = "256MiB"))]
+    #[cfg_attr(test, schemars(extend("default" = "256MiB")))]
     memory: Option<ByteSize>,
     /// The largest response to store. It is at most an eighth of `memory`, which also caps the
     /// default.
-    #[schemars(extend("default" = "8MiB"))]
+    #[cfg_attr(test, schemars(extend("default" = "8MiB")))]
     response_bytes: Option<ByteSize>,
 }
 
@@ -49,21 +48,21 @@ impl CacheMemorySection {
 }
 
 /// Limits and exemptions of pauses.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "pauses")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "pauses"))]
 pub(crate) struct PausesSection {
     /// A file that keeps the pauses, for a start without assigners. The default is the top-level
     /// `cache`, if set, plus `.flags`.
     pub(crate) cache: Option<PathBuf>,
     /// How long all pauses together may hold one request, up to 24h.
-    #[schemars(extend("default" = "300s"))]
+    #[cfg_attr(test, schemars(extend("default" = "300s")))]
     wait: Option<HumanDuration>,
     /// How many requests one pause may hold, up to 1,000,000.
-    #[schemars(extend("default" = 8000))]
+    #[cfg_attr(test, schemars(extend("default" = 8000)))]
     requests: Option<usize>,
     /// The memory for the heads and bodies that one pause holds.
-    #[schemars(extend("default" = "48MiB"))]
+    #[cfg_attr(test, schemars(extend("default" = "48MiB")))]
     bytes: Option<ByteSize>,
     /// Requests for exactly these paths are never paused.
     exempt_paths: Vec<Box<str>>,
@@ -72,12 +71,12 @@ pub(crate) struct PausesSection {
 }
 
 /// A header with a secret. Pauses do not hold requests that have it.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "exempt_header")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "exempt_header"))]
 struct ExemptHeaderSection {
     /// The name of the header.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     name: String,
     /// A file with the header's value on one line.
     secret_file: PathBuf,

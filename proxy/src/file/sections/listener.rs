@@ -5,10 +5,8 @@ use std::str::FromStr;
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
-use mandoline_input::text::Text;
 use mandoline_input::text::from_text;
-use schemars::JsonSchema;
+use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::listener::{
@@ -17,17 +15,17 @@ use crate::config::listener::{
 use crate::config::network::IpNetwork;
 
 /// An address for requests, and its protocols.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "listener")]
-#[schemars(description = "An address for requests, with its protocols.")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "listener"))]
+#[cfg_attr(test, schemars(description = "An address for requests, with its protocols."))]
 pub(crate) struct ListenerSection {
     /// `IP:PORT`, or `unix:` and the absolute path of a socket.
     #[serde(deserialize_with = "from_text")]
-    #[schemars(with = "Text<ListenAddress>")]
+    #[cfg_attr(test, schemars(with = "mandoline_input::text::Text<ListenAddress>"))]
     address: ListenAddress,
     /// The permissions of a Unix socket, which decide who can connect.
-    #[schemars(extend("default" = "0660"))]
+    #[cfg_attr(test, schemars(extend("default" = "0660")))]
     mode: Option<FileMode>,
     /// Turns on TLS for clients.
     tls: Option<ListenerTlsSection>,
@@ -36,31 +34,31 @@ pub(crate) struct ListenerSection {
     #[serde(default)]
     proxy_protocol: Vec<IpNetwork>,
     /// Whether the listener speaks HTTP/2 besides HTTP/1.1.
-    #[schemars(extend("default" = true))]
+    #[cfg_attr(test, schemars(extend("default" = true)))]
     http2: Option<bool>,
     /// The most concurrent requests on one HTTP/2 connection, 1 to 10,000.
-    #[schemars(range(min = 1, max = 10_000), extend("default" = 128))]
+    #[cfg_attr(test, schemars(range(min = 1, max = 10_000), extend("default" = 128)))]
     http2_streams: Option<u32>,
 }
 
 /// TLS of a listener.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "tls")]
-#[schemars(description = "TLS 1.2 and 1.3 for the clients of a listener.")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "tls"))]
+#[cfg_attr(test, schemars(description = "TLS 1.2 and 1.3 for the clients of a listener."))]
 struct ListenerTlsSection {
     /// A client gets the first certificate that matches its server name (SNI), or else the first of
     /// all.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     certificates: Vec<CertificateSection>,
     /// Asks clients for a certificate.
     clients: Option<ClientsSection>,
 }
 
 /// A certificate and its key.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "certificate")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "certificate"))]
 struct CertificateSection {
     /// A file with the certificate, followed by its intermediates (PEM).
     chain: PathBuf,
@@ -69,14 +67,14 @@ struct CertificateSection {
 }
 
 /// Checks of client certificates.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "clients")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "clients"))]
 struct ClientsSection {
     /// A file with the CAs of client certificates (PEM).
     authorities: PathBuf,
     /// Whether clients without a certificate are rejected.
-    #[schemars(extend("default" = true))]
+    #[cfg_attr(test, schemars(extend("default" = true)))]
     required: Option<bool>,
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::timeouts::TIMEOUT_MAX;
@@ -20,17 +19,20 @@ use crate::tables::secret::Secret;
 use crate::tables::sqlite::SqliteTable;
 
 /// A table, and the limits of its cache.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "lookup")]
-#[schemars(
-    description = "A table that translates keys. It has exactly one of `sqlite`, `postgres` and `http`."
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "lookup"))]
+#[cfg_attr(
+    test,
+    schemars(
+        description = "A table that translates keys. It has exactly one of `sqlite`, `postgres` and `http`."
+    )
 )]
-#[schemars(extend("oneOf" = [
+#[cfg_attr(test, schemars(extend("oneOf" = [
     { "required": ["sqlite"] },
     { "required": ["postgres"] },
     { "required": ["http"] },
-]))]
+])))]
 pub(crate) struct LookupSection {
     /// A table in an SQLite file. It needs a build with `--features sqlite`.
     sqlite: Option<SqliteSection>,
@@ -44,9 +46,9 @@ pub(crate) struct LookupSection {
 }
 
 /// A table in an SQLite file.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "sqlite")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "sqlite"))]
 struct SqliteSection {
     /// The database file. The proxy only reads it, and its `-wal` and `-shm` files.
     file: PathBuf,
@@ -55,34 +57,34 @@ struct SqliteSection {
 }
 
 /// A table in PostgreSQL.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "postgres")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "postgres"))]
 struct PostgresSection {
     /// `HOST:PORT`, or `unix:` and the absolute path of the socket.
     address: Text<Endpoint>,
     /// Requires TLS, which alone proves the server's identity.
     tls: Option<TaskTlsSection>,
     /// The user for the login.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     user: String,
     /// A file with the user's password.
     password_file: Option<PathBuf>,
     /// The name of the database.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     database: String,
     /// A query with the key as `$1` that returns one column.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     query: String,
     /// The channel on which the database reports changed keys.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     listen: Option<String>,
 }
 
 /// A table behind an HTTP service.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "http_table")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "http_table"))]
 struct HttpTableSection {
     /// The URL to GET, with `{key}` for the encoded key. In a path, keys with slashes count as
     /// missing.

@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 use mandoline_core::name::JobName;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::DebugHeader;
@@ -40,15 +39,15 @@ use crate::file::sections::route::RouteSection;
 use crate::file::sections::shield::ShieldSection;
 
 /// All sections that have no flags.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(inline)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct FileSections {
     /// Several addresses for requests, each with its own protocols, in place of `listen`.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     pub(crate) listeners: Option<Vec<Spanned<ListenerSection>>>,
     /// The routes. The most specific one takes a request.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     pub(crate) routes: Option<Vec<Spanned<RouteSection>>>,
     /// Settings for single jobs, by name.
     pub(crate) jobs: BTreeMap<Text<JobName>, Spanned<JobSection>>,
@@ -57,7 +56,7 @@ pub struct FileSections {
     /// Tables that translate keys, by name.
     pub(crate) lookups: BTreeMap<LookupName, Spanned<LookupSection>>,
     /// The methods by which callers prove who they are, by name.
-    #[schemars(extend("propertyNames" = { "not": { "const": names::ANONYMOUS } }))]
+    #[cfg_attr(test, schemars(extend("propertyNames" = { "not": { "const": names::ANONYMOUS } })))]
     pub(crate) auth: BTreeMap<AuthName, Spanned<AuthSection>>,
     /// Further headers that tell tasks who sends a request.
     pub(crate) verified_headers: Option<Spanned<VerifiedHeadersSection>>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
+use mandoline_input::text_form::TextForm;
 use mandoline_input::yaml_file::closest;
 
 use crate::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;

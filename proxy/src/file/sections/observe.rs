@@ -7,7 +7,6 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, from_text};
 use mandoline_input::units::{HumanDuration, Percentage};
 use mandoline_input::yaml_file::deserializer::Spanned;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;
@@ -17,24 +16,24 @@ use crate::file::sections::names::suggest;
 use crate::services::trace_export::CollectorUrl;
 
 /// The access log: its output, its format and its selection of requests.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "access_log")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "access_log"))]
 pub(crate) struct AccessLogSection {
     /// `stdout`, `stderr`, or a file's path with a slash in it.
     #[serde(deserialize_with = "from_text")]
-    #[schemars(with = "Text<LogOutput>")]
+    #[cfg_attr(test, schemars(with = "Text<LogOutput>"))]
     pub(crate) to: LogOutput,
     /// `json`, or a template such as `{client} "{path}" {status}`. Quote fields that can contain
     /// spaces.
-    #[schemars(length(min = 1), extend("default" = "json"))]
+    #[cfg_attr(test, schemars(length(min = 1), extend("default" = "json")))]
     format: Option<Spanned<String>>,
     /// The fields of a JSON line. The default is all except `query` and headers. Values end after 2
     /// KiB.
-    #[schemars(length(min = 1), inner(pattern(LogField::pattern())))]
+    #[cfg_attr(test, schemars(length(min = 1), inner(pattern(LogField::pattern()))))]
     fields: Option<Vec<Spanned<String>>>,
     /// The share of requests to log. Failed requests are always logged.
-    #[schemars(extend("default" = "100%"))]
+    #[cfg_attr(test, schemars(extend("default" = "100%")))]
     share: Option<Percentage>,
     /// Requests that take this long are always logged.
     slow: Option<HumanDuration>,
@@ -75,14 +74,14 @@ fn parse<T: FromStr<Err = LogLineFormatError>>(given: &Spanned<String>) -> Resul
 }
 
 /// Traces: the share of requests, and the collector of their spans.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "traces")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "traces"))]
 pub(crate) struct TracesSection {
     /// The `http://` URL of a collector that takes OTLP over gRPC.
     otlp: Text<CollectorUrl>,
     /// The share to record of the requests without a `traceparent`.
-    #[schemars(extend("default" = "1%"))]
+    #[cfg_attr(test, schemars(extend("default" = "1%")))]
     share: Option<Percentage>,
 }
 

@@ -9,7 +9,6 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::{Text, from_text, unwrap_texts};
 use mandoline_input::units::AsDuration;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::transport::UpstreamTransport;
@@ -18,9 +17,9 @@ use crate::services::health_check::{HealthCheck, HealthThresholds};
 use crate::services::server_pools::{HealthCheckSchedule, PoolConfig};
 
 /// The settings of one job.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "job_settings")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "job_settings"))]
 pub(crate) struct JobSection {
     /// A file that keeps the job's assignment, for a start without assigners.
     pub(crate) cache: Option<PathBuf>,
@@ -29,12 +28,12 @@ pub(crate) struct JobSection {
 }
 
 /// A pool of servers.
-#[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Eq)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "pool")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "pool"))]
 pub(crate) struct PoolSection {
     /// The addresses of the servers, each once.
-    #[schemars(length(min = 1), extend("uniqueItems" = true))]
+    #[cfg_attr(test, schemars(length(min = 1), extend("uniqueItems" = true)))]
     servers: Vec<Text<Address>>,
     /// Turns on health checks. Servers count as healthy until they fail these.
     health: Option<HealthSection>,
@@ -43,14 +42,14 @@ pub(crate) struct PoolSection {
 }
 
 /// The health checks of a pool.
-#[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Eq)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "health")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "health"))]
 struct HealthSection {
     /// `tcp`, `grpc`, `grpc:SERVICE`, or a `/PATH` that answers GET with 2xx.
     /// `http://HOST:PORT/PATH` asks another address, without TLS.
     #[serde(deserialize_with = "from_text")]
-    #[schemars(with = "Text<HealthCheck>")]
+    #[cfg_attr(test, schemars(with = "Text<HealthCheck>"))]
     check: HealthCheck,
     /// The time between two checks.
     #[serde(default = "usual_interval", with = "AsDuration")]
@@ -59,10 +58,10 @@ struct HealthSection {
     #[serde(default = "usual_timeout", with = "AsDuration")]
     within: Duration,
     /// How many successes in a row make a server healthy.
-    #[schemars(range(min = 1), extend("default" = 1))]
+    #[cfg_attr(test, schemars(range(min = 1), extend("default" = 1)))]
     good: Option<u32>,
     /// How many failures in a row make a server unhealthy.
-    #[schemars(range(min = 1), extend("default" = 3))]
+    #[cfg_attr(test, schemars(range(min = 1), extend("default" = 3)))]
     bad: Option<u32>,
 }
 

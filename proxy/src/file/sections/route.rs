@@ -11,7 +11,6 @@ use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::text::Text;
 use mandoline_input::yaml_file::deserializer::Spanned;
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::headers::HeaderKey;
@@ -19,18 +18,20 @@ use crate::config::pattern::{RouteHostPattern, RoutePathPattern};
 use crate::config::route::{RouteConfig, RouteDestination, RouteOptions};
 use crate::config::route_table::{AmbiguousRoutes, Match};
 use crate::config::session_cookie::SessionCookie;
-use crate::file::key_form::KeyForm;
 
 /// A route: the requests that it matches, and their destination.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "route")]
-#[schemars(
-    description = "A route: conditions that a request must all meet, and the job or pool that serves it."
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "route"))]
+#[cfg_attr(
+    test,
+    schemars(
+        description = "A route: conditions that a request must all meet, and the job or pool that serves it."
+    )
 )]
 pub(crate) struct RouteSection {
     /// The route's name in logs and metrics. The default is made of its conditions.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     name: Option<String>,
     /// Matches this host, or with `*.example.com` all subdomains.
     host: Option<Text<RouteHostPattern>>,
@@ -39,7 +40,7 @@ pub(crate) struct RouteSection {
     path: Option<Text<RoutePathPattern>>,
     /// Matches any of these methods.
     #[serde(default)]
-    #[schemars(with = "Vec<String>")]
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
     methods: Vec<Text<Method>>,
     /// Matches requests that have these headers with exactly these values.
     #[serde(default)]
@@ -47,7 +48,7 @@ pub(crate) struct RouteSection {
     /// The job whose tasks serve the requests.
     pub(crate) job: Option<Text<JobName>>,
     /// Where requests have their key. A `session_cookie` replaces the default.
-    #[schemars(with = "Option<Text<KeyForm>>", extend("default" = "path:1"))]
+    #[cfg_attr(test, schemars(with = "Option<Text<crate::file::schema::KeyForm>>", extend("default" = "path:1")))]
     key: Option<Text<KeyFrom>>,
     /// The pool that serves the requests, in place of `job` and `key`.
     pool: Option<Text<JobName>>,
@@ -57,7 +58,7 @@ pub(crate) struct RouteSection {
     pub(crate) script: Option<Spanned<PathBuf>>,
     /// The accepted auth methods. `anonymous` admits requests without a proof. A service must come
     /// last, and excludes `anonymous`.
-    #[schemars(length(min = 1))]
+    #[cfg_attr(test, schemars(length(min = 1)))]
     pub(crate) auth: Option<Vec<Spanned<String>>>,
     #[serde(rename = "..")]
     options: RouteOptions,

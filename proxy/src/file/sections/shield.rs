@@ -10,8 +10,8 @@ use http::Method;
 use http::header::HeaderName;
 use mandoline_core::user_error::UserError;
 use mandoline_input::read_from_text;
-use mandoline_input::schema::TextForm;
 use mandoline_input::text::{Text, unwrap_texts};
+use mandoline_input::text_form::TextForm;
 use mandoline_input::units::ByteSize;
 use mandoline_input::yaml_file;
 use mandoline_input::yaml_file::deserializer::Spanned;
@@ -19,7 +19,6 @@ use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use mandoline_shield::rate::RequestRate;
 use mandoline_shield::spelling::{percent_decoded, plain_path, plain_query};
-use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::config::conditions::{HeaderCondition, RequestConditions};
@@ -36,9 +35,9 @@ use crate::file::sections::route::standard_method;
 pub const DEFAULT_RULES: &str = include_str!("default_rules.yaml");
 
 /// Rules and limits.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "shield")]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "shield"))]
 pub struct ShieldSection {
     /// The rules and limits, in order. Those of documents follow.
     pub(crate) rules: Vec<Spanned<ShieldRuleSection>>,
@@ -56,11 +55,14 @@ pub struct ShieldSection {
 }
 
 /// A rule: conditions, and what happens to requests that meet them all.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "shield_rule")]
-#[schemars(
-    description = "A rule: conditions that a request must all meet, and an `action`, a `rate` or `concurrent`."
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "shield_rule"))]
+#[cfg_attr(
+    test,
+    schemars(
+        description = "A rule: conditions that a request must all meet, and an `action`, a `rate` or `concurrent`."
+    )
 )]
 pub(crate) struct ShieldRuleSection {
     /// The rule's name in logs, metrics and the header `RateLimit`.
@@ -72,7 +74,7 @@ pub(crate) struct ShieldRuleSection {
     /// Matches any of these queries, in which `*` is any text.
     query: Option<Vec<String>>,
     /// Matches any of these methods.
-    #[schemars(with = "Option<Vec<String>>")]
+    #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
     methods: Option<Vec<Text<Method>>>,
     /// Matches if each header has one of its values, in which `*` is any text. The name `'*'` is
     /// any header, and `''` matches a missing one.
@@ -85,7 +87,10 @@ pub(crate) struct ShieldRuleSection {
     /// `allow`, `refuse` or `challenge`. Only `challenge` can stand beside `rate` or `concurrent`.
     action: Option<ShieldAction>,
     /// How many requests a client may send in a period of up to 24h, such as `100/s` or `5/30s`.
-    #[schemars(with = "Option<String>", pattern(r"^ *[1-9][0-9]* */ *[0-9]*[a-z]+ *$"))]
+    #[cfg_attr(
+        test,
+        schemars(with = "Option<String>", pattern(r"^ *[1-9][0-9]* */ *[0-9]*[a-z]+ *$"))
+    )]
     rate: Option<Text<RequestRate>>,
     /// How many requests may come at once after a break. The default is one period of `rate`.
     burst: Option<NonZeroU32>,
@@ -93,7 +98,7 @@ pub(crate) struct ShieldRuleSection {
     concurrent: Option<u32>,
     /// What counts as one client: `network`, `network:24/56`, `identity`, `key`, a part such as
     /// `header:x-user`, or a list of these. `[]` counts all requests together.
-    #[schemars(extend("default" = "network"))]
+    #[cfg_attr(test, schemars(extend("default" = "network")))]
     by: Option<Vec<Text<LimitBy>>>,
     /// Whether the rule only reports what it would do.
     #[serde(default)]
