@@ -30,9 +30,9 @@ const TRACE_KEYS_MAX: usize = 1_200_000;
 ///
 /// BUSIEST, IDLEST:  a task's requests over the mean, in minutes 2 to 10 after the change
 /// HITS%:            cache hits in the first 10 minutes
-/// KEYS: the least and the most key space of a task over the even share, after 5 minutes MOVED%:
-/// the key space that moved in the first 5 minutes, and in each later one SETTLED: the last minute
-/// that moved over 3 % of the key space
+/// KEYS:             a task's least and most key space over the even share, after 5 minutes
+/// MOVED%:           the key space that moved in the first 5 minutes, and in each later one
+/// SETTLED:          the last minute that moved over 3 % of the key space
 ///
 /// There are 3,000 keys. With uniform load the caches have room for all of them and a fifth more.
 /// With Zipf load (0.99) a task caches 250. The ring has 160 points a task, and the bounded ring
