@@ -47,6 +47,8 @@ pub(crate) struct InitArgs {
 }
 
 /// Writes a new token to a file, and prints its digest for the access file
+///
+/// For a token that you have already, `printf %s "$TOKEN" | sha256sum` prints the digest.
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     /// The file, which must not exist yet
@@ -64,6 +66,8 @@ pub(crate) struct TokenArgs {
 /// and be RSA of 2048 to 4096 bits, Ed25519, P-256 or P-384. So must the key of the CA, which signs
 /// with SHA-256 or SHA-384 if it has P-256 or P-384. A wildcard needs two labels after its star:
 /// `*.assigner.prod` works, and `*.assigner` does not.
+///
+/// If a caller's certificate has an `extendedKeyUsage`, that must include `clientAuth`.
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
     /// The access file

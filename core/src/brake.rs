@@ -13,6 +13,9 @@
 //!
 //! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But
 //! keys of tasks that really are gone stay unserved, so the shell must report a hold loudly.
+//!
+//! An assigner stays ready during a hold (`/readyz`), because it is well itself. So operators need
+//! the alarm `tasks_missing`, or the metric `mandoline_assigner_brake_holding`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -2,6 +2,10 @@
 //!
 //! The hash has a written specification and an implementation in nearly every language
 //! (<https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>), so all callers agree on it.
+//!
+//! Such libraries are `xxhash` in Python, `zeebo/xxh3` in Go, `zero-allocation-hashing` in Java and
+//! `hash-wasm` in JavaScript. The empty key has a hash like any other. Proxies reject it only
+//! because it usually means that a client forgot the key.
 
 use std::fmt;
 use std::str::FromStr;

@@ -282,6 +282,7 @@ impl JobSpec {
             fill_rate: Ratio::percent(100),
             max_load_hint: None,
             reservation: Ratio::percent(0),
+            // Only the application knows whether two tasks may serve the same key at once.
             replicas: ReplicaBounds { min: 1, max: 1 },
             spread: None,
             homes: Vec::new(),

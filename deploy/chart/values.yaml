@@ -1,4 +1,5 @@
-# Every value of the chart. docs/kubernetes.md begins with those that you need first.
+# Every value of the chart. docs/kubernetes.md says how to install it.
+# For a first try with one assigner and no tokens: --set assigner.replicas=1,access.enabled=false
 
 image:
   # Without a tag.

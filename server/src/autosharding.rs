@@ -2,6 +2,10 @@
 //!
 //! The protocol has no deltas, so a client gets all slices after each move. All clients of a job
 //! share one encoding. A slow client skips outdated assignments.
+//!
+//! The client compares its key header with the borders of slices. No server here sees that header,
+//! so none can warn if it is not a slice key. The client also drops tasks that its resolver does
+//! not list, and does not say so. In Kubernetes, a headless service lists all of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

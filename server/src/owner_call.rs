@@ -117,6 +117,8 @@ const TASK: HeaderName = HeaderName::from_static("mandoline-task");
 const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION);
 
 /// An argument of the call: the header `mandoline-NAME`, or else the query parameter `NAME`.
+///
+/// The header's bytes count as they are, while the parameter is form-encoded.
 struct Argument {
     header: KeySource,
     parameter: KeySource,

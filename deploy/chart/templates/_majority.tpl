@@ -3,6 +3,7 @@ Refuses an update that would take the majority from the assigners. The second in
 
 Kubernetes replaces pods from the highest number down, and waits only for those that it has passed. So it stops a ready assigner although one with a
 lower number is down. Without a cluster, as in `helm template`, `lookup` finds nothing.
+The check runs once, so it cannot see an assigner that fails during the update.
 */}}
 {{- define "mandoline.keepMajority" }}
 {{- $root := index . 0 }}

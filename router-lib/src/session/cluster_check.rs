@@ -3,6 +3,8 @@
 //! Tasks with a list of two clusters would spread over both, and each cluster would give the same
 //! key an owner. The task does not know yet whether its job is exclusive. So it tells the leader,
 //! which then refuses it.
+//!
+//! The check cannot find a second cluster that does not answer at that moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
