@@ -2,6 +2,9 @@
 //!
 //! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The
 //! session then stays with its server, until the cache there has forgotten it or its slice moves.
+//!
+//! Only this router knows where it has placed a session. So a session that is away from its owner
+//! loses its cache if a turn reaches another router.
 
 use crate::queues::{OWNER, Queues};
 

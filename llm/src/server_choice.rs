@@ -100,6 +100,8 @@ pub struct TokenUsage {
 
 impl TokenUsage {
     /// Returns the cost in units of load. The weights are those of the usual price lists.
+    ///
+    /// A cached token of the prompt counts as a tenth, and a token of the answer as four.
     pub fn cost(&self) -> f64 {
         let cached = self.cached.unwrap_or(0).min(self.prompt);
         (self.prompt - cached + cached / 10 + 4 * self.output) as f64 / UNIT_TOKENS

@@ -60,6 +60,8 @@ impl HeldBody {
     }
 
     /// Calls `look` with the content, decompressed if that is possible.
+    ///
+    /// The server gets a compressed body as it came.
     pub(crate) fn with_content<T>(&self, headers: &HeaderMap, look: impl FnOnce(&[u8]) -> T) -> T {
         if !headers.contains_key(CONTENT_ENCODING) {
             return look(&self.bytes);

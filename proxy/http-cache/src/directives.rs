@@ -1,5 +1,9 @@
 //! What a response says to caches: `Cache-Control`, or the header for shared caches alone (RFC
 //! 9213).
+//!
+//! Browsers ignore `CDN-Cache-Control`, but subtract the response's `Age` from the time in
+//! `Cache-Control`. So a response that has been in this cache for long may be stale for them at
+//! once.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! Clients control much of the content. A template line has `\xHH` in place of quotes, backslashes
 //! and everything except printable ASCII; JSON uses its own escapes. So nobody can forge a line or
 //! a field. Headers and the query may hold secrets, so only a format that names them includes them.
+//!
+//! A value that is unknown is `null` in JSON, and `-` in a template. `time` is the arrival of the
+//! request, in UTC. `generation` is that of the assignment that named the first attempt's task.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};

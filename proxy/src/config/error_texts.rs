@@ -51,6 +51,9 @@ impl FromStr for ErrorStatus {
 
 impl ErrorTexts {
     /// Gives an error of the proxy the text of the route, in the form that the client prefers.
+    ///
+    /// If the route has no text or one in HTML, the `detail` of a JSON error is the proxy's own
+    /// text.
     pub(crate) fn apply(&self, asked: &HeaderMap, response: &mut Response<Bytes>) {
         let status = response.status();
         if !status.is_client_error() && !status.is_server_error() {

@@ -1,4 +1,8 @@
 //! Another path for the tasks of a route than for its clients.
+//!
+//! A final slash stays as the client sent it: with `strip: /chat` and `add: /v1/chat`, `/chat`
+//! becomes `/v1/chat`, and `/chat/` becomes `/v1/chat/`. `Location` in responses is not changed.
+//! Many frameworks read the prefix from `x-forwarded-prefix`, which a header rule can set.
 
 use std::borrow::Cow;
 use std::str::FromStr;

@@ -33,6 +33,8 @@ pub struct Timeouts {
     /// How long a response may stall, because the task sends nothing or the client reads nothing.
     ///
     /// This is long because an event stream may be silent for minutes.
+    ///
+    /// It also limits the time for the rest of a request's body, once the response is complete.
     #[serde(with = "AsDuration")]
     pub stall: Duration,
     /// How long an idle HTTP/1.1 connection to a task stays open.
@@ -58,6 +60,8 @@ pub struct Timeouts {
     #[serde(with = "AsDuration")]
     pub tunnel: Duration,
     /// How long requests in flight may take when the proxy stops.
+    ///
+    /// Tunnels end after nine tenths of it, so raise it if their clients reconnect slowly.
     #[serde(with = "AsDuration")]
     pub grace: Duration,
 }

@@ -1,5 +1,7 @@
 //! Chooses the documents that a proxy uses. A document with a mistake keeps its former version, and
 //! all others change.
+//!
+//! A deleted document stays in use for as long as the configuration needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,9 @@
 //! Texts that a configuration names by URL and checksum, such as long lists of keys. A text with a
 //! checksum never changes, so it is fetched once and kept.
+//!
+//! To change such a text, publish the new one beside the old one, and change the document that
+//! names it. The document's former version stays in force until the new text has come. The proxy
+//! keeps the texts beside `documents.cache` for its next start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

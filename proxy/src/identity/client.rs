@@ -49,6 +49,8 @@ pub(crate) struct Peer {
 
 impl ClientInfo {
     /// Creates the client of a connection. A client on a Unix socket gets the loopback address.
+    ///
+    /// In `Forwarded`, such a client is `for=unknown`.
     pub(crate) fn new(peer: &Peer) -> Self {
         let Peer { address, is_https, ref identity } = *peer;
         let proto = if is_https { "https" } else { "http" };

@@ -13,6 +13,8 @@
 //! - The chain is too long, and ends at the limit.
 //! - The scheme or the host is invalid or repeated. The connection's scheme and the request's host
 //!   count instead.
+//!
+//! If the connection began with a PROXY header, the peer is the address in that header.
 
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;

@@ -52,6 +52,8 @@ impl HeaderRules {
 
     /// Adds the headers that the rules set to an answer of the proxy itself. The answer keeps all
     /// of its own.
+    ///
+    /// `{task}` and `{translation}` are empty there.
     pub(crate) fn add_to_own(&self, headers: &mut HeaderMap, values: &RequestValues<'_>) {
         for (FieldName(HeaderKey(name)), template) in &self.set {
             if !describes_content(name) && !headers.contains_key(name) {

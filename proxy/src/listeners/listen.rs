@@ -79,6 +79,8 @@ pub(crate) fn open(address: SocketAddr, share: PortSharing) -> io::Result<Socket
 }
 
 /// Opens a Unix socket. It replaces a stale socket, but no other file.
+///
+/// If another process listens there, the proxy does not start. The file stays when the proxy ends.
 fn open_unix(path: &Path, mode: u32) -> io::Result<Socket> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => match UnixStream::connect(path) {

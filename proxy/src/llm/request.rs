@@ -142,6 +142,8 @@ impl LlmRequest {
     ///
     /// A 5xx or a 429 always counts against the server. Another 4xx counts only for a POST outside
     /// of the Responses API: 401, 403 and 404 at once, and the others after several in a row.
+    ///
+    /// 502, 503 and 504 count like a server that was not reached.
     pub fn record_head(&mut self, status: StatusCode, headers: &HeaderMap) -> bool {
         match status.as_u16() {
             502..=504 => self.record_no_answer(),

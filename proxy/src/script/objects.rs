@@ -1,4 +1,7 @@
 //! The request and the response as a script sees them.
+//!
+//! `request.query` is nil if the target has no `?`. `request:find("json(/id)")` works once the
+//! script has called `body()`, which decompresses the body.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

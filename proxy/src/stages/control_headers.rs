@@ -45,6 +45,8 @@ pub(crate) async fn obey(
 }
 
 /// Forgets the responses that a change has made invalid.
+///
+/// This proxy forgets them before the client gets its response. Other proxies hear of it later.
 async fn forget_groups(request: &IncomingRequest, admitted: &Admitted, response: &HeaderMap) {
     let Some(cache) = &request.setup.config.services.cache else { return };
     if admitted.route.cache.is_none() && !admitted.route.options().control_headers {

@@ -1,5 +1,9 @@
 //! The stage `overload`: a task gets as many requests at a time as it can serve. Others wait, so
 //! that each client and each key has its share.
+//!
+//! A client is a verified identity, or else a network. A request with a cookie or with
+//! `Authorization` belongs to a session, and goes ahead of new visitors. A request that waits in
+//! vain counts as `limited` by the rule `overload`. Responses from the cache need no turn.
 
 use std::num::NonZeroU32;
 use std::rc::Rc;

@@ -1,4 +1,9 @@
 //! Runs a route's script at its stages, and carries out what it asks for.
+//!
+//! `admit` never sees a request that the shield or authentication refuses. `store` and `respond`
+//! can answer in place of the task. After an error the client learns only that the script failed.
+//! The file and the line are in the access log's `reason`, and in the log at most every 30 s for
+//! each script and worker.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -3,6 +3,8 @@
 //!
 //! One query runs at a time. In WAL mode the proxy's user needs no write access to the file or its
 //! folder, but has to be able to read the files `-wal` and `-shm` while another program writes.
+//!
+//! If the query returns an integer, its decimal digits are the translation.
 
 use std::path::PathBuf;
 

@@ -126,6 +126,8 @@ pub(crate) async fn exchange(
 
 /// Counts the cost that a server named. Pools have no keys to count it for, and model servers count
 /// in tokens.
+///
+/// A cost below 1 counts as 1. So does anything but a number from 0 to 1000000, with a warning.
 fn count_cost(forwarded: &ForwardedRequest<'_>, cost: Result<f64, HeaderValue>) {
     let ForwardedRequest { worker, admitted, key, .. } = forwarded;
     match cost {

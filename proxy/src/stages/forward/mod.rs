@@ -18,6 +18,12 @@
 //!   task gets nothing (`connect_failures`).
 //! - The task misses or rejects the proxy's certificate: 503, or 502 if it says so only after the
 //!   handshake.
+//!
+//! # gRPC
+//!
+//! If a task answers `FAILED_PRECONDITION` or `UNAVAILABLE` with `mandoline-generation`, the call
+//! goes to the key's owner, as after a 421 or 503 in HTTP. For all other calls, `grpc-status` says
+//! whether the task has failed. If a client cancels a call, only that stream is reset at the task.
 
 pub(crate) mod retry;
 pub(crate) mod message;
