@@ -18,13 +18,13 @@ use crate::balance::band::PressureLimits;
 use crate::balance::draft::budget::ChurnBudget;
 use crate::balance::draft::fixed::FixedParts;
 use crate::balance::draft::holders::{Holder, Holders};
-use crate::balance::draft::meter::LoadMeter;
+use crate::balance::draft::meter::{LoadMeter, Meters};
 use crate::balance::draft::part_load::LoadTotals;
 use crate::balance::draft::planned_moves::{EditLog, PlannedMoves};
 use crate::balance::draft::replicas::PartReplicas;
 use crate::balance::draft::scan::SliceScan;
 use crate::balance::draft::slices::PartSlices;
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::ids::{HolderId, LOAD, MeterId, PartId};
 use crate::balance::proportion::{part_share, scale, space_of};
 use crate::balance::round::Round;
 use crate::balance::tuning::Tuning;
@@ -56,7 +56,7 @@ pub(super) struct Draft<'a> {
     pub(super) heavy: Vec<PartId>,
     /// The load of parts and holders, and its limits. The job's load comes first, then other
     /// metrics.
-    pub(super) meters: Vec<LoadMeter>,
+    pub(super) meters: Meters,
     /// The load of the whole job.
     totals: LoadTotals,
     /// The load that may still move to even it out.
@@ -74,9 +74,6 @@ pub(super) struct Patience {
     /// For how many later rounds an excess would wait.
     pub(super) rounds_left: u32,
 }
-
-/// The index of the main meter, the job's load.
-pub(super) const LOAD: usize = 0;
 
 /// The beginning and the end of a round.
 impl<'a> Draft<'a> {
@@ -114,7 +111,7 @@ impl<'a> Draft<'a> {
         let held = scan.held.iter().map(|tally| tally.weight).collect();
         let main = LoadMeter::new(limits, scan.weights, held, capacity.clone());
         let metric = |metric| LoadMeter::of_metric(metric, tuning, &scan.replicas, &capacity);
-        let meters = std::iter::once(main).chain(round.metrics.iter().map(metric)).collect();
+        let meters = Meters::new(main, round.metrics.iter().map(metric));
         let mut draft = Self {
             round,
             tuning,
@@ -217,7 +214,7 @@ impl Draft<'_> {
         let weights =
             [low + self.totals.reserve_on(lower), load - low + self.totals.reserve_on(upper)];
         self.meters[LOAD].cut(part, weights, &holders);
-        for meter in &mut self.meters[LOAD + 1..] {
+        for meter in self.meters.iter_mut().skip(1) {
             let weight = meter.weight(part);
             let below = part_share(weight, lower, whole);
             meter.cut(part, [below, weight - below], &holders);
@@ -277,7 +274,7 @@ impl Draft<'_> {
     }
 
     /// Begins a budget in the units of a metric, for a round whose load says nothing.
-    pub(super) fn budget_by(&mut self, meter: usize) {
+    pub(super) fn budget_by(&mut self, meter: MeterId) {
         let total = self.holders.all().map(|holder| self.meters[meter].held(holder)).sum();
         let amounts = [total, self.meters[meter].limits.mean];
         self.budget = ChurnBudget::of_metric(self.round, meter, amounts, self.holders.count());
@@ -298,7 +295,7 @@ impl Draft<'_> {
 
     fn replace(&mut self, part: PartId, from: HolderId, to: HolderId) {
         let replicas = self.replicas.of(part).len() as u64;
-        for meter in &mut self.meters {
+        for meter in self.meters.iter_mut() {
             let share = meter.weight(part) / replicas;
             meter.take(from, share);
             meter.add(to, share);

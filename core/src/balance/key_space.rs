@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, PartId};
 use crate::balance::proportion::{scale, space_of};
 use crate::key_hash::SliceKey;
 use crate::plan::Reason;

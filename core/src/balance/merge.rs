@@ -2,7 +2,7 @@
 
 use crate::assignment::SliceAssignment;
 use crate::balance::draft::Draft;
-use crate::balance::ids::PartId;
+use crate::balance::ids::{MeterId, PartId};
 
 /// Merges cold neighbours with the same holders while there are more slices than needed. Parts cut
 /// in this round can merge in the next one, and parts in a hand-off after it ends.
@@ -14,8 +14,8 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     if spare == 0 || draft.round.policy.frozen || draft.holders.has_newcomer() {
         return;
     }
-    let cold = |meter: usize| draft.tuning.merge_below.of(draft.meters[meter].limits.mean);
-    let cold: Vec<u64> = (0..draft.meters.len()).map(cold).collect();
+    let cold = |meter: MeterId| draft.tuning.merge_below.of(draft.meters[meter].limits.mean);
+    let cold: Vec<u64> = draft.meters.all().map(cold).collect();
     let slices = &draft.round.assignment.slices;
     let mut runs = Vec::new();
     // The first part of the run, and its weight on each meter.

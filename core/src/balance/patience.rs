@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use crate::balance::draft::{Draft, LOAD, Patience};
+use crate::balance::draft::{Draft, Patience};
+use crate::balance::ids::LOAD;
 
 /// An excess waits for this many rounds, or fewer if they take longer than `WAIT_MAX`.
 const ROUNDS: u32 = 3;

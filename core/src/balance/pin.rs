@@ -2,8 +2,8 @@
 //! quarantined keys, and the former keys of a task that is back. Quarantined keys stay with one
 //! task, their keeper, which serves nothing else: `Holder::keeper`.
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, PartId};
 use crate::balance::split::cut_out;
 use crate::plan::{Reason, SLICES_MAX};
 use crate::slice::Slice;
@@ -29,7 +29,7 @@ pub(super) fn pin(draft: &mut Draft<'_>) {
                 if draft.fixed.has(part) || draft.may_hold(part, holder, Some(holder)) {
                     continue;
                 }
-                if let Some(to) = draft.find_taker(0, part, Some(holder), |_| u64::MAX) {
+                if let Some(to) = draft.find_taker(LOAD, part, Some(holder), |_| u64::MAX) {
                     draft.shift(part, Some(holder), Some(to), Reason::Home);
                 }
             }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::HolderId;
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, MeterId};
 use crate::balance::proportion::scale;
 use crate::load::Load;
 use crate::plan::Plan;
@@ -52,7 +52,7 @@ pub struct TaskPreview {
 impl RoundPreview {
     /// Reads a draft after its last phase.
     pub(super) fn of(draft: Draft<'_>) -> Self {
-        let of_mean = |meter: usize, pressure: u64| {
+        let of_mean = |meter: MeterId, pressure: u64| {
             let ratio = scale(pressure, 1_000_000, draft.meters[meter].limits.mean.max(1));
             Ratio::from_millionths(u32::try_from(ratio).unwrap_or(u32::MAX))
         };
@@ -74,7 +74,7 @@ impl RoundPreview {
         Self {
             tasks: draft.holders.all().map(task).collect(),
             ceiling: ceiling(LOAD),
-            metrics: (LOAD + 1..draft.meters.len()).map(metric).collect(),
+            metrics: draft.meters.metrics().map(metric).collect(),
             budget_left: Load::from_milli(draft.budget.left()),
             waits: draft.patience.waits,
             plan: draft.into_plan(),

@@ -3,8 +3,8 @@
 
 use std::cmp::Reverse;
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, PartId};
 use crate::plan::Reason;
 use crate::spec::Ratio;
 

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::balance::band::PressureLimits;
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, MeterId, PartId};
 use crate::balance::proportion::scale;
 use crate::balance::split::split_by_metric;
 use crate::key_hash::SliceKey;
@@ -15,8 +15,10 @@ use crate::plan::Reason;
 /// Moves the excess of tasks above the limit to the least loaded ones, within the churn budget, one
 /// meter after the other.
 pub(super) fn shed(draft: &mut Draft<'_>) {
-    let first = if draft.round.distrusts_load() { LOAD + 1 } else { LOAD };
-    for meter in first..draft.meters.len() {
+    for meter in draft.meters.all() {
+        if meter == LOAD && draft.round.distrusts_load() {
+            continue;
+        }
         if draft.round.lacks_load() {
             draft.budget_by(meter);
         }
@@ -24,19 +26,19 @@ pub(super) fn shed(draft: &mut Draft<'_>) {
     }
 }
 
-fn relieve(draft: &mut Draft<'_>, meter: usize) {
+fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
     let limit = draft.meters[meter].limits.ceiling;
     if draft.budget.left() == 0 || draft.meters[meter].peak() <= limit {
         return;
     }
-    let over: Vec<bool> =
+    let was_over: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
     // Only the next report tells which of the new pieces are heavy, so their holders wait for it.
     let mut stuck = match meter {
         LOAD => BTreeSet::new(),
-        _ => split_by_metric(draft, meter, &over),
+        _ => split_by_metric(draft, meter, &was_over),
     };
-    draft.replicas.list_parts(|holder| over[holder.index()]);
+    draft.replicas.list_parts(|holder| was_over[holder.index()]);
     draft.meters[meter].sort();
     let mut solid = None;
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this
@@ -59,7 +61,7 @@ fn relieve(draft: &mut Draft<'_>, meter: usize) {
 
 /// Moves the excess of a holder. Tries takers that stay well below the limit, then takers that stay
 /// below it, then a piece cut to fit.
-fn give(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
+fn give(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     give_parts(draft, meter, hot, |limits| limits.take_to);
     if draft.meters[meter].pressure(hot) > draft.meters[meter].limits.ceiling {
         give_parts(draft, meter, hot, |limits| limits.ceiling);
@@ -71,7 +73,7 @@ fn give(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
 
 fn give_parts(
     draft: &mut Draft<'_>,
-    meter: usize,
+    meter: MeterId,
     hot: HolderId,
     below: impl Fn(&PressureLimits) -> u64 + Copy,
 ) {
@@ -103,7 +105,7 @@ fn best_first(scores: impl Iterator<Item = (PartId, u64)>) -> Vec<PartId> {
 }
 
 /// Cuts a part so that one piece has just the excess, and moves that piece.
-fn give_piece(draft: &mut Draft<'_>, meter: usize, hot: HolderId) {
+fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     let limits = draft.meters[meter].limits;
     let excess = draft.meters[meter].above(hot, limits.give_to);
     let most = draft.parts_max();

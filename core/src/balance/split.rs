@@ -5,8 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::draft::Draft;
+use crate::balance::ids::{HolderId, LOAD, MeterId, PartId};
 use crate::load::Load;
 use crate::plan::SLICES_MAX;
 use crate::report::load_within;
@@ -78,7 +78,7 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
 /// further.
 pub(super) fn split_by_metric(
     draft: &mut Draft<'_>,
-    meter: usize,
+    meter: MeterId,
     over: &[bool],
 ) -> BTreeSet<HolderId> {
     let heavy = draft.tuning.grow_above.of(draft.meters[meter].limits.mean);

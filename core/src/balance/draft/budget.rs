@@ -1,14 +1,13 @@
 //! How much load a round may move to even it out.
 
-use crate::balance::draft::LOAD;
-use crate::balance::ids::HolderId;
+use crate::balance::ids::{HolderId, LOAD, MeterId};
 use crate::balance::round::Round;
 use crate::spec::Ratio;
 
 /// The load that evening out may still move. Emergencies need no budget.
 pub(crate) struct ChurnBudget {
     /// The meter whose weights are spent.
-    pub(crate) meter: usize,
+    pub(crate) meter: MeterId,
     left: u64,
     /// Whether nothing was measured yet: moves cost nothing, and tasks are evened out by number of
     /// keys.
@@ -45,7 +44,7 @@ impl ChurnBudget {
     /// Computes the budget in the units of a metric, with its total and its mean.
     pub(super) fn of_metric(
         round: &Round,
-        meter: usize,
+        meter: MeterId,
         [total, mean]: [u64; 2],
         holders: usize,
     ) -> Self {

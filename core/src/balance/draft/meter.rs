@@ -4,10 +4,11 @@
 //! Holders are compared by *pressure*: the load that would make an ordinary task equally busy.
 
 use std::collections::BTreeSet;
+use std::ops::{Index, IndexMut};
 
 use crate::balance::band::PressureLimits;
 use crate::balance::draft::replicas::PartReplicas;
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::ids::{HolderId, MeterId, PartId};
 use crate::balance::proportion::scale;
 use crate::balance::round::MetricLoads;
 use crate::balance::tuning::Tuning;
@@ -200,3 +201,44 @@ impl LoadMeter {
 
 /// The capacity of an ordinary task, in thousandths.
 const ORDINARY: u64 = 1_000;
+
+/// The meter of the job's load, and one for each of its other metrics.
+pub(crate) struct Meters(Vec<LoadMeter>);
+
+impl Meters {
+    pub(super) fn new(load: LoadMeter, metrics: impl Iterator<Item = LoadMeter>) -> Self {
+        Self(std::iter::once(load).chain(metrics).collect())
+    }
+
+    /// Returns all meters, with the load first.
+    pub(crate) fn all(&self) -> impl Iterator<Item = MeterId> + use<> {
+        (0..self.0.len()).map(MeterId::at)
+    }
+
+    /// Returns the meters other than the load.
+    pub(crate) fn metrics(&self) -> impl Iterator<Item = MeterId> + use<> {
+        self.all().skip(1)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &LoadMeter> {
+        self.0.iter()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LoadMeter> {
+        self.0.iter_mut()
+    }
+}
+
+impl Index<MeterId> for Meters {
+    type Output = LoadMeter;
+
+    fn index(&self, meter: MeterId) -> &LoadMeter {
+        &self.0[meter.index()]
+    }
+}
+
+impl IndexMut<MeterId> for Meters {
+    fn index_mut(&mut self, meter: MeterId) -> &mut LoadMeter {
+        &mut self.0[meter.index()]
+    }
+}

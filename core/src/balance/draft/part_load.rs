@@ -1,7 +1,7 @@
 //! The load of the job and of its parts, and what it costs to move a part.
 
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::PartId;
+use crate::balance::draft::Draft;
+use crate::balance::ids::{LOAD, MeterId, PartId};
 use crate::balance::proportion::{even_share, scale};
 use crate::balance::round::Round;
 use crate::balance::tuning::Tuning;
@@ -62,7 +62,7 @@ impl LoadTotals {
 impl Draft<'_> {
     /// Returns the weight that a part adds to each of its holders.
     #[inline]
-    pub(crate) fn share(&self, meter: usize, part: PartId) -> u64 {
+    pub(crate) fn share(&self, meter: MeterId, part: PartId) -> u64 {
         self.replicas.share(part, self.meters[meter].weight(part))
     }
 
@@ -131,7 +131,7 @@ impl Draft<'_> {
     /// the larger move wins: each halving of relief costs a tenth (a power of 0.15).
     pub(crate) fn scores(
         &self,
-        meter: usize,
+        meter: MeterId,
         parts: &[PartId],
         excess: u64,
     ) -> impl Iterator<Item = (PartId, u64)> {

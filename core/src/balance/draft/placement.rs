@@ -1,9 +1,9 @@
 //! Where a part may go.
 
 use crate::balance::band::PressureLimits;
+use crate::balance::draft::Draft;
 use crate::balance::draft::meter::LoadMeter;
-use crate::balance::draft::{Draft, LOAD};
-use crate::balance::ids::{HolderId, PartId};
+use crate::balance::ids::{HolderId, LOAD, MeterId, PartId};
 
 impl Draft<'_> {
     /// Returns true if the spec lets a holder have a part: the part's home and the spread of its
@@ -34,7 +34,7 @@ impl Draft<'_> {
     /// Returns true if a holder stays within the band of each metric besides the load when it takes
     /// a part.
     pub(crate) fn other_metrics_allow(&self, part: PartId, holder: HolderId) -> bool {
-        (LOAD + 1..self.meters.len()).all(|meter| {
+        self.meters.metrics().all(|meter| {
             let limit = self.meters[meter].limits.ceiling;
             self.share(meter, part) <= self.meters[meter].room(holder, limit)
         })
@@ -55,7 +55,7 @@ impl Draft<'_> {
     /// pressure.
     pub(crate) fn find_taker(
         &mut self,
-        meter: usize,
+        meter: MeterId,
         part: PartId,
         from: Option<HolderId>,
         below: impl Fn(&PressureLimits) -> u64,
@@ -67,14 +67,14 @@ impl Draft<'_> {
         let main = &self.meters[meter];
         let (weight, edge) = need(main);
         let moved = self.meters[self.budget.meter].weight(part) / replicas;
-        let others = &self.meters[if self.round.lacks_load() { LOAD + 1 } else { LOAD }..];
+        let others = || self.meters.iter().skip(self.round.lacks_load().into());
         let has_room = |holder: HolderId| {
             let fits = |meter: &LoadMeter| {
                 let (weight, edge) = need(meter);
                 weight <= meter.room(holder, edge)
             };
             weight <= main.room(holder, edge)
-                && (self.meters.len() == 1 || others.iter().all(fits))
+                && (self.meters.metrics().next().is_none() || others().all(fits))
                 && self.budget.may_give(holder, moved)
         };
         let mut refused = 0;
