@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use rustls_pki_types::DnsName;
+
 use crate::caller_token::{CallerToken, LastDay, TokenDigest};
 use crate::certificate::{self, CertificateName};
 use crate::error::{CALLER_NAME_MAX, CallersError};
@@ -206,13 +208,14 @@ fn unknown_names(names: &[CertificateName]) -> CallerProofError {
     }
 }
 
-/// Returns true for a name as OpenSSL prints it, for a subject, and for a mail or IP address.
+/// Returns true for a name as OpenSSL prints it, for a subject, for a mail or IP address, and for
+/// an invalid host name.
 fn is_useless(name: &str) -> bool {
     let is_printed =
         |kind: &str| ["uri", "dns", "email", "ip"].contains(&&*kind.to_ascii_lowercase());
     name.parse::<IpAddr>().is_ok()
         || name.split_once(':').map_or_else(
-            || name.contains(['=', '@']),
+            || DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_err(),
             |(kind, _)| is_printed(kind) || kind.contains('='),
         )
 }

@@ -1,16 +1,13 @@
 //! Reads the facts of a certificate that rustls does not expose: validity, names and subject.
 //!
-//! This is no verification; rustls does that. Rights depend only on [`proven_names`], which asks
-//! the parser that verified the certificate. [`parse`] is for warnings and display.
+//! This is no verification; rustls does that. The facts are for warnings and display, and rights
+//! depend only on [`crate::proven_names`].
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::NaiveDateTime;
-use rustls_pki_types::CertificateDer;
-use webpki::EndEntityCert;
 
 /// The readable facts of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,24 +56,6 @@ impl fmt::Display for CertificateName {
             Self::Ip(address) => write!(f, "{address}"),
         }
     }
-}
-
-/// Returns the host names and URIs of a verified certificate, in its order.
-///
-/// They come from webpki, because another parser might find a name that the CA's name constraints
-/// were never checked against.
-pub fn proven_names(der: &CertificateDer<'_>) -> Result<Vec<CertificateName>, &'static str> {
-    let certificate = EndEntityCert::try_from(der).map_err(|_| "its certificate cannot be read")?;
-    let hosts = certificate
-        .valid_dns_names()
-        .map(|host| (host.as_ptr(), CertificateName::Dns(host.to_ascii_lowercase())));
-    let uris = certificate
-        .valid_uri_names()
-        .filter(|uri| uri.bytes().all(|byte| byte.is_ascii_graphic()))
-        .map(|uri| (uri.as_ptr(), CertificateName::Uri(uri.to_owned())));
-    // The first name that an access file has decides who calls. All names point into `der`.
-    let in_order: BTreeMap<_, _> = hosts.chain(uris).collect();
-    Ok(in_order.into_values().collect())
 }
 
 /// Parses a certificate (RFC 5280). Returns `None` if it is malformed.
@@ -295,16 +274,6 @@ mod tests {
             assert_eq!(certificate.days_left(now), left);
             assert_eq!(certificate.is_running_out(now), runs_out, "{left} of {life} days");
         }
-    }
-
-    #[test]
-    fn callers_have_the_host_names_and_uris_of_their_certificate_in_its_order() {
-        use rustls_pki_types::pem::PemObject as _;
-
-        let pem = include_bytes!("../../tests/tls/caller-several.pem");
-        let names = proven_names(&CertificateDer::from_pem_slice(pem).unwrap()).unwrap();
-        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-        assert_eq!(names, ["b.example.org", "spiffe://example.org/a", "*.a.example.org"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! `caller` for the right that a call needs, and `rights` decides.
 
 pub mod certificate;
+pub mod proven_names;
 pub mod tls_advice;
 pub mod cross_site;
 pub mod error;

@@ -11,7 +11,8 @@ use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderValue};
 use mandoline_access::caller::{CallCounts, Caller};
 use mandoline_access::caller_list::{CallerList, CallerProofError};
-use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::certificate::CertificateName;
+use mandoline_access::proven_names::proven_names;
 use mandoline_distributor::connect::TokenVerifier;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -126,7 +127,7 @@ impl PortGuard {
         if let Some(Err(why)) = self.check.as_ref().map(|check| check(&chain)) {
             return Some(Err(why));
         }
-        Some(certificate::proven_names(chain.first()?))
+        Some(proven_names(chain.first()?))
     }
 
     fn refuse(&self, why: String) -> Status {

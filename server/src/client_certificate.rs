@@ -10,7 +10,8 @@
 
 use std::sync::Arc;
 
-use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::certificate::CertificateName;
+use mandoline_access::proven_names::proven_names;
 use mandoline_access::tls_advice::advice;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -63,7 +64,7 @@ impl ClientCertificates {
         if let Err(error) = self.0.verify_client_cert(own, others, now) {
             return Some(Err(explain(&error)));
         }
-        Some(certificate::proven_names(own))
+        Some(proven_names(own))
     }
 }
 

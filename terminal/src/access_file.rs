@@ -122,9 +122,15 @@ mod tests {
                 read(&format!("callers:\n  a: {{certificates: ['{name}'], may: [peer]}}\n"));
             check_callers(&callers.unwrap(), Path::new("access.yaml")).is_ok()
         };
-        for name in
-            ["URI:spiffe://x/ann", "DNS:ann.org", "CN=ann", "ann@x.org", "10.0.0.1", "fd00::1"]
-        {
+        for name in [
+            "URI:spiffe://x/ann",
+            "DNS:ann.org",
+            "CN=ann",
+            "ann@x.org",
+            "10.0.0.1",
+            "fd00::1",
+            "worker.1",
+        ] {
             assert!(!passes(name), "{name}");
         }
         for name in ["spiffe://x/a=b@c", "urn:uuid:7", "ann", "*.x.org"] {

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use mandoline_access::certificate::{self, CertificateName};
+use mandoline_access::proven_names::proven_names;
 use mandoline_access::tls_advice::advice;
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
@@ -255,7 +256,12 @@ pub(crate) struct CertificateIdentity {
 impl CertificateIdentity {
     /// Reads a verified certificate.
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let read = certificate::parse(certificate)?;
+        let mut read = certificate::parse(certificate)?;
+        // Tasks may grant rights by these names. webpki cannot list addresses.
+        let proven = proven_names(certificate).ok()?;
+        let is_address =
+            |name: &_| matches!(name, CertificateName::Mail(_) | CertificateName::Ip(_));
+        read.names.retain(|name| is_address(name) || proven.contains(name));
         let name = |name: &CertificateName| match name {
             CertificateName::Dns(name) => format!("DNS:{name}").into(),
             CertificateName::Uri(name) => format!("URI:{name}").into(),
