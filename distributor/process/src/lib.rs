@@ -55,8 +55,8 @@ use tracing::warn;
 /// assigners' addresses too. The distributor passes reports by plain HTTP on to an assigner among
 /// its upstreams.
 ///
-/// The same port serves /livez, /readyz (ready once the assignment of every job is known) and
-/// /metrics.
+/// The same port serves the watch by server-sent events, /livez, /readyz (ready once the assignment
+/// of every job is known) and /metrics.
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]

@@ -3,7 +3,7 @@
 //!
 //! Each turn sends both again, but not always in the same form. Clients turn a text into a list of
 //! parts, and move their `cache_control` marks. So only the texts count, and not the structure
-//! around them.
+//! around them. Images count too.
 
 use std::borrow::Cow;
 use std::fmt;
