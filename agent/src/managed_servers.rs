@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::context::AgentContext;
 use crate::problems::is_new;
@@ -182,11 +182,13 @@ impl ManagedServers {
         let gone =
             self.servers.extract_if(.., |name, server| listed.get(name) != Some(&server.entry));
         let mut gone: BTreeMap<TaskName, ManagedServer> = gone.collect();
-        for server in gone.values() {
+        for (task, server) in &gone {
+            debug!(%task, is_replaced = listed.contains_key(task), "Server leaves the list");
             server.stop.cancel();
         }
         for (name, entry) in listed {
             if !self.servers.contains_key(&name) {
+                debug!(task = %name, "Server joins the list");
                 let before = gone.remove(&name).map(|server| server.handle);
                 let before = before.or_else(|| self.leaving.remove(&name));
                 let server = self.start(entry, before);

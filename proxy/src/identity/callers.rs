@@ -15,6 +15,7 @@ use mandoline_core::name::JobName;
 use mandoline_identity::token::{Claims, LIFETIME, TokenError};
 use serde_json::Value;
 use tokio::time::Instant;
+use tracing::debug;
 
 use crate::identity::auth_method::{AcceptedHead, AuthMethod, Proof, RouteAuth, TokenKeys};
 use crate::identity::header_rewrite::encoded;
@@ -100,6 +101,7 @@ pub(crate) struct Caller {
 
 impl Caller {
     fn new(method: &Arc<AuthMethod>, claims: Claims) -> Self {
+        debug!(method = %method.name, "Caller authenticated");
         let method = Arc::clone(method);
         let assertion = RefCell::default();
         Self { method, claims, assertion, cookies: Vec::new(), removed: Vec::new() }

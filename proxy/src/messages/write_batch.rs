@@ -79,12 +79,21 @@ pub(crate) struct MessageWriter<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + U
     batch: Rc<WriteBatch>,
 }
 
+/// The state of a connection's message. A short one takes this way:
+///
+/// ```text
+/// Idle -begin-> Queueable -poll_or_queue-> Queued -the batch-> Writing -> Idle
+/// ```
+///
+/// `poll` leads from any later state to `Writing`, and so does `begin` for a message that may not
+/// wait. If the batch's write fails, the state is `Failed` until the next `poll` reports it.
 enum WriteState<E> {
     Idle,
     /// The message is new, and may wait for the batch.
     Queueable,
     /// The message is in the batch. The waker is that of the connection's task.
     Queued(Waker),
+    /// The connection's task writes the rest.
     Writing,
     /// The batch could not write the message.
     Failed(SendError<E>),

@@ -172,13 +172,13 @@ impl Exchange {
         }
         self.record.tries += 1;
         debug!(
-        job = self.job.as_ref().map(|job| display(&job.name)),
-        key = self.record.key.map(display),
-        session = %target.session(),
-        generation = %target.generation,
-        is_spilled = target.is_spilled,
-        attempt = self.record.tries,
-        "Task chosen"
+            job = self.job.as_ref().map(|job| display(&job.name)),
+            key = self.record.key.map(display),
+            session = %target.session(),
+            generation = %target.generation,
+            is_spilled = target.is_spilled,
+            attempt = self.record.tries,
+            "Task chosen"
         );
         if let (Some(llm), target::NextHop::Task(_)) = (&mut self.llm, &target.to) {
             llm.send(target.session());
@@ -267,7 +267,7 @@ impl Exchange {
     pub(crate) fn refuse(&mut self, why: &impl fmt::Display, held: Duration) {
         self.add_hold(held);
         let route = self.route.as_ref().map(|route| &*route.counters.name);
-        debug!(route, key = self.record.key.map(display), %why, "Request refused");
+        debug!(route, key = self.record.key.map(display), %why, "Proxy answers by itself");
         self.set_reason(why);
     }
 
