@@ -15,7 +15,7 @@ use mandoline_llm::server_choice::key_order;
 use mandoline_proto::external::envoy_ext_proc::ProcessingRequest;
 use mandoline_proto::external::envoy_ext_proc::processing_request::Request;
 use mandoline_proxy::llm::job::LlmJob;
-use mandoline_proxy::llm::request::{LlmOutcome, LlmRequest};
+use mandoline_proxy::llm::request::{LlmRequest, ReportedOutcome};
 use tracing::warn;
 
 use crate::exchange::LastPart;
@@ -74,7 +74,7 @@ impl Endpoints {
         let mut request =
             LlmRequest::new(Arc::clone(&self.job), &held.head, key, held.body_bytes());
         // Until a good response arrives.
-        request.record_outcome(LlmOutcome::Failed);
+        request.record_outcome(ReportedOutcome::Failed);
         let choice = request.choose(self.is_alone, |task| usable(task).is_some());
         let choice = choice.ok_or_else(|| why_no_endpoint(&assignment))?;
         if self.max_queue_tokens.is_some_and(|most| choice.load > most) {
@@ -109,8 +109,8 @@ impl Endpoints {
                 }
                 let status = messages::status(head);
                 request.record_outcome(match status.is_server_error() {
-                    true => LlmOutcome::Failed,
-                    false => LlmOutcome::Served,
+                    true => ReportedOutcome::Failed,
+                    false => ReportedOutcome::Served,
                 });
                 if !request.record_head(status, &messages::headers(head)) {
                     self.counters.bad_load_reports.fetch_add(1, Relaxed);

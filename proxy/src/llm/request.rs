@@ -36,7 +36,7 @@ pub struct LlmRequest {
     /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what
     /// does not exist.
     is_work: bool,
-    outcome: LlmOutcome,
+    outcome: ReportedOutcome,
 }
 
 /// How much of the body the client has sent.
@@ -64,7 +64,7 @@ enum AttemptStage {
 
 /// How a request counts in the load report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LlmOutcome {
+pub enum ReportedOutcome {
     /// It counts as load.
     Served,
     /// It counts as load, and as a failure of its slice.
@@ -85,7 +85,7 @@ impl LlmRequest {
             answer: UsageReader::default(),
             first_token: FirstToken::default(),
             is_work: head.method == Method::POST && affinity != Affinity::Storage,
-            outcome: LlmOutcome::Served,
+            outcome: ReportedOutcome::Served,
         }
     }
 
@@ -179,7 +179,7 @@ impl LlmRequest {
     }
 
     /// Records how the request has ended, as far as is known. The last record counts.
-    pub const fn record_outcome(&mut self, outcome: LlmOutcome) {
+    pub const fn record_outcome(&mut self, outcome: ReportedOutcome) {
         self.outcome = outcome;
     }
 
@@ -231,7 +231,7 @@ impl Drop for LlmRequest {
         let cost =
             self.usage().unwrap_or(TokenUsage { prompt: tokens, cached: None, output: 0 }).cost();
         self.job.clerk.offer_at(key, cost).expect("the tokens have a bound");
-        if self.outcome == LlmOutcome::Failed {
+        if self.outcome == ReportedOutcome::Failed {
             self.job.clerk.failed_at(key, cost).expect("the tokens have a bound");
         }
     }

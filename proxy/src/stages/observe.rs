@@ -22,7 +22,7 @@ use crate::config::shield::ShieldDecision;
 use crate::hold::in_flight::{InFlightId, RequestFacts};
 use crate::identity::client::{ClientInfo, Host};
 use crate::identity::header_rewrite::RequestValues;
-use crate::llm::request::{LlmOutcome, LlmRequest};
+use crate::llm::request::{LlmRequest, ReportedOutcome};
 use crate::metrics::counters::{CounterId, Counters};
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;
@@ -372,7 +372,7 @@ impl Drop for Exchange {
         }
         if let Some(llm) = &mut self.llm {
             match record.outcome {
-                RequestOutcome::Failed => llm.record_outcome(LlmOutcome::Failed),
+                RequestOutcome::Failed => llm.record_outcome(ReportedOutcome::Failed),
                 RequestOutcome::Answered => count_tokens(&self.worker.counters, llm),
                 RequestOutcome::Refused | RequestOutcome::Abandoned => {}
             }
