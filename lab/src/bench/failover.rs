@@ -144,8 +144,9 @@ impl LoadedCluster {
         let (leader, change) =
             replace_leader(&mut self.cluster, way, round, &mut self.changes).await?;
         let settled = self.cluster.settled(SETTLE_WITHIN).await?;
-        let generation = self.changes.generation(&self.cluster, settled.index).await?;
+        // This comes first, because the job may change between the two readings.
         let newest = self.published.newest();
+        let generation = self.changes.generation(&self.cluster, settled.index).await?;
         if Some(generation) < newest {
             found.lost.push(format!("generation {generation} came after {newest:?}"));
         }
