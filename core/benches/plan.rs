@@ -1,4 +1,4 @@
-//! The processor time of planning a round and of applying the plan.
+//! The CPU time of planning a round and of applying the plan.
 //!
 //! The first rounds have skewed load and a churn budget of a fifth, or are the first plan of a job,
 //! which makes all its slices. Then come large fleets: steady, one task in a hundred lost, or

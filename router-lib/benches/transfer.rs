@@ -2,7 +2,7 @@
 //!
 //! Two tasks talk over loopback, each on its own thread, as slicelets do. There is a bulk pass over
 //! a new connection, then a last pass over the same one, and the application's calls at the end.
-//! The results are the wall time at the median and the 99th percentile, and the processor time of
+//! The results are the wall time at the median and the 99th percentile, and the CPU time of
 //! both sides together.
 
 use std::collections::BTreeMap;
@@ -67,16 +67,16 @@ fn serve(state: Arc<dyn State>, outgoing: watch::Receiver<PendingExports>) -> (A
     (address.recv().expect("it serves"), exports)
 }
 
-/// Wall and processor time of each round.
+/// Wall and CPU time of each round.
 #[derive(Default)]
 struct Times(Vec<(Duration, Duration)>);
 
 impl Times {
     async fn time<T>(&mut self, what: impl Future<Output = T>) -> T {
         let wall = Instant::now();
-        let spent = processor();
+        let spent = cpu_time();
         let done = what.await;
-        self.0.push((wall.elapsed(), processor() - spent));
+        self.0.push((wall.elapsed(), cpu_time() - spent));
         done
     }
 
@@ -86,11 +86,11 @@ impl Times {
         let p50 = wall(50);
         let p99 = wall(99);
         let spent = self.0.iter().map(|(_, spent)| *spent).sum::<Duration>() / self.0.len() as u32;
-        println!("{what:<32} p50 {p50:>10.1?}  p99 {p99:>10.1?}  processor {spent:>10.1?}");
+        println!("{what:<32} p50 {p50:>10.1?}  p99 {p99:>10.1?}  CPU {spent:>10.1?}");
     }
 }
 
-fn processor() -> Duration {
+fn cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }

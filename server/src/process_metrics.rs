@@ -1,4 +1,4 @@
-//! The processor time, memory, threads and files of this process, under the names that all clients
+//! The CPU time, memory, threads and files of this process, under the names that all clients
 //! of Prometheus give it.
 
 use std::fmt::Write as _;
@@ -22,7 +22,7 @@ pub fn with_process_metrics(page: &str) -> String {
     ];
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let mut text = format!(
-        "# HELP process_cpu_seconds Processor time, with that of the kernel.\n\
+        "# HELP process_cpu_seconds CPU time, with that of the kernel.\n\
          # TYPE process_cpu_seconds counter\n\
          process_cpu_seconds_total {}.{:06}\n",
         used.tv_sec,

@@ -127,15 +127,15 @@ def owner_call(cluster: Cluster, server: Server) -> None:
     command.append(f"http://{server.address}/api/v1/jobs/large/owner")
     costs = []
     for _ in range(ROUNDS):
-        before = processor_time(server.pid)
+        before = cpu_time(server.pid)
         output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE).stdout
-        spent = processor_time(server.pid) - before
+        spent = cpu_time(server.pid) - before
         assert "Non-2xx" not in output and "Socket errors" not in output, output
         costs.append(spent / int(re.findall(r"(\d+) requests in", output)[0]))
-    report(server, "processor time for one owner call, large job", costs, "us")
+    report(server, "CPU time for one owner call, large job", costs, "us")
 
 
-def processor_time(pid: int) -> float:
+def cpu_time(pid: int) -> float:
     user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 

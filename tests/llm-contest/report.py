@@ -12,7 +12,7 @@ ENGINES = 8
 
 @dataclass
 class Result:
-    """Times are in simulated seconds, except for the processor times. A figure without any answer is None."""
+    """Times are in simulated seconds, except for the CPU times. A figure without any answer is None."""
 
     contender: str
     requests: int

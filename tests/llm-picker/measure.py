@@ -1,4 +1,4 @@
-"""Compares the processor time of `mandoline proxy` with that of Envoy and a picker together."""
+"""Compares the CPU time of `mandoline proxy` with that of Envoy and a picker together."""
 
 import os
 import statistics
@@ -40,14 +40,14 @@ def measure(c: Cluster) -> None:
 def run_round(c: Cluster, gateway: Gateway, processes: list[str]) -> list[float]:
     """Returns the milliseconds of each process for one request."""
     pids = [c.processes[name].pid for name in processes]
-    before = [processor_seconds(pid) for pid in pids]
+    before = [cpu_seconds(pid) for pid in pids]
     with closing(gateway.connect()) as connection:
         for number in range(REQUESTS):
             connection.request("POST", CHAT_PATH, BODY, session(number % 50))
             assert connection.getresponse().read() == b"".join(EVENTS)
-    return [(processor_seconds(pid) - start) * 1000 / REQUESTS for pid, start in zip(pids, before, strict=True)]
+    return [(cpu_seconds(pid) - start) * 1000 / REQUESTS for pid, start in zip(pids, before, strict=True)]
 
 
-def processor_seconds(pid: int) -> float:
+def cpu_seconds(pid: int) -> float:
     user, system = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")

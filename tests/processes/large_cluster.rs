@@ -95,9 +95,9 @@ fn state(tasks: u64) -> ClusterState {
     state
 }
 
-/// Returns the processor time of a process, in steps of 10 ms. A sum over its threads would be
+/// Returns the CPU time of a process, in steps of 10 ms. A sum over its threads would be
 /// finer, but it falls when a thread ends.
-pub(crate) fn processor_time(process: u32) -> Duration {
+pub(crate) fn cpu_time(process: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
     // `utime` and `stime` of proc_pid_stat(5). The name before them may have spaces.
     let (_, fields) = stat.rsplit_once(") ").unwrap();
@@ -107,9 +107,9 @@ pub(crate) fn processor_time(process: u32) -> Duration {
 
 /// Returns the share of a core that a process uses for a while.
 async fn busy(process: u32) -> f64 {
-    let before = processor_time(process);
+    let before = cpu_time(process);
     tokio::time::sleep(WATCHED).await;
-    (processor_time(process) - before).as_secs_f64() / WATCHED.as_secs_f64()
+    (cpu_time(process) - before).as_secs_f64() / WATCHED.as_secs_f64()
 }
 
 /// Opens the stream of a page, and reads it to its end.

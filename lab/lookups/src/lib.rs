@@ -1,7 +1,7 @@
 //! `mandoline bench route`: the time to find a key's task, compared with other crates.
 //!
 //! Every contender finds one of 50 tasks for the same keys of 16 bytes. The keys do not fit in the
-//! second-level cache. The contenders take turns in short batches, and their threads' processor
+//! second-level cache. The contenders take turns in short batches, and their threads' CPU
 //! time counts, so other processes disturb all of them alike. The result is the median of a
 //! contender's batches.
 //!
@@ -90,9 +90,9 @@ impl LookupContender {
     fn run(&mut self, keys: &[LookupKey]) {
         // The first run replaces the previous contender's data in the caches.
         black_box((self.batch)(keys));
-        let begun = processor_nanos();
+        let begun = cpu_nanos();
         black_box((self.batch)(keys));
-        self.nanos.push((processor_nanos() - begun) as f64 / keys.len() as f64);
+        self.nanos.push((cpu_nanos() - begun) as f64 / keys.len() as f64);
     }
 
     fn median(&self) -> f64 {
@@ -102,8 +102,8 @@ impl LookupContender {
     }
 }
 
-/// Returns this thread's processor time.
-fn processor_nanos() -> u64 {
+/// Returns this thread's CPU time.
+fn cpu_nanos() -> u64 {
     let used = clock_gettime(ClockId::ThreadCPUTime);
     used.tv_sec as u64 * 1_000_000_000 + used.tv_nsec as u64
 }

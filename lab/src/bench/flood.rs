@@ -5,7 +5,7 @@
 //! a steady pace, from their own thread. Each flood lasts for one window, and the window before has
 //! none. The two are compared, so other processes disturb both.
 //!
-//! A flood also takes processor time from the other clients, even if the proxy is fair. So the same
+//! A flood also takes CPU time from the other clients, even if the proxy is fair. So the same
 //! flood goes to a second proxy on the same machine, in a third window. The difference is the first
 //! proxy's own effect. Memory is the kernel's count for the proxy's process, read during the whole
 //! flood.

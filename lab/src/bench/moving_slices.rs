@@ -119,7 +119,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     let mut found =
         MovingResults { tasks: tasks.len(), clients: clerks.len(), ..MovingResults::default() };
     let began = Instant::now();
-    let busy = processor_time();
+    let busy = cpu_time();
     let seen = MoveCounter::new(&clerks[0])?;
     for second in 1..=u32::from(args.seconds) {
         let end = began + Duration::from_secs(second.into());
@@ -141,7 +141,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
         found.moved.push(moved);
     }
     found.seconds = began.elapsed().as_secs_f64();
-    found.busy = busy.zip(processor_time()).map(|(before, after)| after.busy_since(before));
+    found.busy = busy.zip(cpu_time()).map(|(before, after)| after.busy_since(before));
     Ok(found)
 }
 
@@ -475,7 +475,7 @@ struct MovingResults {
     seconds: f64,
     tally: RequestCounts,
     moved: Vec<MovedSlices>,
-    /// The share of processor time that the whole machine used.
+    /// The share of CPU time that the whole machine used.
     busy: Option<f64>,
 }
 
@@ -552,7 +552,7 @@ impl MovingResults {
     }
 }
 
-/// Processor time of the whole machine since its start, in ticks.
+/// CPU time of the whole machine since its start, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct CpuTicks {
     all: u64,
@@ -567,8 +567,8 @@ impl CpuTicks {
     }
 }
 
-/// Reads the processor time, on Linux.
-fn processor_time() -> Option<CpuTicks> {
+/// Reads the CPU time, on Linux.
+fn cpu_time() -> Option<CpuTicks> {
     let text = std::fs::read_to_string("/proc/stat").ok()?;
     // cpu user nice system idle iowait irq softirq steal guest guest_nice; guests are in user and
     // nice.

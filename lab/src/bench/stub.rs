@@ -1,8 +1,8 @@
-//! `mandoline bench stub`: the processor time that the sharded channel adds to a gRPC call,
+//! `mandoline bench stub`: the CPU time that the sharded channel adds to a gRPC call,
 //! compared with tonic's own channel.
 //!
 //! One task runs as a process. Both channels call it from one thread, which also runs everything
-//! that they spawn. They take turns in short blocks, and the thread's processor time counts. Each
+//! that they spawn. They take turns in short blocks, and the thread's CPU time counts. Each
 //! pair of neighbouring blocks gives one difference. The result is the median of these, so drift
 //! and interruptions affect both channels alike.
 
@@ -36,7 +36,7 @@ use crate::bench::echo::KEY_HEADER;
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Process, free_port};
 
-/// Measures the processor time that the sharded channel adds to a call
+/// Measures the CPU time that the sharded channel adds to a call
 ///
 /// Starts a task as a separate process on loopback. It stops with this command.
 ///
@@ -80,7 +80,7 @@ pub(crate) async fn run(args: StubArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Processor time of a call in microseconds, as quartiles.
+/// CPU time of a call in microseconds, as quartiles.
 struct StubResults {
     plain: [f64; 3],
     sharded: [f64; 3],
@@ -143,7 +143,7 @@ async fn blocks(address: SocketAddr, pairs: u16, calls: u32) -> anyhow::Result<S
     })
 }
 
-/// Makes a block of calls, each with another key, and returns this thread's processor time for one
+/// Makes a block of calls, each with another key, and returns this thread's CPU time for one
 /// call.
 async fn block<S>(channel: &mut S, calls: u32) -> anyhow::Result<f64>
 where
@@ -156,7 +156,7 @@ where
     let keys: Vec<MetadataValue<Ascii>> =
         (0..calls).map(|n| format!("user-{n:011}").parse()).collect::<Result<_, _>>()?;
     let mut client = Grpc::new(channel.clone());
-    let began = processor_micros();
+    let began = cpu_micros();
     for key in keys {
         let mut request = tonic::Request::new(String::new());
         request.metadata_mut().insert(KEY_HEADER, key);
@@ -166,11 +166,11 @@ where
         let answer = client.unary(request, path, codec).await?;
         ensure!(answer.get_ref() == "kv-0", "another task answered");
     }
-    Ok((processor_micros() - began) / f64::from(calls))
+    Ok((cpu_micros() - began) / f64::from(calls))
 }
 
-/// Returns this thread's processor time.
-fn processor_micros() -> f64 {
+/// Returns this thread's CPU time.
+fn cpu_micros() -> f64 {
     let used = clock_gettime(ClockId::ThreadCPUTime);
     used.tv_sec as f64 * 1e6 + used.tv_nsec as f64 / 1e3
 }

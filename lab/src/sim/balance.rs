@@ -354,7 +354,7 @@ pub(crate) fn table(outcomes: &[PolicyOutcome]) -> String {
     }
     let mut text = format!(
         "{table}\nP50 to MAX: the busiest task's load over the mean, over the intervals. LOAD%, KEYS%: the share of load and\n\
-         of key space that is newly on a task, a mean an interval. MS: processor time of a plan.\n"
+         of key space that is newly on a task, a mean an interval. MS: CPU time of a plan.\n"
     );
     for outcome in outcomes.iter().filter(|outcome| outcome.unserved > 0.0) {
         let share = outcome.unserved * 100.0;

@@ -1,10 +1,10 @@
-//! This thread's processor time, so that other processes do not disturb measurements.
+//! This thread's CPU time, so that other processes do not disturb measurements.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns this thread's processor time so far.
+/// Returns this thread's CPU time so far.
 pub(crate) fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     // Neither part is negative on this clock.

@@ -22,7 +22,7 @@ use mandoline_terminal::progress::ProgressLine;
 /// over, under: the hottest task above and the coldest below the mean load, in relation to
 ///              max_load_hint
 /// churn:       the share of the load that is newly on a task (of r replicas each counts 1/r)
-/// ms:          processor time of a plan; Dicer's is as recorded, on another machine
+/// ms:          CPU time of a plan; Dicer's is as recorded, on another machine
 ///
 /// Percentiles are by nearest rank.
 ///

@@ -59,7 +59,7 @@ enum CallClock {
     Unread,
     /// The time of the first reading.
     Since(Duration),
-    /// The processor time of this thread when the call had already run for `WALL_MIN`. A busy
+    /// The CPU time of this thread when the call had already run for `WALL_MIN`. A busy
     /// machine may have stopped the thread for that long.
     Cpu(Duration),
 }
@@ -146,11 +146,11 @@ impl Budget {
     }
 }
 
-/// The time after which the processor time is measured. The coarse clock is cheap, but jumps by up
+/// The time after which the CPU time is measured. The coarse clock is cheap, but jumps by up
 /// to 4 ms.
 const WALL_MIN: Duration = Duration::from_millis(2);
 
-/// The processor time of a call from then on.
+/// The CPU time of a call from then on.
 const CPU_MAX: Duration = Duration::from_millis(3);
 
 fn now(clock: ClockId) -> Duration {

@@ -49,7 +49,7 @@ pub struct ChaosReport {
 /// The measures of one round, in the order of `ChaosReport`.
 type RoundAnswers = [Measures<f64>; 3];
 
-/// Replays a recording, plain or zstd. `clock` returns the processor time of this thread; `done` is
+/// Replays a recording, plain or zstd. `clock` returns the CPU time of this thread; `done` is
 /// called after each round.
 pub fn replay(
     path: &Path,

@@ -24,7 +24,7 @@
 //! | a move beyond the rest of the budget | is skipped in favour of one that fits |
 //! | the end of the moves, besides the budget | the best move gains less than a thousandth of the mean |
 //! | cuts of one slice in a round | one, because its halves have not been measured |
-//! | tasks with different capacities | load is taken over capacity everywhere, as balancing by processor time would |
+//! | tasks with different capacities | load is taken over capacity everywhere, as balancing by CPU time would |
 //!
 //! The gain matters most. The plainer reading counts only the fullest of the affected tasks, and an
 //! earlier study of ours used it. But then a new replica of a widely held slice gains almost
@@ -60,7 +60,7 @@ pub struct SlicerConfig {
     /// A slice is cut if its load is at least this many times the mean.
     pub split_factor: f64,
     /// Weighted moves stop while the load of the fullest task, at capacity 1, is below this. For
-    /// processor time this is a quarter of the hint; for requests it is unset.
+    /// CPU time this is a quarter of the hint; for requests it is unset.
     pub suppress_below: Option<f64>,
     /// Weighted moves stop while the fullest task is at most this far above the mean. This is not
     /// in the paper (`slicer+band`).

@@ -21,7 +21,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use crate::callers::{PATIENCE, number, program};
-use crate::large_cluster::processor_time;
+use crate::large_cluster::cpu_time;
 use crate::processes::Cluster;
 use crate::session::scripted_task::{Raw, info, register};
 
@@ -46,13 +46,13 @@ struct BusyLeader {
 }
 
 impl BusyLeader {
-    /// Returns the seconds of processor time for each event of the next window.
+    /// Returns the seconds of CPU time for each event of the next window.
     async fn price(&self) -> f64 {
-        let began = processor_time(self.process);
+        let began = cpu_time(self.process);
         let before = self.events.load(Ordering::Relaxed);
         sleep(WINDOW).await;
         let count = self.events.load(Ordering::Relaxed) - before;
-        (processor_time(self.process) - began).as_secs_f64() / count as f64
+        (cpu_time(self.process) - began).as_secs_f64() / count as f64
     }
 
     /// Opens a watch, and reads until it has the whole assignment.

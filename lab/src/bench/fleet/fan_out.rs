@@ -71,7 +71,7 @@ pub(super) async fn changes(
         all.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
     }
     all.wait_until_counted(&port).await?;
-    let used_before = server.processor_time()?;
+    let used_before = server.cpu_time()?;
     let mut times = Vec::new();
     let mut session = 1;
     for change in 1..=changes {
@@ -80,7 +80,7 @@ pub(super) async fn changes(
         all.wait_for(change).await?;
         times.push(began.elapsed());
     }
-    let used = server.processor_time()? - used_before;
+    let used = server.cpu_time()? - used_before;
     times.sort_unstable();
     // The session of the last change reads nothing either, until the assigner has noticed its end.
     let has_no_session = async |_: &Cluster| {
@@ -157,7 +157,7 @@ pub(super) async fn connects(
     let server = Server::start(program, JobSize::of(TASKS)).await?;
     let opened = |page: MetricsPage| page.value("mandoline_assigner_watchers_opened_total");
     let opened_before = opened(server.metrics().await?);
-    let used_before = server.processor_time()?;
+    let used_before = server.cpu_time()?;
     let began = Instant::now();
     let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
     let connected = began.elapsed();
@@ -165,7 +165,7 @@ pub(super) async fn connects(
     let reading = sockets.into_iter().map(open).collect::<Result<_, _>>()?;
     let mut all = Watchers { reading, ..Watchers::default() };
     all.wait_for(1).await?;
-    let used = server.processor_time()? - used_before;
+    let used = server.cpu_time()? - used_before;
     Ok(ConnectCost {
         kind,
         watchers,

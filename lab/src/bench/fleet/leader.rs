@@ -20,7 +20,7 @@ pub(super) struct LeaderCost {
     tasks: u64,
     slices: u64,
     core_percent: f64,
-    /// All processor time, divided by the heartbeats.
+    /// All CPU time, divided by the heartbeats.
     us_per_heartbeat: f64,
     peak_mib: u64,
     /// The median. `None`: no round has ended, or the program does not tell.
@@ -54,7 +54,7 @@ pub(super) async fn at_rest(
     fleet.during(pause(window.min(default_spec().balance_every * 3 / 2))).await?;
     eprintln!("  measuring for {window:?}");
     let before = fleet.traffic;
-    let used_before = server.processor_time()?;
+    let used_before = server.cpu_time()?;
     let began = Instant::now();
     let mut rounds = Vec::new();
     let mut largest_report_slices = None;
@@ -66,7 +66,7 @@ pub(super) async fn at_rest(
         );
         largest_report_slices = metrics.value("mandoline_assigner_job_largest_report_slices");
     }
-    let used = server.processor_time()? - used_before;
+    let used = server.cpu_time()? - used_before;
     let after = fleet.traffic;
     let heartbeats = after.heartbeats - before.heartbeats;
     rounds.sort_by(f64::total_cmp);
@@ -138,7 +138,7 @@ pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<
     let server = Server::start(program, JobSize::of(0)).await?;
     server.use_defaults().await?;
     let mut fleet = Fleet::new(tasks as usize);
-    let used_before = server.processor_time()?;
+    let used_before = server.cpu_time()?;
     let began = Instant::now();
     let sockets = try_join_all((0..tasks).map(|_| connect(server.address))).await?;
     let register = |(socket, task)| Session::register(socket, task, 0, None);
@@ -152,7 +152,7 @@ pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<
         if fleet.traffic.updates > updates {
             updates = fleet.traffic.updates;
             last_update = Instant::now();
-            used = server.processor_time()?;
+            used = server.cpu_time()?;
         }
         fleet.during(pause(VISIT_EVERY)).await?;
     }
@@ -171,7 +171,7 @@ impl fmt::Display for RegistrationCost {
         let Self { tasks, seconds, processor_seconds, peak_mib, updates, update_mib } = self;
         write!(
             f,
-            "{tasks} tasks at once: at rest after {seconds:.1} s and {processor_seconds:.2} s of processor time, \
+            "{tasks} tasks at once: at rest after {seconds:.1} s and {processor_seconds:.2} s of CPU time, \
              {peak_mib} MiB at most; {updates} updates with {update_mib} MiB"
         )
     }

@@ -1,7 +1,7 @@
 //! `mandoline bench fleet`: what thousands of tasks and watchers cost an assigner.
 //!
 //! Each case starts an assigner process of its own. This process plays all tasks and watchers, each
-//! on its own connection. The kernel counts the assigner's processor time and memory.
+//! on its own connection. The kernel counts the assigner's CPU time and memory.
 
 mod streams;
 mod server;
@@ -28,7 +28,7 @@ use crate::bench::fleet::server::{JobSize, SLICES_EACH};
 use crate::bench::fleet::sizes::ClusterSize;
 use crate::bench::interruptible::{STOPPED, until_stopped};
 
-/// Measures the processor time and memory that thousands of tasks and watchers cost an assigner
+/// Measures the CPU time and memory that thousands of tasks and watchers cost an assigner
 ///
 /// Each case starts its assigners on loopback, with data in a temporary directory. They stop with
 /// this command. All cases together take some minutes, and need Linux. The figures hold for this

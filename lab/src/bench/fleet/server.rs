@@ -108,8 +108,8 @@ impl Server {
         self.cluster.apply(&(&default_spec()).into(), START_WITHIN).await.map(drop)
     }
 
-    /// Returns the processor time that the assigner has used.
-    pub(super) fn processor_time(&self) -> anyhow::Result<Duration> {
+    /// Returns the CPU time that the assigner has used.
+    pub(super) fn cpu_time(&self) -> anyhow::Result<Duration> {
         cpu::used_by_all_threads(self.process)
     }
 

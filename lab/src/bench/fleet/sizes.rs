@@ -193,7 +193,7 @@ impl ProcessUsage {
         let mut memory: Vec<f64> = memory.collect::<Result<_, _>>()?;
         memory.sort_by(f64::total_cmp);
         Ok(Self {
-            core_percent: rate(samples, process, PROCESSOR)? * 100.0,
+            core_percent: rate(samples, process, CPU_SECONDS)? * 100.0,
             memory_mib: memory[memory.len() / 2] / MIB,
         })
     }
@@ -237,7 +237,7 @@ impl fmt::Display for ClusterUsage {
     }
 }
 
-const PROCESSOR: &str = "process_cpu_seconds_total";
+const CPU_SECONDS: &str = "process_cpu_seconds_total";
 const MEMORY: &str = "process_resident_memory_bytes";
 const MIB: f64 = (1 << 20) as f64;
 /// The number of intervals between the samples of a measurement. Each page costs its process a

@@ -184,7 +184,7 @@ pub(crate) fn check(contenders: &[ProxyContender]) -> Result<(), UserError> {
             .try_this(format!("apt-get install --no-install-recommends {}", packages.join(" "))));
     }
     if !Path::new("/proc/self/schedstat").exists() {
-        return Err(UserError::new("the benchmark cannot read the processor time of a process")
+        return Err(UserError::new("the benchmark cannot read the CPU time of a process")
             .because("there is no /proc/self/schedstat")
             .try_this("run it on Linux, with a kernel that has schedstat"));
     }

@@ -1,4 +1,4 @@
-//! Runs processes on one core, and reads their processor time from the kernel.
+//! Runs processes on one core, and reads their CPU time from the kernel.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,7 +24,7 @@ pub(crate) fn on_core(
     command
 }
 
-/// Adds up the processor time of a process's threads. Ended threads are missing, but none that
+/// Adds up the CPU time of a process's threads. Ended threads are missing, but none that
 /// serves requests ends.
 pub(crate) fn used(process: u32) -> anyhow::Result<Duration> {
     let threads = format!("/proc/{process}/task");
@@ -38,7 +38,7 @@ pub(crate) fn used(process: u32) -> anyhow::Result<Duration> {
     Ok(Duration::from_nanos(nanos))
 }
 
-/// Returns the processor time of a process with that of its ended threads, in steps of 10 ms.
+/// Returns the CPU time of a process with that of its ended threads, in steps of 10 ms.
 pub(crate) fn used_by_all_threads(process: u32) -> anyhow::Result<Duration> {
     let path = format!("/proc/{process}/stat");
     let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;

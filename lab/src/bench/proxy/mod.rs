@@ -1,8 +1,8 @@
-//! `mandoline bench proxy`: the processor time of a request in our proxy, compared with nginx and
+//! `mandoline bench proxy`: the CPU time of a request in our proxy, compared with nginx and
 //! HAProxy.
 //!
 //! All proxies run at the same time, each with one worker on the first core, and are loaded in
-//! turns or together. The load and the tasks use the second core. The kernel counts the processor
+//! turns or together. The load and the tasks use the second core. The kernel counts the CPU
 //! time of each proxy's threads. A ratio is the median of the ratios in each round, so other work
 //! on the machine affects both sides alike. The configurations are in `lab/bench/proxy/`.
 
@@ -37,7 +37,7 @@ use crate::bench::proxy::idle::IdleMemory;
 use crate::bench::proxy::load::{Latency, LoadResult};
 use crate::bench::proxy::ratios::{RoundCosts, median};
 
-/// Measures the processor time of a request in the proxy, compared with nginx and HAProxy
+/// Measures the CPU time of a request in the proxy, compared with nginx and HAProxy
 ///
 /// Needs their Debian packages, and names the missing ones; see lab/bench/proxy/README.md.
 /// Everything runs on loopback and stops with this command. The figures hold for this machine at
@@ -209,7 +209,7 @@ async fn start(
     Ok(warm)
 }
 
-/// Loads a contender. Returns the processor time that it used.
+/// Loads a contender. Returns the CPU time that it used.
 async fn loaded(
     one: &RunningContender,
     dir: &Path,

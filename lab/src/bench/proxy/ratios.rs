@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::bench::proxy::contenders::ProxyContender;
 
-/// Processor time of a request in microseconds, for each contender in each round.
+/// CPU time of a request in microseconds, for each contender in each round.
 #[derive(Debug, Default)]
 pub(crate) struct RoundCosts(pub(crate) Vec<BTreeMap<ProxyContender, f64>>);
 

@@ -21,7 +21,7 @@ pub(super) struct UsageLog {
 struct ProcessRecord {
     pages: u64,
     pages_without_memory: u64,
-    processor_seconds: f64,
+    cpu_seconds: f64,
     has_restarted: bool,
 }
 
@@ -52,8 +52,8 @@ impl UsageLog {
         record.pages += 1;
         record.pages_without_memory += u64::from(page.value(RESOURCES[0].metric).is_none());
         if let Some(seconds) = page.value("process_cpu_seconds_total") {
-            record.has_restarted |= seconds < record.processor_seconds;
-            record.processor_seconds = seconds;
+            record.has_restarted |= seconds < record.cpu_seconds;
+            record.cpu_seconds = seconds;
         }
         for &Resource { name: resource, metric, unit, slack } in RESOURCES {
             let Some(value) = page.value(metric) else { continue };
