@@ -24,10 +24,14 @@ pub(crate) fn kv() -> JobName {
     "kv".parse().unwrap()
 }
 
-/// Returns a spec with frequent heartbeats, which keeps the tests quick.
+/// Returns a spec with frequent reports and rounds, which keeps the tests quick.
+///
+/// Heartbeats are as rare as a spec allows, because a scripted task sends none while its test waits
+/// for something else. A test of the failure detector sets its own.
 pub(crate) fn quick() -> JobSpec {
     JobSpec {
-        heartbeat: Duration::from_millis(200),
+        heartbeat: Duration::from_secs(20),
+        lease: Duration::from_secs(60),
         report_every: Duration::from_millis(200),
         balance_every: Duration::from_millis(500),
         ..JobSpec::new(kv())
@@ -108,7 +112,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts nodes, and waits until one leads.
+    /// Starts nodes, and waits until one leads and has stored the cluster's id. Before that, a task
+    /// may be told to ask again.
     pub(crate) async fn start(count: usize) -> Self {
         let socket = || TcpListener::bind("127.0.0.1:0").unwrap();
         let sockets: Vec<Listeners> =
@@ -121,7 +126,8 @@ impl Cluster {
         let start = if count == 1 { StartMode::Init } else { StartMode::Peers(seats) };
         let nodes = sockets.into_iter().map(|it| Node::start(it, start.clone())).collect();
         let cluster = Self { nodes };
-        cluster.leader().await;
+        let is_ready = |node: &Node| node.leads() && node.consensus.state().cluster.is_some();
+        eventually("a founded cluster", || cluster.nodes.iter().any(is_ready).then_some(())).await;
         cluster
     }
 

@@ -124,10 +124,11 @@ async fn a_bad_message_is_answered_and_costs_no_session() {
     }
 }
 
-/// Starts a node with a job that does not keep its last task.
+/// Starts a node with a job that loses a task soon, even its last one.
 async fn without_brake() -> Cluster {
     let cluster = Cluster::start(1).await;
-    let spec = JobSpec { brake: Ratio::percent(100), ..quick() };
+    let heartbeat = Duration::from_millis(200);
+    let spec = JobSpec { heartbeat, brake: Ratio::percent(100), ..quick() };
     cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     cluster
 }
@@ -248,7 +249,8 @@ async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
     eventually("an end of the shutdown", everything_is_served).await;
     assert_eq!(shutdown.await.unwrap(), Shutdown::Drained);
     comes_to(&two, "left with everything", |two| share_everything(&[two])).await;
-    assert_eq!(cluster.assignment().await.tasks.len(), 1);
+    let tasks = || cluster.nodes[0].consensus.state().jobs[&kv()].assignment.tasks.len();
+    eventually("the end of the drained session", || (tasks() == 1).then_some(())).await;
 }
 
 #[tokio::test]
@@ -273,8 +275,7 @@ async fn load_that_tasks_count_reaches_the_balancer() {
 #[tokio::test]
 async fn a_task_outlives_the_leader() {
     let mut cluster = Cluster::start(3).await;
-    // The task has three heartbeats to come back, and loses half of that to the silent node. Quick
-    // ones would leave a busy machine no time.
+    // The task has three heartbeats to come back, and loses half of that to the silent node.
     let spec = JobSpec { heartbeat: Duration::from_secs(2), ..quick() };
     cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     let slicelet = task(&cluster, 1).start().unwrap();

@@ -74,13 +74,14 @@ impl Raw {
 
     /// Skips replies until `pick` accepts one.
     pub(crate) async fn hears<T>(&mut self, what: &str, pick: impl Fn(&Reply) -> Option<T>) -> T {
+        let mut last = None;
         loop {
             match self.next().await {
                 Ok(Some(reply)) => match pick(&reply) {
                     Some(picked) => return picked,
-                    None => continue,
+                    None => last = Some(reply),
                 },
-                end => panic!("the stream ended ({end:?}) before {what}"),
+                end => panic!("the stream ended ({end:?}) before {what}, after {last:?}"),
             }
         }
     }
