@@ -77,7 +77,8 @@ fn at_the_gate(cluster: &Cluster) {
     let (code, text) = command(cluster, "kv-1");
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("kv-1 may not restart now: 1 may be unavailable at once"), "{text}");
-    assert_eq!(command(cluster, "kv-0").0, Some(0));
+    let (code, text) = command(cluster, "kv-0");
+    assert_eq!(code, Some(0), "{text}");
     let (code, text) = command(cluster, "kv-9");
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("no task kv-9"), "{text}");
