@@ -3,7 +3,8 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use mandoline::{Assignment, Clerk, Generation};
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -112,6 +114,14 @@ impl Callers {
         }
         std::mem::take(&mut *self.outcomes.lock().unwrap())
     }
+}
+
+/// Waits for a core, for a test that keeps one busy for long. More tests than cores run at a time.
+/// If all of them were busy, their processes would miss heartbeats and lose their leaders.
+pub(crate) async fn reserve_core() -> SemaphorePermit<'static> {
+    static CORES: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
+    CORES.acquire().await.expect("nothing closes the semaphore")
 }
 
 /// Sends a request on the open connection, or on a new one if there is none or it has been closed.

@@ -7,7 +7,7 @@ use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_proto::pb;
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, assert_none, program};
+use crate::callers::{Callers, PATIENCE, assert_none, program, reserve_core};
 use crate::harness;
 use crate::processes::{Cluster, ProxyOptions, TaskProcess};
 
@@ -42,6 +42,7 @@ fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
 
 /// Restarts every task once.
 async fn check(spec: &JobSpec) {
+    let _core = reserve_core().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&pb::JobSpec::from(spec), PATIENCE).await.unwrap();
     let mut tasks: Vec<TaskProcess> =
