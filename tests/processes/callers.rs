@@ -116,8 +116,8 @@ impl Callers {
     }
 }
 
-/// Waits for a core, for a test that keeps one busy for long. More tests than cores run at a time.
-/// If all of them were busy, their processes would miss heartbeats and lose their leaders.
+/// Waits until a core is free. A test that keeps a core busy calls this first, because processes on
+/// an overloaded machine miss heartbeats and lose their leaders.
 pub(crate) async fn reserve_core() -> SemaphorePermit<'static> {
     static CORES: LazyLock<Semaphore> =
         LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));

@@ -24,18 +24,20 @@ pub(crate) fn kv() -> JobName {
     "kv".parse().unwrap()
 }
 
-/// Returns a spec with frequent reports and rounds, which keeps the tests quick.
-///
-/// Heartbeats are as rare as a spec allows, because a scripted task sends none while its test waits
-/// for something else. A test of the failure detector sets its own.
+/// Returns a spec with frequent heartbeats, which keeps the tests quick.
 pub(crate) fn quick() -> JobSpec {
     JobSpec {
-        heartbeat: Duration::from_secs(20),
-        lease: Duration::from_secs(60),
+        heartbeat: Duration::from_millis(200),
         report_every: Duration::from_millis(200),
         balance_every: Duration::from_millis(500),
         ..JobSpec::new(kv())
     }
+}
+
+/// Returns a spec for scripted tasks that send no heartbeat while others register.
+pub(crate) fn rare_heartbeats() -> JobSpec {
+    let heartbeat = Duration::from_secs(20);
+    JobSpec { heartbeat, lease: 3 * heartbeat, ..quick() }
 }
 
 pub(crate) struct Node {

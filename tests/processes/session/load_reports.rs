@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline::http::key::KeyFrom;
+use mandoline_core::command::Command;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::offer_reply::Reply as Answer;
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::harness::ask;
-use crate::session::cluster::{Cluster, PATIENCE, kv};
+use crate::session::cluster::{Cluster, PATIENCE, kv, rare_heartbeats};
 use crate::session::scripted_task::{Raw, info, register};
 use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};
 
@@ -235,7 +236,8 @@ async fn a_proxy_tells_what_it_could_not_deliver() {
 /// The tasks report invented loads. The leader compares them with the callers' reports.
 #[tokio::test]
 async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = Cluster::start(1).await;
+    cluster.propose(Command::ApplyJob { spec: rare_heartbeats(), if_version: None }).await;
     let address = &cluster.nodes[0].address;
     let mut tasks = Vec::new();
     for n in 1..=5_u64 {

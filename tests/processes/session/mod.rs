@@ -9,7 +9,7 @@ mod slow_tasks;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::cluster::{Cluster, PATIENCE, eventually, kv, quick};
+use self::cluster::{Cluster, PATIENCE, eventually, kv, quick, rare_heartbeats};
 use self::scripted_task::{Raw, attach, info, register};
 use mandoline::slicelet::{Builder, NotReady, SessionProblem, Shutdown, Slicelet, State};
 use mandoline_core::command::Command;
@@ -76,7 +76,7 @@ async fn refusals_have_names() {
     let address = &cluster.nodes[0].address;
     let refused = async |first| Raw::open(address, Some(first)).await.unwrap().refused().await.0;
     assert_eq!(refused(register(info("t", 1, "h:1"))).await, pb::RefusedCode::NoSuchJob);
-    cluster.propose(Command::ApplyJob { spec: quick(), if_version: None }).await;
+    cluster.propose(Command::ApplyJob { spec: rare_heartbeats(), if_version: None }).await;
     let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     let session = task.session().await;
     assert_eq!(refused(attach(session, 2)).await, pb::RefusedCode::NoSuchSession);
@@ -124,11 +124,10 @@ async fn a_bad_message_is_answered_and_costs_no_session() {
     }
 }
 
-/// Starts a node with a job that loses a task soon, even its last one.
+/// Starts a node with a job that does not keep its last task.
 async fn without_brake() -> Cluster {
     let cluster = Cluster::start(1).await;
-    let heartbeat = Duration::from_millis(200);
-    let spec = JobSpec { heartbeat, brake: Ratio::percent(100), ..quick() };
+    let spec = JobSpec { brake: Ratio::percent(100), ..quick() };
     cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     cluster
 }
@@ -275,7 +274,8 @@ async fn load_that_tasks_count_reaches_the_balancer() {
 #[tokio::test]
 async fn a_task_outlives_the_leader() {
     let mut cluster = Cluster::start(3).await;
-    // The task has three heartbeats to come back, and loses half of that to the silent node.
+    // The task has three heartbeats to come back, and loses half of that to the silent node. Quick
+    // ones would leave a busy machine no time.
     let spec = JobSpec { heartbeat: Duration::from_secs(2), ..quick() };
     cluster.propose(Command::ApplyJob { spec, if_version: None }).await;
     let slicelet = task(&cluster, 1).start().unwrap();
