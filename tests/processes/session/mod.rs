@@ -163,6 +163,18 @@ async fn a_broken_connection_ends_the_session_unless_the_task_comes_back() {
     .await;
 }
 
+/// The brake would keep the last task if it only disconnected.
+#[tokio::test]
+async fn a_task_that_leaves_ends_its_session_even_as_the_last_one() {
+    let cluster = Cluster::with_job(1).await;
+    let address = &cluster.nodes[0].address;
+    let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
+    task.session().await;
+    task.say(Asked::Leave(pb::Leave {})).await;
+    while let Ok(Some(_)) = task.next().await {}
+    assert!(cluster.assignment().await.tasks.is_empty());
+}
+
 #[tokio::test]
 async fn a_spec_that_asks_for_another_pace_is_told() {
     let cluster = Cluster::with_job(1).await;
