@@ -6,6 +6,7 @@
 //! they are a fan-out tier. In an assigner the hub serves clients; in a slicelet or a proxy it
 //! serves peers.
 
+pub mod log_throttle;
 pub mod node_address;
 pub mod hub;
 pub mod serve;

@@ -10,7 +10,6 @@
 mod lock;
 mod preferences;
 pub mod file_stamp;
-mod log_throttle;
 pub mod descriptors;
 pub mod template;
 pub mod output_counts;

@@ -16,6 +16,7 @@ use mandoline::Clerk;
 use mandoline::http::key::KeyFrom;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
+use mandoline_distributor::log_throttle::LogThrottle;
 use rand::SeedableRng;
 use rand_xoshiro::SplitMix64;
 
@@ -33,7 +34,6 @@ use crate::identity::auth_method::RouteAuth;
 use crate::identity::callers::KnownCallers;
 use crate::limits::tables::LimitTables;
 use crate::llm::job::LlmJob;
-use crate::log_throttle::LogThrottle;
 use crate::lookup::Lookup;
 use crate::messages::buffer_pool::BufferPool;
 use crate::messages::byte_budget::ByteBudget;

@@ -12,11 +12,10 @@ use std::sync::Arc;
 
 use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_access::tls_advice::advice;
+use mandoline_distributor::log_throttle::LogThrottle;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem};
 use rustls::{ClientConfig, RootCertStore, crypto};
-
-use crate::log_throttle::LogThrottle;
 
 /// The paths of the TLS files.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Uri, Version};
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::key_set::KeySet;
 use mandoline_identity::token::TokenRules;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use crate::config::auth::{AcceptedAuth, CredentialSource};
-use crate::log_throttle::LogThrottle;
 use crate::own_responses::refusals::ReadyAnswer;
 
 /// A service that decides who may send a request. All clones share its queue.

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_input::units::{AsBytes, AsDuration};
 use serde::Deserialize;
 use tokio::runtime::Runtime;
@@ -24,7 +25,6 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use crate::lock::lock;
-use crate::log_throttle::LogThrottle;
 use crate::lookup::cache::{Cache, CacheResult, SharedCache};
 
 /// The translation of a key, or `None` if the table has no entry.

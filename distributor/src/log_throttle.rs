@@ -1,11 +1,9 @@
-//! Limits how often a log line is written that any request could cause.
+//! Limits how often a log line is written whose cause may repeat without end.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 /// The shortest time between two such lines. During a failure the log has a recent line, but is not
 /// flooded.
@@ -13,12 +11,12 @@ const MIN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A throttle for one kind of log line.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
+pub struct LogThrottle(Mutex<Option<Instant>>);
 
 impl LogThrottle {
     /// Returns true if the line should be written now, and starts the next interval.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        let mut last = lock(&self.0);
+    pub fn is_due(&self, now: Instant) -> bool {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let due = last.is_none_or(|last| now.duration_since(last) >= MIN_INTERVAL);
         if due {
             *last = Some(now);
@@ -33,9 +31,9 @@ mod tests {
 
     #[test]
     fn a_line_is_due_at_once_and_then_once_in_a_while() {
-        let seldom = LogThrottle::default();
+        let throttle = LogThrottle::default();
         let start = Instant::now();
-        let due = |after: Duration| seldom.is_due(start + after);
+        let due = |after: Duration| throttle.is_due(start + after);
         assert!(due(Duration::ZERO));
         assert!(!due(Duration::ZERO));
         assert!(!due(MIN_INTERVAL - Duration::from_millis(1)));
