@@ -1,0 +1,120 @@
+//! Whether a request is sent again after a failed attempt, and what it waits for first.
+//!
+//! If no task has acted on a request, it may always be sent again. If a task got the request and
+//! gave no response, it is sent again only if it is idempotent (RFC 9110, 9.2.2), and only once.
+//! The request may be what crashes its task, so it must not go from one task to the next.
+//!
+//! The proxy and the library both follow this policy, each with its own pauses and timeouts.
+//! `bindings/suite` holds the libraries in other languages to the same rules.
+
+use std::cmp::Ordering;
+
+use crate::generation::Generation;
+
+/// The retry policy, with the state of one request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RetryPolicy {
+    has_broken: bool,
+}
+
+/// Why an attempt brought no response for the caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AttemptFailure {
+    /// The task does not own the key, by this generation.
+    NotOwner(Generation),
+    /// The task is releasing the key's slice, by this generation or an older one.
+    InTransit(Generation),
+    /// The task did not get the request.
+    Unreached,
+    /// The task may have got the request. Then its connection broke, or it was declared lost.
+    Broken {
+        /// True if the request may take effect twice.
+        is_idempotent: bool,
+    },
+}
+
+/// What a request waits for before its next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryWait {
+    /// The caller lags, and needs this generation.
+    Assignment(Generation),
+    /// The task lags at this generation, and will soon learn that it owns the key.
+    LaggingTask(Generation),
+    /// The key's slice has to settle, by a generation after this one.
+    HandOff(Generation),
+    /// The task refuses the key by the very generation that gives it the key. Its session has to
+    /// return, or the key has to move.
+    Agreement(Generation),
+    /// The task has to come back, or another task has to serve the key.
+    LiveOwner,
+}
+
+impl RetryPolicy {
+    /// Records a failed attempt at a task that generation `chosen_by` named. Returns `None` if the
+    /// request must not be sent again.
+    #[must_use]
+    pub fn next(&mut self, failure: AttemptFailure, chosen_by: Generation) -> Option<RetryWait> {
+        Some(match failure {
+            AttemptFailure::NotOwner(known) => match known.cmp(&chosen_by) {
+                Ordering::Less => RetryWait::LaggingTask(known),
+                Ordering::Equal => RetryWait::Agreement(known),
+                Ordering::Greater => RetryWait::Assignment(known),
+            },
+            AttemptFailure::InTransit(known) if known < chosen_by => RetryWait::LaggingTask(known),
+            AttemptFailure::InTransit(known) => RetryWait::HandOff(known),
+            AttemptFailure::Unreached => RetryWait::LiveOwner,
+            AttemptFailure::Broken { is_idempotent } => {
+                if std::mem::replace(&mut self.has_broken, true) || !is_idempotent {
+                    return None;
+                }
+                RetryWait::LiveOwner
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::AttemptFailure::{Broken, InTransit, NotOwner, Unreached};
+    use super::RetryWait::{Agreement, Assignment, HandOff, LaggingTask, LiveOwner};
+    use super::*;
+
+    const OLDER: Generation = Generation { incarnation: 1, number: 1 };
+    const OURS: Generation = Generation { incarnation: 1, number: 2 };
+    const NEWER: Generation = Generation { incarnation: 1, number: 3 };
+
+    #[track_caller]
+    fn check(attempts: &[(AttemptFailure, Option<RetryWait>)]) {
+        let mut policy = RetryPolicy::default();
+        for (failure, wait) in attempts {
+            assert_eq!(policy.next(*failure, OURS), *wait, "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn the_generation_of_a_refusal_decides_what_the_request_waits_for() {
+        check(&[
+            (NotOwner(OLDER), Some(LaggingTask(OLDER))),
+            (NotOwner(OURS), Some(Agreement(OURS))),
+            (NotOwner(NEWER), Some(Assignment(NEWER))),
+            (InTransit(OLDER), Some(LaggingTask(OLDER))),
+            (InTransit(OURS), Some(HandOff(OURS))),
+            (InTransit(NEWER), Some(HandOff(NEWER))),
+        ]);
+    }
+
+    #[test]
+    fn a_request_that_may_have_had_an_effect_is_not_repeated() {
+        check(&[(Unreached, Some(LiveOwner)), (Broken { is_idempotent: false }, None)]);
+    }
+
+    #[test]
+    fn the_second_break_is_the_last_even_with_other_failures_in_between() {
+        check(&[
+            (Broken { is_idempotent: true }, Some(LiveOwner)),
+            (Unreached, Some(LiveOwner)),
+            (NotOwner(NEWER), Some(Assignment(NEWER))),
+            (Broken { is_idempotent: true }, None),
+        ]);
+    }
+}
