@@ -11,7 +11,7 @@ mod files;
 mod headers;
 mod data_copy;
 mod data;
-mod data_45b1b9f7;
+mod data_packs;
 mod update;
 
 use std::io::{Read, Write};
