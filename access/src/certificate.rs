@@ -1,13 +1,14 @@
 //! Reads the facts of a certificate that rustls does not expose: validity, names and subject.
 //!
-//! This is no verification; rustls does that. The facts are for warnings and display, and rights
-//! depend only on [`crate::proven_names`].
+//! This is no verification; rustls does that. [`crate::proven_names`] decides which of the names
+//! give rights.
 
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::NaiveDateTime;
+use mandoline_core::text::decode_utf16;
 
 /// The readable facts of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,13 +230,13 @@ pub fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Removes the byte-order mark that some editors put before a PEM file. With it, the first
-/// certificate would not be found.
+/// Removes the byte-order mark that some editors put before a PEM file or a token. If it is the
+/// mark of UTF-16, the text is converted to UTF-8.
 pub fn strip_byte_order_mark(mut pem: Vec<u8>) -> Vec<u8> {
     if pem.starts_with(b"\xef\xbb\xbf") {
         pem.drain(..3);
     }
-    pem
+    decode_utf16(&pem).map_or(pem, String::into_bytes)
 }
 
 #[cfg(test)]

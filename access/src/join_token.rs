@@ -285,4 +285,15 @@ mod tests {
             assert_eq!((accepts(&token, OLD), accepts(&token, NEW)), accepted, "{content:?}");
         }
     }
+
+    #[test]
+    fn a_token_reads_the_same_however_an_editor_saved_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let marked = format!("\u{feff}{OLD}");
+        let wide = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
+        for bytes in [marked.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(read_token_file(file.path()).unwrap(), OLD.as_bytes());
+        }
+    }
 }

@@ -5,6 +5,7 @@ package mandoline
 
 import (
 	"cmp"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf16"
 )
 
 // The limits of the program `mandoline`, which reads the same files.
@@ -96,7 +98,21 @@ func readTokenFile(path string) (string, error) {
 	if len(content) > tokenFileBytesMax {
 		return "", fmt.Errorf("%s has more than %d bytes, so it is no file with a token", path, tokenFileBytesMax)
 	}
-	return strings.TrimPrefix(string(content), "\ufeff"), err
+	return strings.TrimPrefix(decodeText(content), "\ufeff"), err
+}
+
+// decodeText reads UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it.
+func decodeText(content []byte) string {
+	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
+		if len(content) > 0 && len(content)%2 == 0 && order.Uint16(content) == 0xfeff {
+			units := make([]uint16, len(content)/2)
+			for i := range units {
+				units[i] = order.Uint16(content[2*i:])
+			}
+			return string(utf16.Decode(units))
+		}
+	}
+	return string(content)
 }
 
 // firstToken checks all lines. Its errors never contain a token.

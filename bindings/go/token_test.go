@@ -31,6 +31,8 @@ func TestTheTokenChangesWithItsFile(t *testing.T) {
 			{"0123", newToken},
 			{"", newToken},
 			{oldToken, oldToken},
+			{"\xff\xfe" + strings.Join(strings.Split(newToken, ""), "\x00") + "\x00", newToken},
+			{"\xfe\xff\x00" + strings.Join(strings.Split(oldToken, ""), "\x00"), oldToken},
 		} {
 			if writeToken(t, path, step.content); step.content == missing {
 				os.Remove(path)

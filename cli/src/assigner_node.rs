@@ -146,6 +146,15 @@ impl AssignerArgs {
                     .try_this("set only one"));
             }
         };
+        let is_named = self.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
+        let data = self.data_dir.unwrap_or_else(|| PathBuf::from("mandoline-data"));
+        if let Some(file) = self.config.filter(|_| !is_named) {
+            let folder = std::env::current_dir().unwrap_or_default().join(&data);
+            let warning = UserError::new("data_dir is empty or missing")
+                .because(format!("so the node keeps its data in {}", folder.display()))
+                .try_this("name the folder, so that it does not depend on the working directory");
+            yaml_file::log_warning(&warning.at(file.display()));
+        }
         let local = |given: Option<Text<SocketAddr>>, port| {
             given.map_or_else(|| SocketAddr::from(([127, 0, 0, 1], port)), |Text(address)| address)
         };
@@ -153,7 +162,7 @@ impl AssignerArgs {
             listen: local(self.listen, CLIENT_PORT),
             peer_listen: local(self.peer_listen, PEER_PORT),
             advertise: self.advertise.map(|Text(seat)| seat),
-            data: self.data_dir.unwrap_or_else(|| PathBuf::from("mandoline-data")),
+            data,
             start,
             operator_token: self.operator_token_file.as_deref().map(read_token).transpose()?,
             access: self.access.load()?,

@@ -65,6 +65,9 @@ pub enum InputProblem {
     /// The lines end as on old Macs.
     #[error("the lines end in CR alone: convert them, such as with `tr '\\r' '\\n'`")]
     CarriageReturns,
+    /// The file is one JSON array.
+    #[error("the file is a JSON array: give one object a line, such as with `jq -c '.[]'`")]
+    JsonArray,
     /// A line does not end within `ENDLESS_BYTES`.
     #[error("the line does not end within a gigabyte: give a trace or an access log")]
     Endless,
@@ -159,6 +162,7 @@ pub(crate) struct InputLines {
     line_max_bytes: usize,
     // Lines that were read ahead and put back, in order.
     ahead: VecDeque<InputLine>,
+    is_json_array: bool,
 }
 
 impl InputLines {
@@ -194,7 +198,15 @@ impl InputLines {
         })?;
         let path = path.to_owned();
         let ahead = VecDeque::new();
-        Ok(Self { path, text, compression, number: 0, line_max_bytes: LINE_MAX_BYTES, ahead })
+        Ok(Self {
+            path,
+            text,
+            compression,
+            number: 0,
+            line_max_bytes: LINE_MAX_BYTES,
+            ahead,
+            is_json_array: false,
+        })
     }
 
     /// Replaces `LINE_MAX_BYTES`.
@@ -202,8 +214,13 @@ impl InputLines {
         Self { line_max_bytes, ..self }
     }
 
-    /// Returns an error about the file, or about a line of it.
+    /// Returns an error about the file, or about a line of it. If the file is a JSON array, the
+    /// error names that in place of the malformed line.
     pub(crate) fn error(&self, line: Option<u64>, problem: InputProblem) -> InputError {
+        use InputProblem::{JsonArray, LlmTrace, Long, NoLog, NotALog, Round, Unknown};
+        let is_malformed =
+            matches!(problem, LlmTrace(_) | Long | NoLog { .. } | NotALog | Round(_) | Unknown(_));
+        let problem = if is_malformed && self.is_json_array { JsonArray } else { problem };
         InputError { path: self.path.clone(), line, problem, source: None }
     }
 
@@ -237,13 +254,12 @@ impl InputLines {
             return Ok(true);
         }
         loop {
-            let read = self.read_into(line).map_err(|source| {
-                // Errors of the disk and of the decoder look alike here. Damaged data is far more
-                // likely.
-                let problem = self.compression.map_or(InputProblem::Read, InputProblem::Damaged);
-                InputError { source: Some(source), ..self.error(Some(self.number), problem) }
-            })?;
+            let read = self.read_into(line).map_err(|source| self.read_error(source))?;
             match read {
+                // A log's line may have a prefix, so an array in one line would pass for one request.
+                LineRead::End if self.is_json_array && self.number == 1 => {
+                    return Err(self.error(None, InputProblem::JsonArray));
+                }
                 LineRead::End => return Ok(false),
                 LineRead::Endless => {
                     return Err(self.error(Some(self.number), InputProblem::Endless));
@@ -253,6 +269,7 @@ impl InputLines {
                     if line.number == 1 && !line.bytes.ends_with(b"\n") && text.contains(&b'\r') {
                         return Err(self.error(None, InputProblem::CarriageReturns));
                     }
+                    self.is_json_array |= line.number == 1 && begins_json_array(text);
                     let is_row =
                         || SPREADSHEET_ERRORS.iter().any(|it| text.starts_with(it.as_bytes()));
                     if !text.is_empty() && (text[0] != b'#' || line.names_columns() || is_row()) {
@@ -261,6 +278,29 @@ impl InputLines {
                 }
             }
         }
+    }
+
+    /// Adds lines to a row of CSV that ends within quotes, up to the line that closes them. Returns
+    /// false if none does within the limit of a line.
+    pub(crate) fn close_quote(&mut self, row: &mut InputLine) -> Result<bool, InputError> {
+        let mut next = InputLine::default();
+        while row.bytes.len() < self.line_max_bytes {
+            let read = self.read_into(&mut next).map_err(|source| self.read_error(source))?;
+            if !matches!(read, LineRead::Line) || next.is_cut {
+                break;
+            }
+            row.bytes.extend(&next.bytes);
+            if next.bytes.iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"')) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_error(&self, source: io::Error) -> InputError {
+        // Errors of the disk and of the decoder look alike here. Damaged data is far more likely.
+        let problem = self.compression.map_or(InputProblem::Read, InputProblem::Damaged);
+        InputError { source: Some(source), ..self.error(Some(self.number), problem) }
     }
 
     fn read_into(&mut self, line: &mut InputLine) -> io::Result<LineRead> {
@@ -285,6 +325,11 @@ impl InputLines {
         }
         Ok(if is_endless { LineRead::Endless } else { LineRead::Line })
     }
+}
+
+/// Returns true for the start of an array of objects. Many logs begin with a time in brackets.
+fn begins_json_array(line: &[u8]) -> bool {
+    line.strip_prefix(b"[").is_some_and(|rest| matches!(rest.trim_ascii(), [] | [b'{', ..]))
 }
 
 /// A spreadsheet writes these in place of a value. A row that begins with one is no comment.

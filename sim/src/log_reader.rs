@@ -204,5 +204,8 @@ mod tests {
         let error = |text| read(text).unwrap_err().to_string();
         assert!(error("0 a\n1 b\n").contains(":1: this is not an access log"));
         assert!(error("").contains("no requests"));
+        for array in ["[{\"path\": \"/a\"}]", "[\n  {\n    \"path\": \"/a\"\n  }\n]\n"] {
+            assert!(error(array).contains("is a JSON array"), "{}", error(array));
+        }
     }
 }

@@ -93,6 +93,10 @@ fn untidy_files_give_the_same_results() {
     let reversed = |line: &str| line.rsplit(',').collect::<Vec<_>>().join(",") + "\n";
     let quoted = |line: &str| format!("\"{}\"\n", line.replace(',', "\",\"").replace('-', ","));
     let mut variants = vec![
+        (BURST_GPT, BURST_GPT.replace("API log", "\"API\n\n\"\"a\"\",\n# log\"").into_bytes()),
+        (BURST_GPT, BURST_GPT.replace("API log", "a 5\" disk").into_bytes()),
+        (BURST_GPT, BURST_GPT.replace(',', ";").replace(".0", ",000").into_bytes()),
+        (BURST_GPT, BURST_GPT.replace(',', "\t").replace('.', ",").into_bytes()),
         (MOONCAKE, MOONCAKE.replace("[0, 1", "[0.0, 1.0").into_bytes()),
         (BURST_GPT, BURST_GPT.lines().map(reversed).collect::<String>().into_bytes()),
         (BURST_GPT, BURST_GPT.lines().map(quoted).collect::<String>().into_bytes()),
@@ -198,6 +202,9 @@ fn bad_input_is_refused_with_its_line() {
         (BURST_GPT.replace("19440111.0", "#VALUE!"), ":3: the timestamp is not valid"),
         (BURST_GPT.replace(",100,", ",1e99,"), ":6: `Request tokens` is not valid"),
         (BURST_GPT.replace("500,0", "500,none"), ":4: `Response tokens` is not valid"),
+        (BURST_GPT.replace(",100,", ",\"1,000\","), ":6: `Request tokens` is not valid"),
+        (BURST_GPT.replace(",500,0", ",\"500,0"), ":4: a quote is opened here and never closed"),
+        (format!("[{MOONCAKE}]"), ":1: the file is a JSON array"),
         (BURST_GPT.replace(",API log", ""), ":3: the row has 7 columns: give 8"),
     ] {
         check(&trace, &[], expected);

@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{free_ports, local, run, run_with, text};
+use crate::harness::{free_ports, local, mandoline, run, run_with, text};
 
 fn check(args: &[&str], input: &str, expected: &[&str]) {
     let output = run_with(args, input);
@@ -104,6 +104,19 @@ fn a_taken_port_is_named_with_who_holds_it() {
     check(&["proxy", "--listen", &address], "", &expected);
     check(&["demo", "task", "--name", "a", "--listen", &address], "", &expected);
     check(&["dev", "--port-base", "0", "--listen", &address], "", &expected);
+}
+
+#[test]
+fn a_node_whose_file_names_no_data_directory_says_which_one_it_opens() {
+    for value in ["", "~", "''"] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = format!("listen: 127.0.0.1:0\npeer_listen: 127.0.0.1:0\ndata_dir: {value}\n");
+        std::fs::write(dir.path().join("node.yaml"), file).unwrap();
+        let output = mandoline(&["assigner", "--config", "node.yaml"]).current_dir(&dir).output();
+        let said = text(&output.unwrap().stderr);
+        let folder = dir.path().canonicalize().unwrap();
+        assert!(said.contains(&format!("keeps its data in {}", folder.display())), "{said}");
+    }
 }
 
 #[test]

@@ -146,6 +146,9 @@ impl de::Error for FileProblem {
 
 /// Returns the error for a field that is none of the known ones.
 pub(super) fn unknown_field(field: &str, known: &[&str]) -> FileProblem {
+    if let Some((_, problem)) = foreign_syntax_in(field) {
+        return problem.itself();
+    }
     let problem = FileProblem::new(format!("unknown field {field:?}"))
         .because(format!("known fields: {}", known.join(", ")))
         .itself()
@@ -157,6 +160,43 @@ pub(super) fn unknown_field(field: &str, known: &[&str]) -> FileProblem {
         (None, Some(meant)) => problem.try_this(format!("did you mean {meant:?}?")),
         (None, None) => problem,
     }
+}
+
+/// Returns the first code fence, foreign comment or odd space outside of quotes, with its offset.
+pub(super) fn foreign_syntax_in(line: &str) -> Option<(usize, FileProblem)> {
+    let mut quote = None;
+    for (offset, c) in line.char_indices() {
+        let (before, rest) = line.split_at(offset);
+        let is_first = before.trim_ascii().is_empty();
+        // After a field's name, `/*` is more likely a path.
+        let may_be_comment = is_first || before.trim_ascii().ends_with([',', '{', '}', ']', '"']);
+        let (what, advice) = match c {
+            _ if quote.is_some() => {
+                quote = quote.filter(|open| *open != c);
+                continue;
+            }
+            '"' | '\'' => {
+                quote = Some(c);
+                continue;
+            }
+            '#' => return None,
+            '`' if is_first && rest.starts_with("```") => {
+                ("this is a code fence of Markdown", "remove the lines that begin with ```")
+            }
+            '/' if may_be_comment && (rest.starts_with("//") || rest.starts_with("/* ")) => {
+                ("neither YAML nor JSON has such comments", "begin the comment with #")
+            }
+            _ if c.is_whitespace()
+                && !c.is_ascii()
+                && (is_first || before.ends_with([':', '-'])) =>
+            {
+                ("this is a no-break space or a similar character", "replace it with a plain space")
+            }
+            _ => continue,
+        };
+        return Some((offset, FileProblem::new(what).try_this(advice)));
+    }
+    None
 }
 
 /// Describes a found value in the user's terms.

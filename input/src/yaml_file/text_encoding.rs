@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
+use mandoline_core::text::decode_utf16;
 use mandoline_core::user_error::UserError;
 
 /// The size limit of a file. It is far above any configuration, and keeps a wrong path from filling
@@ -54,14 +55,8 @@ fn unreadable(path: &Path, error: &io::Error) -> UserError {
 
 /// Decodes the bytes of a file, without the byte-order mark.
 pub fn decode_text(bytes: &[u8]) -> Result<String, UserError> {
-    let wide = |bytes: &[u8], from: fn([u8; 2]) -> u16| {
-        let (units, rest) = bytes.as_chunks();
-        let units: Vec<u16> = units.iter().map(|unit| from(*unit)).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
-    };
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => decode_utf16(bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] => return utf8(rest),
         _ => return utf8(bytes),
     };

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrInput, options};
 
-use crate::yaml_file::problem::{FilePosition, FileProblem};
+use crate::yaml_file::problem::{FilePosition, FileProblem, foreign_syntax_in};
 
 /// A value and its position.
 #[derive(Debug)]
@@ -256,6 +256,9 @@ pub(super) fn too_many_values() -> FileProblem {
 /// Explains a syntax error in the user's terms.
 fn explain(text: &str, error: &ScanError) -> FileProblem {
     let at = FilePosition { line: error.marker().line(), column: error.marker().col() + 1 };
+    if let Some(problem) = foreign_syntax(text, at.line) {
+        return problem;
+    }
     let line = text.lines().nth(at.line.saturating_sub(1)).unwrap_or_default();
     let value = line.split_once(": ").map_or(line, |(_, value)| value).trim();
     let quotable = value.replace('\'', "''");
@@ -284,4 +287,16 @@ fn explain(text: &str, error: &ScanError) -> FileProblem {
             .try_this("write one field per line, with a colon and a space after its name"),
     };
     problem.with_short(&quotable).with_short(value).at(at)
+}
+
+/// Finds what pasted text brings along from other formats. The parser takes such a line for the
+/// start of a value, so it may fail only at the next line with content.
+fn foreign_syntax(text: &str, failed_line: usize) -> Option<FileProblem> {
+    let lines: Vec<(usize, &str)> = (1..=failed_line).zip(text.lines()).collect();
+    let has_content = |line: &str| line.trim_matches([' ', '{', '[']).starts_with(|c| c != '#');
+    let mut suspects = lines.into_iter().rev().filter(|(_, line)| has_content(line)).take(2);
+    suspects.find_map(|(number, line)| {
+        let (offset, problem) = foreign_syntax_in(line)?;
+        Some(problem.at(FilePosition { line: number, column: line[..offset].chars().count() + 1 }))
+    })
 }

@@ -71,6 +71,12 @@ impl ProxyFile {
             let from_file = read.value;
             warnings = read.warnings;
             is_empty = read.is_empty;
+            if is_empty {
+                let empty = UserError::new("the file is empty")
+                    .because("so only flags and defaults apply")
+                    .try_this("add routes to it, or start the proxy without --config");
+                warnings.push(empty.at(path.display()));
+            }
             overlay!(
                 args, from_file;
                 listen, admin, job, key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,

@@ -20,6 +20,10 @@ pub fn read(path: &Path) -> Result<LlmTrace, InputError> {
     let mut reader = RowReader::default();
     let mut line = InputLine::default();
     while lines.next_into(&mut line)? {
+        if reader.ends_within_quotes(&line) && !lines.close_quote(&mut line)? {
+            let unclosed = problem("a quote is opened here and never closed: close it".into());
+            return Err(lines.error(Some(line.number), unclosed));
+        }
         reader.take(&line).map_err(|error| lines.error(Some(line.number), problem(error)))?;
     }
     let empty = || problem(format!("the file has no successful request: give {FORMATS}").into());
@@ -56,6 +60,14 @@ struct Row {
 }
 
 impl RowReader {
+    /// Returns true if a quoted cell of CSV goes on in the next line.
+    fn ends_within_quotes(&self, line: &InputLine) -> bool {
+        let Some(Format::BurstGpt(columns)) = &self.format else { return false };
+        let text = String::from_utf8_lossy(&line.bytes);
+        text.matches('"').count() % 2 == 1
+            && raw_cells(&text, columns.separator).last().is_some_and(|cell| cell.starts_with('"'))
+    }
+
     fn take(&mut self, line: &InputLine) -> Result<(), RowError> {
         if line.is_cut {
             return Err(
@@ -232,7 +244,7 @@ impl CsvColumns {
             return Err(format!("the row has {given} columns: give {count}, as the header").into());
         }
         // The checks of the ranges refuse a cell that is no number.
-        let number = |column: usize| cells[column].parse().unwrap_or(f64::NAN);
+        let number = |column: usize| self.number(cells[column]).unwrap_or(f64::NAN);
         let at = time(number(self.timestamp))?;
         let prompt_tokens = tokens("Request tokens", number(self.prompt))?;
         let output_tokens = tokens("Response tokens", number(self.output))?;
@@ -247,16 +259,31 @@ impl CsvColumns {
         let request = TraceRequest { at, session, prompt_tokens, output_tokens, blocks };
         Ok(Some(Row { request, parent: None }))
     }
+
+    /// Reads a number with a decimal point or comma. `1,000` may be a thousand, except between
+    /// semicolons, which spreadsheets write where the comma is decimal.
+    fn number(&self, cell: &str) -> Option<f64> {
+        match cell.split_once(',') {
+            None => cell.parse().ok(),
+            Some((_, fraction)) if fraction.len() == 3 && self.separator != ';' => None,
+            Some((whole, fraction)) => format!("{whole}.{fraction}").parse().ok(),
+        }
+    }
+}
+
+/// Returns the cells of a row without their quotes.
+fn cells(row: &str, separator: char) -> Vec<&str> {
+    raw_cells(row, separator).map(|cell| cell.trim_matches('"')).collect()
 }
 
 /// Splits a row at the separators outside of quotes.
-fn cells(row: &str, separator: char) -> Vec<&str> {
+fn raw_cells(row: &str, separator: char) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
-    let cells = row.split(|c| {
+    let cells = row.split(move |c| {
         is_quoted ^= c == '"';
         c == separator && !is_quoted
     });
-    cells.map(|cell| cell.trim().trim_matches('"')).collect()
+    cells.map(str::trim)
 }
 
 /// Programs for tables write 7 as `7.0`.

@@ -2,6 +2,7 @@
 package mandoline;
 
 import static java.lang.System.Logger.Level.WARNING;
+import static java.nio.charset.StandardCharsets.UTF_16;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
@@ -74,7 +75,9 @@ final class TokenFile implements Supplier<String> {
             if (bytes.length > FILE_MAX_BYTES) {
                 throw new IOException("it has more than " + FILE_MAX_BYTES + " bytes, so it is no file with a token");
             }
-            return new String(bytes, UTF_8).replaceFirst("^\uFEFF", "");
+            // Both marks of UTF-16 begin with a byte that UTF-8 does not have.
+            boolean isUtf16 = bytes.length > 0 && Byte.toUnsignedInt(bytes[0]) >= 0xFE;
+            return new String(bytes, isUtf16 ? UTF_16 : UTF_8).replaceFirst("^\uFEFF", "");
         }
     }
 

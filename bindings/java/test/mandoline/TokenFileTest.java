@@ -5,6 +5,7 @@ import static mandoline.Checks.contains;
 import static mandoline.Checks.equal;
 import static mandoline.Checks.fails;
 
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
@@ -37,6 +38,13 @@ final class TokenFileTest {
             clock.addAndGet(TokenFile.READ_EVERY);
             var headers = sources.request("a:1", "watch").build().headers();
             equal(Optional.of("Bearer " + step[1]), headers.firstValue("authorization"));
+        }
+    }
+
+    static void aTokenMayBeInUtf16() throws Exception {
+        for (var charset : List.of(StandardCharsets.UTF_16LE, StandardCharsets.UTF_16BE)) {
+            Path path = Files.writeString(temporaryFile(), "\uFEFF" + OLD + "\r\n", charset);
+            equal(OLD, new TokenFile(path, () -> 0).get());
         }
     }
 

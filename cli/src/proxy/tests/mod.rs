@@ -125,6 +125,7 @@ async fn what_is_most_likely_not_meant_so_is_a_slip() {
         slips.iter().map(UserError::line).collect::<Vec<String>>().join("\n")
     };
     for (yaml, says) in [
+        ("# routes: []\n", "proxy.yaml: the file is empty"),
         ("routes:\n  - job: kv\n    host:\n", "proxy.yaml:3:9: host: there is no value"),
         (
             "routes: [{job: kv}]\njobs:\n  kw: {protocol: http2}\n",
