@@ -7,8 +7,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use rustls_pki_types::DnsName;
-
 use crate::caller_token::{CallerToken, LastDay, TokenDigest};
 use crate::certificate::{self, CertificateName};
 use crate::error::{CALLER_NAME_MAX, CallersError};
@@ -146,7 +144,7 @@ impl CallerList {
         })
     }
 
-    /// Returns the names under `certificates` that prove nobody, each with its caller.
+    /// Returns the names under `certificates` that are no host names or URIs, with their callers.
     pub fn useless_names(&self) -> impl Iterator<Item = (&str, &str)> {
         let useless = self.certificates.iter().filter(|(name, _)| is_useless(name));
         useless.map(|(name, caller)| (name.as_str(), caller.name.as_str()))
@@ -209,13 +207,13 @@ fn unknown_names(names: &[CertificateName]) -> CallerProofError {
 }
 
 /// Returns true for a name as OpenSSL prints it, for a subject, for a mail or IP address, and for
-/// an invalid host name.
+/// a name with other characters than a host name has.
 fn is_useless(name: &str) -> bool {
     let is_printed =
         |kind: &str| ["uri", "dns", "email", "ip"].contains(&&*kind.to_ascii_lowercase());
     name.parse::<IpAddr>().is_ok()
         || name.split_once(':').map_or_else(
-            || DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_err(),
+            || name.contains(|c: char| !c.is_ascii_alphanumeric() && !"-_.*".contains(c)),
             |(kind, _)| is_printed(kind) || kind.contains('='),
         )
 }

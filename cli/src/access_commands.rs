@@ -64,8 +64,10 @@ pub(crate) struct TokenArgs {
 ///
 /// The certificate itself must have version 3, and must not be a CA. Its key must have no password,
 /// and be RSA of 2048 to 4096 bits, Ed25519, P-256 or P-384. So must the key of the CA, which signs
-/// with SHA-256 or SHA-384 if it has P-256 or P-384. A wildcard needs two labels after its star:
-/// `*.assigner.prod` works, and `*.assigner` does not.
+/// with SHA-256 or SHA-384 if it has P-256 or P-384.
+///
+/// A server's host name must be a valid DNS name: `*.assigner.prod` works, but `*.assigner` and
+/// `worker.1` do not. A caller may have such a name, unless a CA of its chain has name constraints.
 ///
 /// If a caller's certificate has an `extendedKeyUsage`, that must include `clientAuth`.
 #[derive(Debug, Args)]

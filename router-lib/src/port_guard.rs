@@ -12,12 +12,12 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use mandoline_access::caller::{CallCounts, Caller};
 use mandoline_access::caller_list::{CallerList, CallerProofError};
 use mandoline_access::certificate::CertificateName;
-use mandoline_access::proven_names::proven_names;
+use mandoline_access::proven_names::{ConstrainedRoots, proven_names};
 use mandoline_distributor::connect::TokenVerifier;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::transport::CertificateDer;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
+use tonic::transport::{Certificate, CertificateDer};
 
 /// Checks the certificate of a client, with its chain. The error says what is wrong with it.
 pub(crate) type ClientCheck =
@@ -32,6 +32,8 @@ pub(crate) struct PortGuard {
     stop: CancellationToken,
     /// `None`: the TLS handshake checks enough.
     check: Option<ClientCheck>,
+    /// `None`: only the application's TLS settings know the CAs, so each may have constraints.
+    constrained: Option<ConstrainedRoots>,
 }
 
 /// What the leader has told about callers.
@@ -56,12 +58,17 @@ impl PortGuard {
         let told = ToldCallers { callers: None, replaced: stop.child_token() };
         let told = Arc::new(ArcSwap::from_pointee(told));
         let counts = Arc::default();
-        Self { token, told, counts, stop, check: None }
+        Self { token, told, counts, stop, check: None, constrained: None }
     }
 
     /// Also checks the certificates of clients by `check`.
     pub(crate) fn with_check(self, check: Option<ClientCheck>) -> Self {
         Self { check, ..self }
+    }
+
+    /// Notes the CAs by which the TLS handshake verifies clients.
+    pub(crate) fn with_authority(self, authority: Option<&Certificate>) -> Self {
+        Self { constrained: authority.map(|pem| ConstrainedRoots::in_pem(pem.as_ref())), ..self }
     }
 
     /// Returns the check for the task's own token.
@@ -127,7 +134,11 @@ impl PortGuard {
         if let Some(Err(why)) = self.check.as_ref().map(|check| check(&chain)) {
             return Some(Err(why));
         }
-        Some(proven_names(chain.first()?))
+        let (own, intermediates) = chain.split_first()?;
+        Some(match &self.constrained {
+            Some(roots) => roots.proven_names(own, intermediates),
+            None => proven_names(own),
+        })
     }
 
     fn refuse(&self, why: String) -> Status {

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use mandoline_access::certificate::CertificateName;
-use mandoline_access::proven_names::proven_names;
+use mandoline_access::proven_names::ConstrainedRoots;
 use mandoline_access::tls_advice::advice;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -27,7 +27,10 @@ pub type ClientNames = Result<Vec<CertificateName>, &'static str>;
 
 /// Checks the certificates of clients.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientCertificates(Arc<dyn ClientCertVerifier>);
+pub(crate) struct ClientCertificates {
+    verifier: Arc<dyn ClientCertVerifier>,
+    constrained: ConstrainedRoots,
+}
 
 impl ClientCertificates {
     /// Trusts the authorities of a PEM file, without the certificates of the revocation lists in
@@ -35,18 +38,19 @@ impl ClientCertificates {
     pub(crate) fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
+        let constrained = ConstrainedRoots::among(&roots.roots);
         let lists = CertificateRevocationListDer::pem_slice_iter(revoked)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|_| VerifierBuilderError::InvalidCrl(CertRevocationListError::ParseError))?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
         let verifier = verifier.with_crls(lists).allow_unknown_revocation_status();
-        verifier.build().map(Self)
+        Ok(Self { verifier: verifier.build()?, constrained })
     }
 
     /// Returns the verifier for handshakes.
     pub(crate) fn for_handshakes(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(HandshakeVerifier(Arc::clone(&self.0)))
+        Arc::new(HandshakeVerifier(Arc::clone(&self.verifier)))
     }
 
     /// Returns the names in the certificate of a client.
@@ -61,10 +65,10 @@ impl ClientCertificates {
         now: UnixTime,
     ) -> Option<ClientNames> {
         let (own, others) = chain.split_first()?;
-        if let Err(error) = self.0.verify_client_cert(own, others, now) {
+        if let Err(error) = self.verifier.verify_client_cert(own, others, now) {
             return Some(Err(explain(&error)));
         }
-        Some(proven_names(own))
+        Some(self.constrained.proven_names(own, others))
     }
 }
 
@@ -169,5 +173,14 @@ mod tests {
             assert!(why.contains(expected.unwrap_or_default()), "{name} at {now}: {why}");
             assert_eq!(why.is_empty(), expected.is_none(), "{name} at {now}: {why}");
         }
+    }
+
+    #[test]
+    fn a_client_has_a_name_that_is_no_valid_dns_name() {
+        let pem = include_bytes!("../../tests/tls/constraints.pem");
+        let worker = CertificateDer::pem_slice_iter(pem).nth(4).unwrap().unwrap();
+        let in_2033 = UnixTime::since_unix_epoch(Duration::from_secs(2_000_000_000));
+        let names = ClientCertificates::new(pem, b"").unwrap().names_at(&[worker], in_2033);
+        assert_eq!(names.unwrap().unwrap()[0].to_string(), "worker.1");
     }
 }

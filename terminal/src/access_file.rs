@@ -64,7 +64,7 @@ pub fn check_callers(callers: &CallerList, path: &Path) -> Result<(), UserError>
     }
     let Some((name, caller)) = callers.useless_names().next() else { return Ok(()) };
     Err(UserError::new(format!(
-        "{}: no certificate can prove {name:?} for {caller}",
+        "{}: {name:?} of {caller} is neither a host name nor a URI",
         path.display()
     ))
     .because("only host names and URIs in the subjectAltName count")
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_no_certificate_can_prove_is_read_but_fails_the_check() {
+    fn a_name_that_is_no_host_name_or_uri_is_read_but_fails_the_check() {
         let passes = |name: &str| {
             let callers =
                 read(&format!("callers:\n  a: {{certificates: ['{name}'], may: [peer]}}\n"));
@@ -129,11 +129,11 @@ mod tests {
             "ann@x.org",
             "10.0.0.1",
             "fd00::1",
-            "worker.1",
+            "ann,bob",
         ] {
             assert!(!passes(name), "{name}");
         }
-        for name in ["spiffe://x/a=b@c", "urn:uuid:7", "ann", "*.x.org"] {
+        for name in ["spiffe://x/a=b@c", "urn:uuid:7", "ann", "*.x.org", "worker.1", "*.internal"] {
             assert!(passes(name), "{name}");
         }
     }

@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use mandoline_access::certificate::{self, CertificateName};
-use mandoline_access::proven_names::proven_names;
+use mandoline_access::proven_names::ConstrainedRoots;
 use mandoline_access::tls_advice::advice;
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
@@ -43,6 +43,7 @@ pub fn check(listener: &ListenerConfig) -> Result<(), ListenerTlsError> {
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedCertificates {
     pub(crate) config: Arc<ServerConfig>,
+    pub(crate) constrained: ConstrainedRoots,
     /// The file of each certificate with its expiry time, in seconds since 1970.
     pub(crate) valid_until: Vec<(PathBuf, i64)>,
 }
@@ -77,10 +78,12 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .expect("the provider has both versions");
+    let mut constrained = ConstrainedRoots::default();
     let builder = match tls.clients.authorities() {
         None => builder.with_no_client_auth(),
         Some(path) => {
             let roots = Arc::new(authorities(path)?);
+            constrained = ConstrainedRoots::among(&roots.roots);
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
             let verifier = match tls.clients {
                 ClientCertificates::Required(_) => verifier,
@@ -99,7 +102,7 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
     if let Ok(ticketer) = rustls::crypto::ring::Ticketer::new() {
         config.ticketer = ticketer;
     }
-    Ok(LoadedCertificates { config: Arc::new(config), valid_until })
+    Ok(LoadedCertificates { config: Arc::new(config), constrained, valid_until })
 }
 
 /// The ALPN names of HTTP/2 and HTTP/1.1.
@@ -177,7 +180,7 @@ pub(crate) struct Terminator {
     tls: ListenerTls,
     http2: bool,
     address: ListenAddress,
-    config: ArcSwap<ServerConfig>,
+    loaded: ArcSwap<LoadedCertificates>,
     // The latest stamps of the files, and the result of loading them.
     state: Mutex<TerminatorState>,
 }
@@ -198,16 +201,16 @@ impl Terminator {
         let loaded = load(&tls, http2, now()).map_err(ListenerTlsError)?;
         let stats = TlsStats {
             address: address.to_string(),
-            valid_until: loaded.valid_until,
+            valid_until: loaded.valid_until.clone(),
             ..TlsStats::default()
         };
         let state = Mutex::new(TerminatorState { stamps: looks, stats });
-        Ok(Some(Self { tls, http2, address, config: ArcSwap::new(loaded.config), state }))
+        Ok(Some(Self { tls, http2, address, loaded: ArcSwap::from_pointee(loaded), state }))
     }
 
     /// Returns the settings in force.
-    pub(crate) fn config(&self) -> Arc<ServerConfig> {
-        self.config.load_full()
+    pub(crate) fn loaded(&self) -> Arc<LoadedCertificates> {
+        self.loaded.load_full()
     }
 
     /// Reloads the files if they have changed. If they are invalid, the old settings stay in force.
@@ -221,8 +224,8 @@ impl Terminator {
         let address = &self.address;
         match load(&self.tls, self.http2, now()) {
             Ok(loaded) => {
-                self.config.store(loaded.config);
-                state.stats.valid_until = loaded.valid_until;
+                state.stats.valid_until.clone_from(&loaded.valid_until);
+                self.loaded.store(Arc::new(loaded));
                 state.stats.reloads.count(true);
                 info!(%address, "Certificates reloaded");
             }
@@ -254,11 +257,12 @@ pub(crate) struct CertificateIdentity {
 }
 
 impl CertificateIdentity {
-    /// Reads a verified certificate.
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    /// Reads the first certificate of a verified chain.
+    pub(crate) fn of(chain: &[CertificateDer<'_>], roots: &ConstrainedRoots) -> Option<Self> {
+        let (certificate, intermediates) = chain.split_first()?;
         let mut read = certificate::parse(certificate)?;
         // Tasks may grant rights by these names. webpki cannot list addresses.
-        let proven = proven_names(certificate).ok()?;
+        let proven = roots.proven_names(certificate, intermediates).ok()?;
         let is_address =
             |name: &_| matches!(name, CertificateName::Mail(_) | CertificateName::Ip(_));
         read.names.retain(|name| is_address(name) || proven.contains(name));

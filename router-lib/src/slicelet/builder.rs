@@ -302,6 +302,7 @@ impl Builder {
         });
         let control = Arc::<TaskControl>::default();
         let port_guard = PortGuard::new(self.connector.admit(), control.stop.clone())
+            .with_authority(self.client_authority.as_ref())
             .with_check(self.client_check);
         let port = listener.map(|(_, listener)| TaskPort {
             tls: self.peer_tls,

@@ -204,11 +204,12 @@ async fn open_stream(
     };
     let permit = Permit::take(&entrance.handshakes, entrance.listener.handshakes);
     let _permit = permit.ok_or(OpenError::Handshakes)?;
-    let accepted = timeout(wait, TlsAcceptor::from(tls.config()).accept(plain)).await;
+    let loaded = tls.loaded();
+    let accepted = timeout(wait, TlsAcceptor::from(Arc::clone(&loaded.config)).accept(plain)).await;
     let stream = accepted.map_err(|_| OpenError::SlowHandshake)?.map_err(OpenError::Handshake)?;
     let (_, session) = stream.get_ref();
-    let shown = session.peer_certificates().and_then(<[_]>::first);
-    let identity = shown.and_then(CertificateIdentity::of).map(Rc::new);
+    let chain = session.peer_certificates().unwrap_or_default();
+    let identity = CertificateIdentity::of(chain, &loaded.constrained).map(Rc::new);
     let peer = Peer { address, is_https: true, identity };
     let http2 = http2.filter(|_| session.alpn_protocol() == Some(H2));
     Ok((ClientStream::Right(Box::new(stream)), peer, http2))
