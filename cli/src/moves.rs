@@ -16,6 +16,8 @@ use crate::admin_commands::{AdminArgs, time};
 
 /// Shows the latest moves of a job with their reasons, oldest first
 ///
+/// A move is listed from the start of its hand-off, and leaves the list if that is cancelled.
+///
 /// Example: mandoline moves kv --newest 20
 #[derive(Debug, Args)]
 pub(crate) struct MovesArgs {

@@ -38,12 +38,20 @@ pub enum Feature {
     OperatorToken = 6,
     /// The field `return_slices` of a job's spec.
     ReturnSlices = 7,
+    /// A move leaves the history of its job if its hand-off is cancelled.
+    CancelledMoves = 8,
 }
 
 impl Feature {
     /// The features that this version announces.
-    pub const ALL: &'static [Self] =
-        &[Self::Resume, Self::Documents, Self::Origins, Self::Together, Self::ReturnSlices];
+    pub const ALL: &'static [Self] = &[
+        Self::Resume,
+        Self::Documents,
+        Self::Origins,
+        Self::Together,
+        Self::ReturnSlices,
+        Self::CancelledMoves,
+    ];
 
     /// The features that a node with an operators' token announces.
     pub const ALL_WITH_OPERATOR_TOKEN: &'static [Self] = &[
@@ -52,6 +60,7 @@ impl Feature {
         Self::Origins,
         Self::Together,
         Self::ReturnSlices,
+        Self::CancelledMoves,
         Self::OperatorToken,
     ];
 

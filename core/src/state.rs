@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::assignment::Assignment;
 use crate::closest::closest;
 use crate::command::{ClusterId, Command, EndReason, LogEntry, NodeId};
 use crate::delta::{Delta, TaskChange};
@@ -132,11 +133,30 @@ impl ClusterState {
             let by = origin.by.clone()?;
             Some(OperatorChange { at, by, what: self.describe(&command).into() })
         });
+        let before = self.assignment_before_cancellations(&command);
         let result = self.apply_command(command, origin)?;
+        if let Some((before, delta)) = before.zip(result.delta.as_ref())
+            && let Some(job) = self.jobs.get_mut(&delta.job)
+        {
+            job.forget_cancelled_moves(&before, delta.slices.iter().map(|(slice, _)| *slice));
+        }
         if let Some(change) = change {
             Arc::make_mut(&mut self.changes).push(change);
         }
         Ok(result)
+    }
+
+    /// Returns the assignment in which a command may cancel hand-offs, if their moves then have to
+    /// leave the history.
+    fn assignment_before_cancellations(&self, command: &Command) -> Option<Arc<Assignment>> {
+        let (Command::Register { job, .. }
+        | Command::EndSession { job, .. }
+        | Command::HandOff { job, .. }) = command
+        else {
+            return None;
+        };
+        let job = self.jobs.get(job).filter(|_| self.has(Feature::CancelledMoves))?;
+        Some(Arc::clone(&job.assignment))
     }
 
     /// Describes a command to people. Unlike its `Display`, this names tasks.

@@ -18,9 +18,6 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
         let serves = |task: &Value| task["name"] == "kv-2" && task["slices"].as_u64() > Some(0);
         tasks.as_array()?.iter().any(serves).then_some(())
     });
-    // A move is recorded when it begins, even if the death of its taker cancels it.
-    scene.run_with(&["assignment", "freeze", "kv"], "");
-    wait_for_moves(&scene);
     scene.processes.remove(1).signal(Signal::KILL);
     until("its slices to move", || {
         let tasks = scene.json(&["task", "list"]);
@@ -29,7 +26,12 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
     until("every slice to have a task", || {
         (scene.json(&["job", "get", "kv"])["unserved"] == 0).then_some(())
     });
-    wait_for_moves(&scene);
+    // A move is recorded when it begins.
+    scene.run_with(&["assignment", "freeze", "kv"], "");
+    until("no slice to be on its way", || {
+        let shown = scene.json(&["assignment", "show", "kv"]);
+        shown["slices"].as_array()?.iter().all(|slice| slice["transit"].is_null()).then_some(())
+    });
     let moves = scene.json(&["moves", "kv", "-n", "1000"]);
     let moves = moves.as_array().unwrap();
     let mut lost = 0;
@@ -54,13 +56,6 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
     assert!(lost > 5, "a third of the keys were on the lost task: {lost}");
     scene.refused(&["explain", "--job", "nope", "--key", "a"], 1, "there is no job nope");
     drop(third);
-}
-
-fn wait_for_moves(scene: &Scene) {
-    until("no slice to be on its way", || {
-        let shown = scene.json(&["assignment", "show", "kv"]);
-        shown["slices"].as_array()?.iter().all(|slice| slice["transit"].is_null()).then_some(())
-    });
 }
 
 #[test]

@@ -406,6 +406,25 @@ impl Job {
         Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
     }
 
+    /// Forgets the moves of those `changed` slices whose hand-off has ended since `before` without
+    /// a switch to the next task.
+    pub(super) fn forget_cancelled_moves(
+        &mut self,
+        before: &Assignment,
+        changed: impl Iterator<Item = Slice>,
+    ) {
+        let cancelled = |slice: Slice| {
+            let transit = before.get(slice.first()).1.transit.as_deref()?;
+            let (_, after) = self.assignment.get(slice.first());
+            let is_cancelled = after.transit.is_none() && after.replicas.of(transit.to).is_none();
+            is_cancelled.then_some((slice, *transit))
+        };
+        let cancelled: BTreeMap<Slice, Transit> = changed.filter_map(cancelled).collect();
+        if !cancelled.is_empty() {
+            Arc::make_mut(&mut self.history).forget(&cancelled);
+        }
+    }
+
     /// Begins anew after a restore, with generation `first`.
     ///
     /// Tasks of an affinity job serve without an assigner, so they keep their slices. They return

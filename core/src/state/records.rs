@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::generation::Generation;
+use crate::hand_off::Transit;
 use crate::key_hash::SliceKey;
 use crate::name::TaskName;
 use crate::origin::{EntryOrigin, Operator, WallTime};
@@ -79,7 +80,7 @@ impl<T, const MAX: usize> FromIterator<T> for NewestRecords<T, MAX> {
 /// The number of newest moves to keep. It is enough for an hour with a move every four seconds.
 pub const HISTORY_MAX: usize = 1_000;
 
-/// A move that was applied.
+/// A move that has taken place, or whose hand-off is under way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastMove {
     /// The generation that the move created.
@@ -176,6 +177,25 @@ impl MoveHistory {
         }
         self.last.set_all(&last.into_iter().collect::<Vec<_>>());
         self.merge(plan);
+    }
+
+    /// Removes the moves that began these hand-offs. The move before becomes the last one of its
+    /// slice again, if it is still among the newest.
+    pub(super) fn forget(&mut self, cancelled: &BTreeMap<Slice, Transit>) {
+        self.newest.0.retain(|past| {
+            let transit = cancelled.get(&past.step.slice);
+            !transit.is_some_and(|it| it.id.began == past.generation && past.step.to == Some(it.to))
+        });
+        let last = |slice: &Slice| {
+            let last = self.newest.0.iter().rfind(|past| past.step.slice.overlap(*slice).is_some());
+            (*slice, last.filter(|past| past.origin.is_some()).cloned())
+        };
+        let patches: Vec<_> = cancelled.keys().map(last).collect();
+        self.last.set_all(&patches);
+        // A snapshot has no ranges for a history without last moves, and must restore this state.
+        if self.last.values().all(Option::is_none) {
+            self.last = SliceMap::uniform(None);
+        }
     }
 
     /// Gives each merged slice the newest move of its parts.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::command::ClusterId;
+use crate::feature::Feature;
 use crate::generation::Generation;
 use crate::origin::{Operator, WallTime};
 use crate::pause_flags::{Flags, PauseAges};
@@ -45,7 +46,11 @@ impl ClusterState {
             ..self.clone()
         };
         for job in state.jobs.values_mut() {
+            let before = Arc::clone(&job.assignment);
             job.restart(Generation { incarnation, number: 1 });
+            if self.has(Feature::CancelledMoves) {
+                job.forget_cancelled_moves(&before, before.slices.iter().map(|(slice, _)| slice));
+            }
         }
         state
     }

@@ -1,5 +1,6 @@
 //! The records for people: moves, specs and changes, with their origins.
 
+use super::transcript::Scene;
 use super::*;
 use crate::command::LogEntry;
 use crate::origin::{Operator, WallTime};
@@ -85,6 +86,44 @@ fn a_slice_of_a_lost_task_comes_from_that_task() {
     let c = register(&mut state, info("c", 1, 3)).unwrap();
     plan(&mut state, 30, vec![moves(Slice::FULL, None, Some(c))]);
     assert_eq!(last_moves(&state), "00: ->c@30", "a second replica comes from nobody");
+}
+
+/// An exclusive job in which `a` has got all keys, and has begun to hand them over to `b`.
+fn handing_over(features: &[Feature]) -> Scene {
+    let mut scene = Scene::new(Consistency::Exclusive, "a b c");
+    scene.state.features.extend(features);
+    let [a, b] = ["a", "b"].map(|name| Some(scene.session(name)));
+    plan(&mut scene.state, 10, vec![moves(Slice::FULL, None, a)]);
+    plan(&mut scene.state, 20, vec![moves(Slice::FULL, a, b)]);
+    scene.follow();
+    scene
+}
+
+#[test]
+fn a_cancelled_move_leaves_the_history() {
+    let stays = (2, "00: a>b@20".to_owned());
+    let leaves = (1, "00: ->a@10".to_owned());
+    let history =
+        |state: &ClusterState| (state.jobs[&kv()].history.iter().len(), last_moves(state));
+    let after = |features: &[Feature], steps: &str| {
+        let mut scene = handing_over(features);
+        steps.split(", ").for_each(|step| assert_ne!(scene.act(step), "stale"));
+        history(&scene.state)
+    };
+    for (steps, expected) in [
+        ("release of 6", &stays),
+        ("release of 6, acknowledged a of 6, end b", &stays),
+        ("end a", &stays),
+        ("abort of 6", &leaves),
+        ("end b", &leaves),
+        ("again a", &leaves),
+        ("again b", &leaves),
+        ("drain b, end a", &leaves),
+    ] {
+        assert_eq!(&after(Feature::ALL, steps), expected, "{steps}");
+        assert_eq!(after(&[Feature::Origins], steps), stays, "beside an older node: {steps}");
+    }
+    assert_eq!(history(&handing_over(Feature::ALL).state.restored(ClusterId(2), 2)), leaves);
 }
 
 #[test]
