@@ -23,8 +23,9 @@ use crate::admin_commands::AdminArgs;
 /// shows `@` and the key's hash. A hot group is shown by its range, with the load of the members
 /// that have no row of their own. If no key stands out, the table shows the busiest slices.
 ///
-/// A proxy reports the text of a key only if it is the host or a segment of the path, because other
-/// keys are often secrets.
+/// A proxy or a gate reports the text of a key only if it is the host or a segment of the path,
+/// because other keys are often secrets. With an access file, you need the right `operate` to see
+/// these texts.
 ///
 /// Examples:
 ///   mandoline hot kv

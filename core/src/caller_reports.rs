@@ -262,7 +262,7 @@ impl CallerReports {
     pub fn receive(
         &mut self,
         now: Time,
-        CheckedCallerReport(offer): CheckedCallerReport,
+        CheckedCallerReport(mut offer): CheckedCallerReport,
     ) -> Result<(), CallerLimitError> {
         let known = self.callers.get(&offer.caller);
         if self.callers.len() >= CALLERS_MAX && known.is_none() {
@@ -280,6 +280,7 @@ impl CallerReports {
             sum.add(&offer);
             self.summed_slices += sum.slices();
         }
+        offer.texts.iter_mut().for_each(|(_, text)| text.make_private());
         let caller = ReportingCaller { newest: offer, received: now, since_round: sum };
         self.callers.insert(caller.newest.caller, caller);
         Ok(())
@@ -383,6 +384,11 @@ impl CallerReports {
     /// Returns the hot keys in the callers' newest reports, in order, each with its total load.
     pub fn hot(&self) -> Vec<HotKey> {
         total_hot(self.callers.values().map(|caller| &caller.newest))
+    }
+
+    /// Returns the total load in the callers' newest reports.
+    pub(crate) fn newest_load(&self) -> Load {
+        self.callers.values().flat_map(|caller| &caller.newest.slices).map(|part| part.load).sum()
     }
 
     /// Returns the counts of sockets in the newest reports, without those of silent callers.

@@ -13,6 +13,9 @@ use crate::report::{HotKey, Report};
 use crate::slice::Slice;
 use crate::task::SessionId;
 
+/// The label by which a task asks that only operators read the texts of its keys. Gates have it.
+pub const PRIVATE_KEY_TEXTS: (&str, &str) = ("mandoline-key-texts", "private");
+
 /// A hot key or range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotRange {
@@ -73,6 +76,25 @@ impl HotKeys {
         doubted: &BTreeSet<SessionId>,
         most: usize,
     ) -> Vec<HotRange> {
+        let loads = self.loads(offered, doubted);
+        let mut hot = hottest(assignment, loads.into_iter().collect(), most);
+        let texts = self.tasks.values().flat_map(|newest| &newest.texts);
+        add_texts(&mut hot, texts);
+        let (label, value) = PRIVATE_KEY_TEXTS;
+        let mut labels = assignment.tasks.values().filter_map(|task| task.info.labels.get(label));
+        // Keys move, so the wish of one task holds for its whole job.
+        if labels.any(|given| given == value) {
+            hot.iter_mut().filter_map(|hot| hot.text.as_mut()).for_each(KeyText::make_private);
+        }
+        hot
+    }
+
+    /// Returns the load of all hot keys and groups together.
+    pub(crate) fn load_of_keys(&self, offered: &[HotKey], doubted: &BTreeSet<SessionId>) -> Load {
+        self.loads(offered, doubted).into_values().sum()
+    }
+
+    fn loads(&self, offered: &[HotKey], doubted: &BTreeSet<SessionId>) -> BTreeMap<Slice, Load> {
         let mut loads: BTreeMap<Slice, Load> = BTreeMap::new();
         for hot in self.trusted(doubted).flat_map(|newest| &newest.keys) {
             *loads.entry(hot.slice()).or_default() += hot.load;
@@ -81,10 +103,7 @@ impl HotKeys {
             let known = loads.entry(hot.slice()).or_default();
             *known = hot.load.max(*known);
         }
-        let mut hot = hottest(assignment, loads.into_iter().collect(), most);
-        let texts = self.tasks.values().flat_map(|newest| &newest.texts);
-        add_texts(&mut hot, texts);
-        hot
+        loads
     }
 }
 

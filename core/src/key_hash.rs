@@ -62,17 +62,30 @@ pub const TEXT_MAX: usize = 64;
 
 /// The beginning of a key as the application writes it, at most `TEXT_MAX` bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyText(Box<[u8]>);
+pub struct KeyText {
+    bytes: Box<[u8]>,
+    is_private: bool,
+}
 
 impl KeyText {
     /// Takes the beginning of a key.
     pub fn new(key: &[u8]) -> Self {
-        Self(key[..key.len().min(TEXT_MAX)].into())
+        Self { bytes: key[..key.len().min(TEXT_MAX)].into(), is_private: false }
+    }
+
+    /// Returns true if only operators may read the text. A text from a request's URL is private,
+    /// because a link can be a secret.
+    pub const fn is_private(&self) -> bool {
+        self.is_private
+    }
+
+    pub(crate) const fn make_private(&mut self) {
+        self.is_private = true;
     }
 
     /// Returns the bytes.
     pub const fn as_bytes(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 

@@ -128,12 +128,15 @@ impl LoadMonitor {
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or
     /// callers report any, and slices otherwise.
     pub(super) fn hottest(&self, assignment: &Assignment, most: usize) -> (Vec<HotRange>, Load) {
-        let CallerTotals { load: offered, suspects, .. } = &self.caller_reports.totals;
-        let mut keys = self.hottest.keys(assignment, &self.caller_reports.hot(), suspects, most);
+        let CallerTotals { suspects, .. } = &self.caller_reports.totals;
+        let offered = self.caller_reports.hot();
+        let mut keys = self.hottest.keys(assignment, &offered, suspects, most);
         hot_keys::add_texts(&mut keys, self.caller_reports.texts());
-        let total = self.hottest.total(suspects).max(*offered);
         if !keys.is_empty() {
-            return (keys, total);
+            // The total comes from the same reports as the keys. Each key has the greater of two
+            // estimates from different windows, so the keys together may exceed both counts.
+            let counted = self.hottest.total(suspects).max(self.caller_reports.newest_load());
+            return (keys, counted.max(self.hottest.load_of_keys(&offered, suspects)));
         }
         // The forecast is slower than the reports, so the total must be the forecast's too.
         let slices =

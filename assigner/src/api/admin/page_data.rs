@@ -34,7 +34,7 @@ use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
 use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
 use crate::api::admin::page_cache::PageAnswer;
-use crate::api::admin::rights::{reads, sees};
+use crate::api::admin::rights::{reads, sees, sees_private_keys};
 use crate::api::admin::statuses::refused;
 use crate::heat_recorder::{busiest, slice_loads};
 use crate::leader_loop::TaskMeasurement;
@@ -67,7 +67,8 @@ pub(super) async fn page_data(
         request.extensions_mut().remove::<Caller>();
         request.metadata_mut().remove(AUTHORIZATION);
     }
-    let key = (request.get_ref().job.clone(), request.get_ref().heat_after);
+    let job = request.get_ref().job.clone();
+    let key = (job.clone(), request.get_ref().heat_after);
     // The answer is made even if this caller gives up: the next one can use it.
     let context = Arc::clone(context);
     let made = tokio::spawn(async move {
@@ -83,12 +84,13 @@ pub(super) async fn page_data(
     });
     let made = made.await.map_err(|_| Status::internal("the page's data could not be made"))?;
     let PageAnswer { json, by_leader, .. } = made?;
-    let json = if caller.name().is_some() { readable_by(&caller, &json) } else { json };
+    let json = if caller.name().is_some() { readable_by(&caller, &job, &json) } else { json };
     Ok(pb::PageDataReply { json, by_leader })
 }
 
-/// Returns a page without what is about the jobs and documents of others.
-fn readable_by(caller: &Caller, json: &[u8]) -> Bytes {
+/// Returns a page without what is about the jobs and documents of others, and without the
+/// texts of keys that the caller may not read.
+fn readable_by(caller: &Caller, job: &str, json: &[u8]) -> Bytes {
     let mut page: Value = serde_json::from_slice(json).unwrap_or_default();
     for (list, job) in [("jobs", "name"), ("alarms", "job"), ("pauses", "job")] {
         if let Some(rows) = page[list].as_array_mut() {
@@ -96,6 +98,13 @@ fn readable_by(caller: &Caller, json: &[u8]) -> Bytes {
                 let text = |field: &str| row[field].as_str().unwrap_or_default();
                 sees(caller, text(job)) && reads(caller, text("document"))
             });
+        }
+    }
+    if !sees_private_keys(caller, job)
+        && let Some(Value::Array(rows)) = page.pointer_mut("/job/hot")
+    {
+        for row in rows.iter_mut().filter(|row| row["redacted"].is_string()) {
+            row["key"] = row["redacted"].clone();
         }
     }
     page.to_string().into()
@@ -247,9 +256,10 @@ fn hint(hint: &Hint) -> Value {
 /// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.
 fn hot_keys(job: &Job, (hottest, total): &(Vec<HotRange>, Load)) -> Value {
     let row = |hot: &HotRange| {
+        let hash = || format!("@{}", hot.slice.first());
         let key = match &hot.text {
             Some(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
-            None if hot.slice.width() == 1 => format!("@{}", hot.slice.first()),
+            None if hot.slice.width() == 1 => hash(),
             None if hot.slice == Slice::group_around(hot.slice.first()) => {
                 format!("group {}", hot.slice)
             }
@@ -258,6 +268,7 @@ fn hot_keys(job: &Job, (hottest, total): &(Vec<HotRange>, Load)) -> Value {
         let tasks = hot.tasks.iter().filter_map(|session| job.assignment.tasks.get(session));
         Some(json!({
             "key": key,
+            "redacted": hot.text.as_ref().filter(|text| text.is_private()).map(|_| hash()),
             "load": round(hot.load.units()),
             "share": round(hot.load.milli() as f64 / total.milli().max(1) as f64),
             "tasks": tasks.map(|task| task.info.name.as_str()).collect::<Value>(),

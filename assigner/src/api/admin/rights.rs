@@ -101,6 +101,11 @@ pub(super) fn sees(caller: &Caller, job: &str) -> bool {
     job.is_empty() || caller.may(Need::Call(job))
 }
 
+/// Returns true if the caller may read the private texts of a job's hot keys.
+pub(super) fn sees_private_keys(caller: &Caller, job: &str) -> bool {
+    caller.may(Need::Operate(job))
+}
+
 /// Returns true if the caller may read a pause.
 pub(super) fn sees_pause(caller: &Caller, pause: &Pause) -> bool {
     sees(caller, pause.order.scope.job.as_ref().map_or("", JobName::as_str))

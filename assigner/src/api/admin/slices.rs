@@ -1,7 +1,9 @@
 //! Slices: pins, quarantine and hot keys.
 
 use bytes::Bytes;
+use mandoline_access::caller::Caller;
 use mandoline_core::command::Command;
+use mandoline_core::key_hash::KeyText;
 use mandoline_core::slice::Slice;
 use mandoline_proto::assignment::{job_name, task_name};
 use mandoline_proto::error::{WireError, need};
@@ -10,6 +12,7 @@ use tonic::{Request, Status};
 
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::leader_router::{apply_at_leader, at_leader};
+use crate::api::admin::rights::sees_private_keys;
 use crate::api::admin::statuses::LeaderCallError;
 
 /// The number of hot keys in a list, unless the caller asks for another.
@@ -59,6 +62,10 @@ pub(super) async fn list_hot(
         0 => HOT_SHOWN,
         most => (most as usize).min(HOT_SHOWN_MAX),
     };
+    let sees_all = sees_private_keys(&Caller::of(request.extensions()), job.as_str());
+    let readable = |text: KeyText| {
+        (sees_all || !text.is_private()).then(|| Bytes::copy_from_slice(text.as_bytes()))
+    };
     at_leader!(context, request, list_hot, async {
         let state = context.consensus.state();
         let tasks = &state.job(&job)?.assignment.tasks;
@@ -67,7 +74,7 @@ pub(super) async fn list_hot(
         let name = |session| Some(tasks.get(&session)?.info.name.to_string());
         let hot = hot.into_iter().map(|hot| pb::Hot {
             slice: Some(hot.slice.into()),
-            text: hot.text.map_or_else(Bytes::new, |text| Bytes::copy_from_slice(text.as_bytes())),
+            text: hot.text.and_then(readable).unwrap_or_default(),
             load: hot.load.milli(),
             tasks: hot.tasks.into_iter().filter_map(name).collect(),
         });

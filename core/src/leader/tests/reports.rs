@@ -1,6 +1,9 @@
 //! Load reports of tasks, and how far the leader trusts them.
 
 use super::*;
+use crate::caller_reports::{CallerId, CallerLoad, CallerReport};
+use crate::key_hash::{KeyText, SliceKey};
+use crate::report::HotKey;
 
 impl Scene {
     /// Lets a minute pass. Each task reports the load that `load` gives for its slices.
@@ -121,7 +124,7 @@ fn the_hottest_keys_of_a_job_are_known_with_their_tasks() {
     assert_eq!(all.iter().map(|hot| hot.load).sum::<Load>(), total);
     let assignment = Arc::clone(&scene.state.jobs[&kv()].assignment);
     let slices = assignment.of(two).map(|(slice, _)| (slice, Load::from_milli(9_000))).collect();
-    let hot = crate::report::HotKey::new(key, Load::from_milli(8_000));
+    let hot = HotKey::new(key, Load::from_milli(8_000));
     let report = Report::new(two, assignment.generation, Duration::from_secs(5), slices);
     let report = Report { hot: vec![hot], ..report };
     scene.happen(LeaderEvent::Reported { job: kv(), report: report.try_into().unwrap() });
@@ -129,4 +132,38 @@ fn the_hottest_keys_of_a_job_are_known_with_their_tasks() {
     let found: Vec<_> = hottest.iter().map(|hot| (hot.slice.first(), &hot.tasks[..])).collect();
     assert_eq!(found, [(key, &[two][..])]);
     assert!(one < two);
+}
+
+#[test]
+fn hot_keys_and_their_total_come_from_the_same_reports() {
+    let mut scene = Scene::new();
+    let task = scene.register(1);
+    let window = Duration::from_secs(5);
+    let hot = |key, milli| vec![HotKey::new(SliceKey(key), Load::from_milli(milli))];
+    let texts = |key| vec![(SliceKey(key), KeyText::new(b"text"))];
+    // The load of each key and whether its text is private, and the total.
+    let shown = |scene: &Scene, most| {
+        let (keys, total) = scene.leader.hottest(&scene.state, &kv(), most);
+        let keys = keys.into_iter().map(|hot| (hot.load.milli(), hot.text.unwrap().is_private()));
+        (keys.collect::<Vec<_>>(), total.milli())
+    };
+    let load = Load::from_milli(1_000);
+    let offer = CallerReport {
+        slices: vec![CallerLoad { slice: Slice::FULL, load, failed: Load::ZERO }],
+        hot: hot(1, 800),
+        texts: texts(1),
+        ..CallerReport::empty(CallerId(1), window)
+    };
+    let offer = offer.try_into().unwrap();
+    scene.leader.receive_caller_report(scene.now, &kv(), offer).unwrap().unwrap();
+    assert_eq!(shown(&scene, 5), (vec![(800, true)], 1_000), "no round has seen the report");
+
+    // Another key was hot in the task's window.
+    let assignment = Arc::clone(&scene.state.jobs[&kv()].assignment);
+    let slices = vec![(assignment.get(SliceKey(2)).0, load)];
+    let report = Report::new(task, assignment.generation, window, slices);
+    let report = Report { hot: hot(2, 700), texts: texts(2), ..report };
+    scene.happen(LeaderEvent::Reported { job: kv(), report: report.try_into().unwrap() });
+    assert_eq!(shown(&scene, 5), (vec![(800, true), (700, false)], 1_500));
+    assert_eq!(shown(&scene, 1), (vec![(800, true)], 1_500));
 }
