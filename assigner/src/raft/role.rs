@@ -131,6 +131,7 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
     let mut metrics = raft.metrics();
     let mut learned = None;
     let mut led_since = None;
+    let mut sends_heartbeats = true;
     loop {
         let now = metrics.borrow_watched().clone();
         if let Err(fatal) = &now.running_state {
@@ -148,7 +149,11 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
             let began = *led_since.get_or_insert_with(Instant::now);
             let answered = now.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
             let unanswered = answered.unwrap_or_else(|| began.elapsed());
-            raft.runtime_config().heartbeat(may_send_heartbeats(unanswered, quorum_timeout));
+            // Setting the switch wakes Raft, whose metrics wake this loop. So set only changes.
+            if sends_heartbeats != may_send_heartbeats(unanswered, quorum_timeout) {
+                sends_heartbeats = !sends_heartbeats;
+                raft.runtime_config().heartbeat(sends_heartbeats);
+            }
         } else {
             led_since = None;
         }
