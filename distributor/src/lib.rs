@@ -5,8 +5,11 @@
 //! job upstream, and `follow_subject` what all proxies know: the flags and the documents. Together
 //! they are a fan-out tier. In an assigner the hub serves clients; in a slicelet or a proxy it
 //! serves peers.
+//!
+//! All servers link this crate, so it also has `accept`, by which their ports take connections.
 
 pub mod log_throttle;
+pub mod accept;
 pub mod node_address;
 pub mod hub;
 pub mod serve;

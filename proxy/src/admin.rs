@@ -15,6 +15,7 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mandoline_access::cross_site::{CrossSiteError, KnownHosts, check_origin};
+use mandoline_distributor::accept::Acceptor;
 use mandoline_server::connections::{ConnectionSlot, PortConnections};
 use mandoline_server::open_metrics;
 use mandoline_server::process_metrics::with_process_metrics;
@@ -22,7 +23,7 @@ use serde_json::Value;
 #[cfg(target_os = "linux")]
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
@@ -41,8 +42,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The longest time to wait for a worker's explanation of a request. No worker is ever busy for so
 /// long.
 const EXPLAIN_WAIT: Duration = Duration::from_secs(5);
-/// The time to wait after the kernel refused a socket.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The state behind the admin address.
 pub(crate) struct AdminServer {
@@ -232,33 +231,22 @@ pub(crate) async fn run(
     }
     let places = PortConnections::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
-    loop {
-        tokio::select! {
-                    () = stopped.cancelled() => break,
-                    accepted = listener.accept() => match accepted {
-                        Ok((stream, client)) => {
-                            // All connections are busy: this client sees its connection close, and
-                            // tries again.
-                            let Ok(slot) = places.acquire(client.ip()) else { continue };
-                            // A client that does not read its answer must not keep its place.
-                            #[cfg(target_os = "linux")]
-                            drop(SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX)));
-                            let admin = Arc::clone(&admin);
+    let mut listener = Acceptor::new(listener);
+    while let Some((stream, client)) = stopped.run_until_cancelled(listener.accept()).await {
+        // If all connections are busy, this client sees its connection close, and tries again.
+        let Ok(slot) = places.acquire(client.ip()) else { continue };
+        // A client that does not read its answer must not keep its place.
+        #[cfg(target_os = "linux")]
+        drop(SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX)));
+        let admin = Arc::clone(&admin);
         let stopped = stopped.clone();
-                            connections.spawn(async move {
-                                tokio::select! {
-                                    () = connection(&admin, stream, &slot) => {}
-                                    () = slot.displaced() => {}
-                                    () = stopped.cancelled() => {}
-                                }
-                            });
-                        }
-                        Err(error) => {
-                            warn!(%error, "Cannot accept admin connections");
-                            sleep(ACCEPT_PAUSE).await;
-                        }
-                    },
-                }
+        connections.spawn(async move {
+            tokio::select! {
+                () = connection(&admin, stream, &slot) => {}
+                () = slot.displaced() => {}
+                () = stopped.cancelled() => {}
+            }
+        });
     }
     connections.close();
     connections.wait().await;

@@ -11,6 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mandoline_distributor::accept::Acceptor;
+use mandoline_distributor::log_throttle::LogThrottle;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -37,10 +39,6 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// retry after a second. After an outage all callers connect at once, so this asks for the system's
 /// limit (`net.core.somaxconn`).
 const BACKLOG: i32 = 65_535;
-/// The wait after a failed accept. Most likely the process has no descriptors left.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// The interval between two log lines about rejected connections.
-const WARN_EVERY: Duration = Duration::from_secs(10);
 /// The interval between two checks of the certificate's files.
 const CERTIFICATE_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// The length of the HTTP/2 preface. Once a connection has sent that much, pings watch over it.
@@ -89,10 +87,15 @@ pub async fn accept(
 ) -> io::Result<()> {
     // A second `listen` only lengthens the queue. If it fails, the port works with the short one.
     let _ = rustix::net::listen(&listener, BACKLOG);
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let mut listener = Acceptor::new(tokio::net::TcpListener::from_std(listener)?);
     let slots = PortConnections::new(port.connections_max(descriptors()));
     let mut handshakes = JoinSet::new();
-    let mut complaints = RefusalLog::default();
+    let rejections = LogThrottle::default();
+    let make_room = |error: &io::Error| {
+        if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
+            slots.evict_idle();
+        }
+    };
     let mut look = interval(CERTIFICATE_RELOAD_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -107,49 +110,36 @@ pub async fn accept(
                 }
             }
             Some(_) = handshakes.join_next() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, client)) => match slots.acquire(client.ip()) {
-                    Ok(slot) => {
-                        configure_socket(&stream);
-                        let tls = tls.clone().map(|tls| (tls, port));
-                        let arrivals = arrivals.clone();
-                        handshakes.spawn(async move {
-                            match handshake(stream, slot, tls).await {
-                                // If the receiver is gone, the port is closing.
-                                Ok(connection) => drop(arrivals.send(Ok(connection)).await),
-                                Err(error) => debug!(%client, %error, "Connection ended in its handshake"),
-                            }
-                        });
+            (stream, client) = listener.accept_with(make_room) => match slots.acquire(client.ip()) {
+                Ok(slot) => {
+                    #[cfg(target_os = "linux")]
+                    limit_stalls(&stream);
+                    let tls = tls.clone().map(|tls| (tls, port));
+                    let arrivals = arrivals.clone();
+                    handshakes.spawn(async move {
+                        match handshake(stream, slot, tls).await {
+                            // If the receiver is gone, the port is closing.
+                            Ok(connection) => drop(arrivals.send(Ok(connection)).await),
+                            Err(error) => debug!(%client, %error, "Connection ended in its handshake"),
+                        }
+                    });
+                }
+                Err(why) => {
+                    if rejections.is_due(Instant::now()) {
+                        warn!(%why, "Rejecting connections: if these clients are yours, raise the limit of open files (`ulimit -n`)");
                     }
-                    Err(full) => {
-                        complaints.warn(&full);
-                        reject(&stream, tls.is_none());
-                    }
-                },
-                Err(error) => {
-                    if is_short_of_descriptors(&error) {
-                        slots.evict_idle();
-                    }
-                    complaints.warn(&error);
-                    sleep(ACCEPT_BACKOFF).await;
+                    reject(&stream, tls.is_none());
                 }
             },
         }
     }
 }
 
-fn configure_socket(stream: &TcpStream) {
-    // If one of these fails, the client can still be served.
-    drop(stream.set_nodelay(true));
-    #[cfg(target_os = "linux")]
-    {
-        let stall = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
-        let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, stall);
-    }
-}
-
-fn is_short_of_descriptors(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+#[cfg(target_os = "linux")]
+fn limit_stalls(stream: &TcpStream) {
+    let stall = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    // If this fails, the client can still be served.
+    let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, stall);
 }
 
 /// Rejects a client when all slots are busy. Only clients without TLS get the reason, because there
@@ -204,20 +194,6 @@ fn displaced_error() -> io::Error {
         io::ErrorKind::ConnectionAborted,
         "the connection was idle and was closed to make room for another",
     )
-}
-
-/// Logs rejected connections at intervals, because there may be thousands.
-#[derive(Default)]
-struct RefusalLog(Option<Instant>);
-
-impl RefusalLog {
-    fn warn(&mut self, why: &dyn std::fmt::Display) {
-        let now = Instant::now();
-        if self.0.is_none_or(|last| now.duration_since(last) >= WARN_EVERY) {
-            self.0 = Some(now);
-            warn!(%why, "Rejecting connections: if these clients are yours, raise the limit of open files (`ulimit -n`)");
-        }
-    }
 }
 
 /// The connection slots of a port.

@@ -179,7 +179,7 @@ fn an_assigner_without_descriptors_says_so_waits_and_recovers() {
     let waits = TcpStream::connect(at).unwrap();
     until("the node to say so", || {
         let said = node.stderr();
-        let is_said = said.contains("Rejecting connections") && said.contains("open files");
+        let is_said = said.contains("Cannot accept connections") && said.contains("open files");
         is_said.then_some(())
     });
     node.limit_descriptors(before);

@@ -74,6 +74,8 @@ mod no_majority;
 mod one_cluster;
 mod history;
 mod control_port;
+#[cfg(target_os = "linux")]
+mod at_rest;
 mod hot_keys;
 mod task_loss;
 mod rolling_restarts;

@@ -33,6 +33,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::replay::BoxError;
 use mandoline::{Address, Clerk, Slicelet};
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::accept::Acceptor;
 use mandoline_terminal::shutdown_signal;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -242,10 +243,9 @@ where
 {
     // Dropping the set ends the connections.
     let mut connections = JoinSet::new();
+    let mut listener = Acceptor::new(listener);
     loop {
-        let Ok((stream, _)) = listener.accept().await else { continue };
-        // The connection works without this option, too.
-        stream.set_nodelay(true).ok();
+        let (stream, _) = listener.accept().await;
         let service = TowerToHyperService::new(service.clone());
         connections.spawn(async move {
             // The server's buffers add as much to the memory for a body as the backhaul layer's.

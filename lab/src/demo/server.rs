@@ -28,13 +28,13 @@ use mandoline::slicelet::{Claim, CostError, Guard, NotOwner, Slicelet};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::{Headers, KeyError, KeySource, RequestParts};
 use mandoline_core::name::TaskName;
+use mandoline_distributor::accept::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tracing::warn;
 
 use crate::demo::store::Store;
 
@@ -120,26 +120,18 @@ async fn accept<S: KeyOwnership>(
     // Above this limit, callers wait in the kernel's backlog. When that is full, the kernel refuses
     // them.
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut listener = Acceptor::new(listener);
     let serve_all = async {
         loop {
             let permit =
                 Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
-            match listener.accept().await {
-                Ok((stream, _)) => {
-                    let task = Arc::clone(&task);
-                    let stop = stop.clone();
-                    connections.spawn(async move {
-                        serve(stream, task, stop).await;
-                        drop(permit);
-                    });
-                }
-                Err(error) => {
-                    // The usual cause is a lack of file descriptors, and other connections will
-                    // free some.
-                    warn!(%error, "Accepting a connection failed");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
+            let (stream, _) = listener.accept().await;
+            let task = Arc::clone(&task);
+            let stop = stop.clone();
+            connections.spawn(async move {
+                serve(stream, task, stop).await;
+                drop(permit);
+            });
         }
     };
     tokio::select! {
@@ -157,8 +149,6 @@ async fn serve<S: KeyOwnership>(
     task: Arc<DemoService<S>>,
     stop: CancellationToken,
 ) {
-    // An error would also show at the first write.
-    stream.set_nodelay(true).ok();
     let service = service_fn(move |request| {
         let task = Arc::clone(&task);
         async move { Ok::<_, Infallible>(task.answer(request).await) }
@@ -392,7 +382,6 @@ pub(crate) const VALUE_MAX_BYTES: usize = 1024 * 1024;
 const CONNECTIONS_MAX: usize = 4_096;
 /// How long a request may still take after a stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(2);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

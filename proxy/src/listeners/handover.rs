@@ -37,6 +37,7 @@ use std::thread;
 use std::time::Duration;
 
 use listenfd::ListenFd;
+use mandoline_distributor::accept::AcceptBackoff;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
@@ -58,9 +59,6 @@ const LATE: u8 = b'l';
 /// The time that either process waits for the other. The new one needs part of it to get the first
 /// assignments.
 const WORD_WAIT: Duration = Duration::from_secs(30);
-/// The time to wait after the kernel refused a socket, most likely because no file descriptors are
-/// left.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// The most sockets to receive: one for each worker on a few listeners, and the admin address.
 const SOCKETS_MAX: usize = 1 + 8 * crate::config::WORKERS_MAX;
 
@@ -169,13 +167,13 @@ fn number(path: &Path) -> io::Result<(u64, u64)> {
 
 /// Offers the sockets to one process after another, until one serves on them.
 fn answer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[CancellationToken]) {
+    let mut backoff = AcceptBackoff::default();
     // A second process waits here for the first.
     for stream in listener.incoming() {
         let stream = match stream {
             Ok(stream) => stream,
             Err(error) => {
-                warn!(%error, "Cannot accept handover requests: trying again");
-                thread::sleep(ACCEPT_PAUSE);
+                thread::sleep(backoff.pause_after(&error));
                 continue;
             }
         };

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicUsize;
 use std::task::Poll;
 use std::time::Duration;
 
+use mandoline_distributor::accept::AcceptBackoff;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::either::Either;
@@ -32,10 +33,6 @@ use crate::workers::Worker;
 
 /// The connections queued by the kernel for a worker. Beyond that, clients have to retry.
 const BACKLOG: i32 = 1024;
-
-/// The time a worker waits after the kernel refused it a socket, most likely because no file
-/// descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The interval between checks for idle connections to tasks.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -133,6 +130,7 @@ pub(crate) async fn run(
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The listener to check first: the one after the last that accepted a client.
     let mut turn = 0;
+    let mut backoff = AcceptBackoff::default();
     loop {
         tokio::select! {
             biased;
@@ -141,11 +139,11 @@ pub(crate) async fn run(
             (place, accepted) = accept(&doors, turn) => {
                 turn = place + 1;
                 match accepted {
-                    Ok(client) => admit(&doors[place].0, client),
-                    Err(error) => {
-                        warn!(%error, "Cannot accept connections: check the limit of open files");
-                        sleep(ACCEPT_PAUSE).await;
+                    Ok(client) => {
+                        backoff.reset();
+                        admit(&doors[place].0, client);
                     }
+                    Err(error) => sleep(backoff.pause_after(&error)).await,
                 }
             },
         }

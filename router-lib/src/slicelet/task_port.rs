@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use http::{Request, Response};
+use mandoline_distributor::accept::Acceptor;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::serve::WatchService;
 use tokio::net::TcpStream;
@@ -29,7 +30,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::server::NamedService;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, Server, ServerTlsConfig};
 use tower::Service;
 
@@ -45,8 +45,6 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SILENT_CONNECTIONS: usize = 64;
 /// The most connections that wait for their server, which accepts them at once.
 const QUEUE_MAX: usize = 16;
-/// The pause after a failed accept, such as for want of descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// The first byte of a TLS handshake (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -81,9 +79,9 @@ impl TaskPort {
         let guarded = exports.clone().map(|exports| exports.with_token(guard.token().clone()));
         let ports = PortServices { hub, guard, exports: guarded };
         let served = async {
-            let listener = tokio::net::TcpListener::from_std(listener)?;
+            let listener = Acceptor::new(tokio::net::TcpListener::from_std(listener)?);
             match tls {
-                None => ports.serve_plain(TcpIncoming::from(listener), &stop).await,
+                None => ports.serve_plain(listener, &stop).await,
                 Some(tls) => {
                     let asking = client_authority.map(|authority| {
                         tls.clone().client_ca_root(authority).client_auth_optional(true)
@@ -118,9 +116,8 @@ struct PortServices {
 }
 
 impl PortServices {
-    async fn serve_plain(&self, incoming: TcpIncoming, stop: &CancellationToken) -> io::Result<()> {
-        // Otherwise a small answer waits 40 ms for the acknowledgement of earlier data.
-        let incoming = incoming.with_nodelay(Some(true));
+    async fn serve_plain(&self, listener: Acceptor, stop: &CancellationToken) -> io::Result<()> {
+        let incoming = listener.into_stream();
         let served = self.plain().serve_with_incoming_shutdown(incoming, stop.cancelled());
         served.await.map_err(io::Error::other)
     }
@@ -129,7 +126,7 @@ impl PortServices {
     /// clients for certificates.
     async fn serve_both(
         &self,
-        listener: tokio::net::TcpListener,
+        listener: Acceptor,
         tls: ServerTlsConfig,
         asking: Option<ServerTlsConfig>,
         plain: bool,
@@ -222,39 +219,30 @@ struct PortQueues {
 impl PortQueues {
     /// Passes each connection to its server, by its first byte. A connection of an unserved kind is
     /// closed.
-    async fn fill(&self, listener: tokio::net::TcpListener, guard: &PortGuard) {
+    async fn fill(&self, mut listener: Acceptor, guard: &PortGuard) {
         let mut silent = JoinSet::new();
         loop {
-            tokio::select! {
-                Some(_) = silent.join_next() => {}
-                accepted = listener.accept(), if silent.len() < MAX_SILENT_CONNECTIONS => match accepted {
-                    Ok((stream, _)) => {
-                        let by_certificate = self.by_certificate.as_ref();
-                        let by_certificate = by_certificate.filter(|_| guard.knows_certificates());
-                        let by_tls = by_certificate.unwrap_or(&self.by_tls).clone();
-                        let by_text = self.by_text.clone();
-                        silent.spawn(async move {
-                            let mut first = [0];
-                            let peeked = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
-                            let queue = match (peeked, first) {
-                                (Ok(Ok(1)), [TLS_HANDSHAKE]) => Some(by_tls),
-                                (Ok(Ok(1)), _) => by_text,
-                                _ => None,
-                            };
-                            if let Some(queue) = queue {
-                                // Without this, a small answer waits 40 ms. A stopped server
-                                // accepts nothing.
-                                let _slower = stream.set_nodelay(true);
-                                let _gone = queue.send(Ok(stream)).await;
-                            }
-                        });
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "A connection from another task could not be accepted");
-                        sleep(ACCEPT_AGAIN).await;
-                    }
-                },
-            }
+            let (stream, _) = tokio::select! {
+                Some(_) = silent.join_next() => continue,
+                accepted = listener.accept(), if silent.len() < MAX_SILENT_CONNECTIONS => accepted,
+            };
+            let by_certificate = self.by_certificate.as_ref();
+            let by_certificate = by_certificate.filter(|_| guard.knows_certificates());
+            let by_tls = by_certificate.unwrap_or(&self.by_tls).clone();
+            let by_text = self.by_text.clone();
+            silent.spawn(async move {
+                let mut first = [0];
+                let peeked = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
+                let queue = match (peeked, first) {
+                    (Ok(Ok(1)), [TLS_HANDSHAKE]) => Some(by_tls),
+                    (Ok(Ok(1)), _) => by_text,
+                    _ => None,
+                };
+                if let Some(queue) = queue {
+                    // A stopped server accepts nothing.
+                    let _gone = queue.send(Ok(stream)).await;
+                }
+            });
         }
     }
 }
