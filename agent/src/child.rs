@@ -12,6 +12,7 @@
 use std::ffi::OsString;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{ExitCode, ExitStatus};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -21,6 +22,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// The running server.
@@ -98,6 +100,36 @@ impl Child {
         };
         let by_us = status.signal() == Some(Signal::TERM.as_raw());
         Ok(if by_us { ExitCode::SUCCESS } else { exit_code(status) })
+    }
+}
+
+/// Whether the server has ended by itself, and how. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerEnd {
+    /// Cancelled when the server has ended.
+    pub(crate) ended: CancellationToken,
+    status: Arc<OnceLock<ExitStatus>>,
+}
+
+impl ServerEnd {
+    pub(crate) fn record(&self, status: ExitStatus) {
+        self.status.get_or_init(|| status);
+        self.ended.cancel();
+    }
+
+    pub(crate) fn status(&self) -> Option<ExitStatus> {
+        self.status.get().copied()
+    }
+
+    /// Returns true if the server has ended with an error. SIGTERM and SIGINT are none: a deploy
+    /// may send them to the whole control group, and must not look like a key that crashes servers.
+    pub(crate) fn is_crash(&self) -> bool {
+        // Shells and the JVM turn a signal into an exit code.
+        let is_by = |status: ExitStatus, signal: Signal| {
+            status.signal() == Some(signal.as_raw()) || status.code() == Some(128 + signal.as_raw())
+        };
+        self.status()
+            .is_some_and(|it| !it.success() && !is_by(it, Signal::TERM) && !is_by(it, Signal::INT))
     }
 }
 

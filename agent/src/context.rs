@@ -17,9 +17,9 @@ use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds};
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 use mandoline_terminal::assigner_client::AssignerClient;
 use mandoline_terminal::server_defaults::{GRACE, Label};
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::child::ServerEnd;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
 
@@ -46,8 +46,7 @@ pub(crate) struct AgentContext {
     /// The agent fails if a server is not healthy within this time. `None` means no limit.
     pub(crate) healthy_within: Option<Duration>,
     pub(crate) gate: Option<Gate>,
-    /// Cancelled when the agent's child has ended by itself.
-    pub(crate) server_ended: CancellationToken,
+    pub(crate) server_end: ServerEnd,
     /// The number of listed servers.
     pub(crate) listed: AtomicUsize,
     /// The servers that are registered and not leaving.
@@ -117,9 +116,9 @@ pub(crate) struct HealthArgs {
     healthy_after: u32,
     /// Failed checks in a row that make a server unhealthy
     ///
-    /// An unhealthy server drains at once, however many sockets that closes. It serves its keys, if
-    /// it can, until other tasks have them. If it becomes healthy again, its task has the label
-    /// `mandoline-health=recovered`.
+    /// The keys of an unhealthy server move at once, however many sockets that closes, but only to
+    /// servers that pass their checks. If there are none, it keeps its keys. If it has left and
+    /// becomes healthy again, its task has the label `mandoline-health=recovered`.
     #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     unhealthy_after: u32,
     /// Fail if a server does not become healthy within this time [default: no limit]
@@ -223,8 +222,9 @@ impl AgentContext {
         self.serving.lock().expect("no holder of this lock panics")
     }
 
-    /// Returns true if an unhealthy server may leave. The last check of the others decides, since
-    /// servers that fail together reach the threshold one after the other.
+    /// Returns true if an unhealthy server may leave under a leader that takes no health reports.
+    /// The last check of the others decides, since servers that fail together reach the threshold
+    /// one after the other.
     pub(crate) fn may_leave(&self) -> bool {
         self.listed.load(Ordering::Relaxed) == 1
             || self.serving().values().any(|check| *check == LastCheck::Passed)

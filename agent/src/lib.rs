@@ -14,11 +14,11 @@ mod server_entry;
 mod kubernetes;
 mod server_list;
 mod gate;
+mod child;
 mod context;
 mod last_sockets;
 mod registrar;
 mod managed_servers;
-mod child;
 mod last_answers;
 
 use std::ffi::OsString;
@@ -46,7 +46,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::child::{AgentSignal, Child, find_process, signals};
+use crate::child::{AgentSignal, Child, ServerEnd, find_process, signals};
 use crate::context::{AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, TaskInfoArgs};
 use crate::gate::Gate;
 use crate::gate::options::{GateArgs, address_of, check_server_address, free_address};
@@ -134,7 +134,8 @@ pub struct AgentArgs {
     ///
     /// The server gets SIGTERM half a second after the drain, and SIGKILL after --stop-within. The
     /// exit code is 0 if that SIGTERM ended it, and 128 plus the signal's number if another signal
-    /// did. If the server ends by itself, its slices move away at once. The agent passes on SIGHUP,
+    /// did. If the server ends by itself, its slices move away at once. An end with an error counts
+    /// as a crash, for the job's `grace` and for the quarantine. The agent passes on SIGHUP,
     /// SIGQUIT, SIGUSR1 and SIGUSR2.
     ///
     /// If an agent without --gate gets SIGKILL, the server runs on. The agent reaps no
@@ -245,7 +246,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         health: args.health.schedule(is_grpc),
         healthy_within: args.health.healthy_within.map(|HumanDuration(patience)| patience),
         gate: gate.as_ref().map(|it| it.gate.clone()),
-        server_ended: CancellationToken::new(),
+        server_end: ServerEnd::default(),
         listed: AtomicUsize::default(),
         serving: Mutex::default(),
     };
@@ -278,41 +279,41 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         Some(GateSetup { chosen, .. }) => Child::spawn_tied(&args.command, chosen.as_ref())?,
         None => Child::spawn(&args.command)?,
     };
-    let stop = setup.server_ended.child_token();
-    let server_ended = setup.server_ended.clone();
+    let stop = setup.server_end.ended.child_token();
+    let server_end = setup.server_end.clone();
     let gate = async {
         let Some(GateSetup { gate, listener, .. }) = gate else { return pending().await };
         // Each socket takes two. The server has started with the limit that it would have had.
         descriptors::raise();
-        gate.run(listener, server_ended.clone()).await
+        gate.run(listener, server_end.ended.clone()).await
     };
     let registered = register_all(setup, servers, entries, every, stop.clone()).map_ok(drop);
     let within = args.stop_within.0;
     tokio::select! {
-        ran = run_with_child(registered, last_requests, &stop, &server_ended, child, told, within) => ran,
+        ran = run_with_child(registered, last_requests, &stop, &server_end, child, told, within) => ran,
         failure = gate => Err(failure),
     }
 }
 
-/// Runs the agent with a child process. It drains before it stops the child, and also if the child
-/// ends by itself. The second signal cuts the drain short. If the child has ended, the first one
-/// does not: it may have gone to the whole control group and ended the child too. `stop` begins the
-/// drain, and is a child of `server_ended`.
+/// Runs the agent with a child process. The task leaves before the agent stops the child, and also
+/// if the child ends by itself. The second signal cuts that short. If the child has ended, the
+/// first one does not: it may have gone to the whole control group and ended the child too. `stop`
+/// makes the task leave, and is a child of `end.ended`.
 async fn run_with_child(
     registered: impl Future<Output = Result<(), UserError>>,
     last_requests: impl Future<Output = ()>,
     stop: &CancellationToken,
-    server_ended: &CancellationToken,
+    end: &ServerEnd,
     mut child: Child,
     mut told: mpsc::Receiver<AgentSignal>,
     within: Duration,
 ) -> Result<ExitCode, UserError> {
     let mut registered = pin!(registered);
     let mut last_requests = pin!(last_requests);
-    let mut ended = None;
     let mut is_asked = false;
     let mut is_drained = false;
     loop {
+        let ended = end.status();
         tokio::select! {
             ran = &mut registered, if !is_drained => {
                 if ran.is_err() || ended.is_some() {
@@ -325,8 +326,7 @@ async fn run_with_child(
             status = child.ended(), if ended.is_none() => {
                 let status = status?;
                 info!(%status, "Server has ended");
-                ended = Some(status);
-                server_ended.cancel();
+                end.record(status);
             }
             Some(told) = told.recv() => match told {
                 AgentSignal::Forward(signal) => child.signal(signal),
@@ -377,7 +377,7 @@ mod tests {
             health: args.health.schedule(false),
             healthy_within: None,
             gate: None,
-            server_ended: CancellationToken::new(),
+            server_end: ServerEnd::default(),
             listed: AtomicUsize::default(),
             serving: Mutex::default(),
         }

@@ -1,16 +1,17 @@
 //! Registers one server as a task while it is healthy.
 //!
-//! If enough health checks fail, the agent drains the server like a task that shuts down. If the
-//! checks of several servers all fail, a fault of the agent's own network is likelier than a
-//! failure of all servers. So they stay registered until one of them passes a check.
+//! The agent reports each health check, and the leader decides whether other tasks take the slices
+//! of an unhealthy server (`mandoline_core::health`). The task leaves only when it has none left,
+//! so a server never has to forget a key that no other task has had.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline::slicelet::{Shutdown, Slicelet, State};
+use mandoline::slicelet::{Health, Shutdown, Slicelet, State};
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_input::units::HumanDuration;
 use mandoline_proxy::services::health_check::HealthTracker;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
@@ -21,6 +22,7 @@ use tracing::{info, warn};
 use crate::context::{AgentContext, LastCheck};
 use crate::gate::options::check_server_is_private;
 use crate::last_sockets::wait_for_sockets;
+use crate::problems::is_new;
 use crate::server_entry::ServerEntry;
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
@@ -33,7 +35,8 @@ pub(crate) async fn keep_registered(
     let mut keeper = Registrar {
         health: HealthTracker::new(setup.health.thresholds),
         slicelet: None,
-        is_kept_unhealthy: false,
+        failure_log: LogThrottle::default(),
+        unhealthy_log: LogThrottle::default(),
         last_health: None,
         last_session: None,
         began: Instant::now(),
@@ -46,14 +49,18 @@ pub(crate) async fn keep_registered(
     loop {
         let checked = async {
             tick.tick().await;
-            keeper.check().await
+            (Instant::now(), keeper.check().await)
         };
         tokio::select! {
+            biased;
             () = stop.cancelled() => break,
-            outcome = checked => keeper.handle_check(outcome).await?,
+            (began, outcome) = checked => keeper.handle_check(began, outcome).await?,
         }
     }
-    keeper.drain(DrainCause::Stopped).await;
+    match keeper.setup.server_end.is_crash() {
+        true => keeper.report_crash().await,
+        false => keeper.drain(DrainCause::Stopped).await,
+    }
     Ok(())
 }
 
@@ -71,9 +78,9 @@ struct Registrar {
     health: HealthTracker,
     /// Represents the server to the assigners while it is registered.
     slicelet: Option<Arc<Slicelet>>,
-    /// The server stays registered although it is not healthy.
-    is_kept_unhealthy: bool,
-    /// The last logged results, so that the agent logs each only once.
+    failure_log: LogThrottle,
+    unhealthy_log: LogThrottle,
+    /// The last logged results. Another one is logged at once.
     last_health: Option<String>,
     last_session: Option<Result<(), String>>,
     began: Instant,
@@ -97,44 +104,67 @@ impl Registrar {
         }
     }
 
-    async fn handle_check(&mut self, outcome: Result<(), String>) -> Result<(), UserError> {
+    async fn handle_check(
+        &mut self,
+        began: Instant,
+        outcome: Result<(), String>,
+    ) -> Result<(), UserError> {
         let task = self.entry.name.clone();
         let address = self.entry.address.clone();
         let healthy = self.health.record(outcome.is_ok());
-        let problem = outcome.as_ref().err();
-        if let Some(why) = problem.filter(|why| self.last_health.as_ref() != Some(*why)) {
+        if let Err(why) = &outcome {
+            self.log_failure(why);
+        }
+        let has_recovered = self.was_healthy;
+        self.was_healthy |= healthy;
+        let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
+        self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
+        if healthy && self.slicelet.is_none() {
+            if self.setup.gate.is_some() {
+                check_server_is_private(&address)?;
+            }
+            self.slicelet = Some(self.setup.start(&self.entry, has_recovered)?);
+            self.setup.serving().insert(task.clone(), last);
+            info!(%task, %address, "Server is healthy; registering it");
+        }
+        let health = match (healthy, last) {
+            (true, LastCheck::Passed) => Health::Passing,
+            (false, LastCheck::Failed) => Health::Unhealthy,
+            _ => Health::Doubtful,
+        };
+        self.report_health(health, began).await;
+        self.check_startup_deadline(&outcome)?;
+        self.check_session()
+    }
+
+    /// Logs a new reason at once, and the same one at a limited rate: a check may flap.
+    fn log_failure(&mut self, why: &str) {
+        let task = &self.entry.name;
+        let is_due = self.failure_log.is_due(Instant::now());
+        if is_new(&mut self.last_health, why) || is_due {
             match self.slicelet {
                 Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
                 None => warn!(%task, why, "Health check failed; the task gets no slices yet"),
             }
         }
-        self.last_health = problem.cloned();
-        let has_recovered = self.was_healthy;
-        self.was_healthy |= healthy;
-        let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
-        self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
-        match (healthy, self.slicelet.is_some()) {
-            (true, false) => {
-                if self.setup.gate.is_some() {
-                    check_server_is_private(&address)?;
-                }
-                self.slicelet = Some(self.setup.start(&self.entry, has_recovered)?);
-                self.setup.serving().insert(task.clone(), last);
-                info!(%task, %address, "Server is healthy; registering it");
-            }
-            // A server that passes its checks again is about to be healthy.
-            (false, true) if outcome.is_err() && self.setup.may_leave() => {
-                self.drain(DrainCause::Unhealthy).await;
-            }
-            (false, true) if !self.is_kept_unhealthy => {
-                self.is_kept_unhealthy = true;
-                warn!(%task, "Task stays registered, because no other server is healthy");
-            }
-            _ => {}
+    }
+
+    /// Reports a check of a registered server. An unhealthy one leaves once its slices have moved.
+    async fn report_health(&mut self, health: Health, began: Instant) {
+        let Some(slicelet) = &self.slicelet else { return };
+        slicelet.report_health(health, began);
+        if health != Health::Unhealthy {
+            return;
         }
-        self.is_kept_unhealthy &= !healthy;
-        self.check_startup_deadline(&outcome)?;
-        self.check_session()
+        let task = &self.entry.name;
+        if is_relieved(slicelet) {
+            self.drain(DrainCause::Unhealthy).await;
+        } else if slicelet.leader_ignores_health() && self.setup.may_leave() {
+            warn!(%task, "Leader is too old to compare the health of tasks, so this one leaves in any case: update the assigners");
+            self.drain(DrainCause::Unhealthy).await;
+        } else if self.unhealthy_log.is_due(Instant::now()) {
+            warn!(%task, "Task stays registered until a healthy task has taken its slices");
+        }
     }
 
     fn check_startup_deadline(&self, outcome: &Result<(), String>) -> Result<(), UserError> {
@@ -177,6 +207,15 @@ impl Registrar {
         Ok(())
     }
 
+    async fn report_crash(&mut self) {
+        let Some(slicelet) = self.slicelet.take() else { return };
+        warn!(task = %self.entry.name, "Task is leaving, and reports the crash of its server");
+        if let Some(gate) = &self.setup.gate {
+            gate.unregister();
+        }
+        slicelet.report_crash().await;
+    }
+
     async fn drain(&mut self, cause: DrainCause) {
         let Some(slicelet) = self.slicelet.take() else { return };
         let setup = &self.setup;
@@ -194,13 +233,13 @@ impl Registrar {
                 None if is_attached && cause == DrainCause::Stopped => {
                     let client = setup.client();
                     let closed = wait_for_sockets(&client, &setup.job, task, deadline);
-                    setup.server_ended.run_until_cancelled(closed).await;
+                    setup.server_end.ended.run_until_cancelled(closed).await;
                 }
                 None => {}
             }
         };
         let mut shutdown = pin!(slicelet.shutdown_with(last));
-        let shutdown = match setup.server_ended.run_until_cancelled(&mut shutdown).await {
+        let shutdown = match setup.server_end.ended.run_until_cancelled(&mut shutdown).await {
             Some(shutdown) => shutdown,
             None => {
                 slicelet.hurry_drain();
@@ -220,6 +259,14 @@ impl Registrar {
         }
         self.last_session = None;
     }
+}
+
+/// Returns true if the leader has left a task no slice. A task whose lease has lapsed owns none
+/// either, but may get them back.
+fn is_relieved(slicelet: &Slicelet) -> bool {
+    let State::Attached { session, .. } = slicelet.state() else { return false };
+    let assignment = slicelet.assignment();
+    assignment.tasks.contains_key(&session) && assignment.has_nothing_for(session)
 }
 
 /// How long a task may be without an assigner before the agent says so. Most starts and elections

@@ -54,6 +54,8 @@ named_enum! {
         TasksMissing = "tasks_missing",
         /// Callers avoid a task that sends heartbeats.
         TasksFailing = "tasks_failing",
+        /// Tasks fail their health checks, and no healthy task has taken their slices.
+        TasksUnhealthy = "tasks_unhealthy",
         /// Tasks reach the leader only through another node.
         TasksRelayed = "tasks_relayed",
         /// A region is the home of keys, and has no task.
@@ -91,6 +93,7 @@ impl AlarmKind {
             Self::NoLeader | Self::MemberUnreachable | Self::ClocksDiffer => 5,
             Self::SlicesUnserved
             | Self::CallersLag
+            | Self::TasksUnhealthy
             | Self::TasksRelayed
             | Self::HomeWithoutTask
             | Self::DiskSlow

@@ -11,6 +11,7 @@ mod term;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mandoline_core::health::{Health, HealthReport};
 use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::name::JobName;
 use mandoline_core::state::ClusterState;
@@ -235,5 +236,9 @@ const fn may_advance_deadline(event: &LeaderEvent) -> bool {
             | LeaderEvent::RenewalRequested { .. }
             | LeaderEvent::LeadershipConfirmed(_)
             | LeaderEvent::Reported { .. }
+            | LeaderEvent::HealthChecked {
+                report: HealthReport { health: Health::Passing, .. },
+                ..
+            }
     )
 }

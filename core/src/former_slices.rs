@@ -7,7 +7,7 @@
 //!
 //! This is soft state. After a change of leader, the task gets any slices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::name::TaskName;
 use crate::returning_tasks::AGAIN;
 use crate::slice::Slice;
 use crate::state::Job;
-use crate::task::{RECOVERED, Task, TaskPhase};
+use crate::task::{RECOVERED, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
@@ -34,6 +34,8 @@ pub(crate) struct FormerSlices {
     /// The assignment at the last update.
     before: Arc<Assignment>,
     departures: BTreeMap<TaskName, Departure>,
+    /// Unhealthy tasks whose departure is recorded already, although their sessions last.
+    evicted: BTreeSet<SessionId>,
 }
 
 /// The last time that a task left.
@@ -46,6 +48,11 @@ struct Departure {
 }
 
 impl Departure {
+    fn new(now: Time, assignment: &Assignment, session: SessionId) -> Self {
+        let slices = assignment.of(session).map(|(slice, it)| (slice, it.since)).collect();
+        Self { left: now, returned: None, slices }
+    }
+
     /// Returns true if the task has just come back. Slices in a hand-off need more than one plan to
     /// reach it.
     fn has_just_ended(&self, now: Time) -> bool {
@@ -62,7 +69,11 @@ impl Departure {
 impl FormerSlices {
     /// Starts with the current tasks of a job.
     pub(crate) fn new(job: &Job) -> Self {
-        Self { before: Arc::clone(&job.assignment), departures: BTreeMap::new() }
+        Self {
+            before: Arc::clone(&job.assignment),
+            departures: BTreeMap::new(),
+            evicted: BTreeSet::new(),
+        }
     }
 
     /// Follows a change of the job.
@@ -73,7 +84,7 @@ impl FormerSlices {
         self.departures.retain(|_, departure| now.since(departure.left) < kept_for);
         for task in before.serving_tasks() {
             let phase = after.tasks.get(&task.session).map(|task| task.phase);
-            if phase == Some(TaskPhase::Serving) {
+            if phase == Some(TaskPhase::Serving) || self.evicted.remove(&task.session) {
                 continue;
             }
             let last = self.departures.remove(&task.info.name);
@@ -81,17 +92,39 @@ impl FormerSlices {
             let may_return =
                 job.spec.return_slices && !last.is_some_and(|it| it.has_just_ended(now));
             if phase.is_some() || may_return {
-                let slices = before.of(task.session).map(|(slice, it)| (slice, it.since)).collect();
-                let departure = Departure { left: now, returned: None, slices };
+                let departure = Departure::new(now, &before, task.session);
                 self.departures.insert(task.info.name.clone(), departure);
             }
         }
         let returns =
             |task: &Task| job.spec.return_slices || task.info.labels.contains_key(RECOVERED.0);
-        for task in after.serving_tasks().filter(|task| returns(task)) {
+        for task in
+            after.serving_tasks().filter(|it| returns(it) && !self.evicted.contains(&it.session))
+        {
             if let Some(departure) = self.departures.get_mut(&task.info.name) {
                 departure.returned.get_or_insert(now);
             }
+        }
+    }
+
+    /// Records the slices of tasks that serve, but that drain in the assignment for a plan.
+    pub(crate) fn note_evictions(&mut self, now: Time, planned: &Assignment) {
+        for task in self.before.serving_tasks() {
+            let phase = planned.tasks.get(&task.session).map(|task| task.phase);
+            if phase == Some(TaskPhase::Draining) && self.evicted.insert(task.session) {
+                let departure = Departure::new(now, &self.before, task.session);
+                self.departures.insert(task.info.name.clone(), departure);
+            }
+        }
+    }
+
+    /// Records that a task passes its health checks. If it was evicted, it has returned.
+    pub(crate) fn note_recovery(&mut self, now: Time, session: SessionId) {
+        if self.evicted.remove(&session)
+            && let Some(task) = self.before.tasks.get(&session)
+            && let Some(departure) = self.departures.get_mut(&task.info.name)
+        {
+            departure.returned = Some(now);
         }
     }
 

@@ -115,6 +115,17 @@ impl Leader {
             LeaderEvent::DrainHurried { job, session } => {
                 self.with_job(&job, |lead| lead.drain_pace.hurry(now, session));
             }
+            LeaderEvent::HealthChecked { job, session, report } => {
+                // A late report of an ended session must not stay.
+                if state.job(&job).is_ok_and(|it| it.assignment.tasks.contains_key(&session)) {
+                    self.with_job(&job, |lead| lead.health_checked(now, session, report));
+                }
+            }
+            LeaderEvent::Crashed { job, session } => {
+                if let (Some(lead), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job)) {
+                    lead.crashed(now, job, session, &mut self.leases, out);
+                }
+            }
             LeaderEvent::NameContested { job, session } => {
                 self.with_job(&job, |lead| lead.failures.note_contested(session));
             }
@@ -295,6 +306,12 @@ impl Leader {
     pub fn hints(&self) -> impl Iterator<Item = (&JobName, &[Hint])> {
         let all = self.jobs.iter().map(|(job, lead)| (job, lead.loads.hints.hints()));
         all.filter(|(_, hints)| !hints.is_empty())
+    }
+
+    /// Returns the tasks of each job whose servers are unhealthy.
+    pub fn unhealthy_tasks(&self) -> BTreeMap<JobName, Vec<SessionId>> {
+        let jobs = self.jobs.iter();
+        jobs.map(|(job, lead)| (job.clone(), lead.health.unhealthy().collect())).collect()
     }
 
     /// Returns the hold of a job's brake, if there is one.

@@ -201,6 +201,17 @@ tests:
             exp_annotations: {summary: "Requests to a task fail, though it sends heartbeats", runbook: "docs/operations.md#tasks_failing"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_unhealthy",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_unhealthy",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineTasksUnhealthy, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineTasksUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "tasks_unhealthy"}
+            exp_annotations: {summary: "Tasks fail their health checks, and no healthy task has taken their keys", runbook: "docs/operations.md#tasks_unhealthy"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="keys_quarantined",instance="a"}', values: '0 0 1x5'}
       - {series: 'mandoline_assigner_alarms{alarm="keys_quarantined",instance="b"}', values: '0x8'}
     alert_rule_test:

@@ -129,6 +129,13 @@ groups:
         annotations:
           summary: Requests to a task fail, though it sends heartbeats
           runbook: docs/operations.md#tasks_failing
+      - alert: MandolineTasksUnhealthy
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="tasks_unhealthy"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Tasks fail their health checks, and no healthy task has taken their keys
+          runbook: docs/operations.md#tasks_unhealthy
       - alert: MandolineKeysQuarantined
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="keys_quarantined"}) > 0
         for: 0m

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
+use mandoline_core::health::{Health, HealthReport};
 use mandoline_core::key_hash::{KeyText, SliceKey};
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
@@ -109,6 +110,8 @@ impl Field<pb::TaskInfo> for TaskInfo {
 nested!(TaskInfo = TaskInfo);
 message!(Task = Task { session, info, phase; lease = lease_ms });
 numbered!(TaskPhase = Phase { Serving, Draining });
+numbered!(Health = Health { Passing, Doubtful, Unhealthy });
+message!(HealthReport = HealthReport { health; age = age_ms });
 message!(Size = Size { slice, metrics, move_cost });
 message!(SocketCount = SocketCount { slice, task, closes_on_move, count });
 message!(CallerLoad = SliceOffer { slice, load, failed });

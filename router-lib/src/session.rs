@@ -18,6 +18,7 @@ use mandoline_access::job_callers::job_callers;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
 use mandoline_core::dialer::{Dialer, hang_up_after};
+use mandoline_core::health::HealthReport;
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder};
 use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
@@ -110,6 +111,7 @@ impl Session {
 
     /// Runs until it is stopped, or until it is drained and empty.
     pub(crate) async fn run(mut self) {
+        let mut health = self.setup.control.health.subscribe();
         while !self.may_end() {
             tokio::select! {
                 biased;
@@ -122,6 +124,7 @@ impl Session {
                 Some(()) = self.install.done() => self.installed(),
                 () = self.heartbeat_timer.due() => self.beat(),
                 () = self.reports.ended() => self.report(),
+                Ok(()) = health.changed() => self.report_health(),
                 event = self.link.next() => match event {
                     LinkEvent::PauseOver => self.dial(),
                     LinkEvent::Checked(clusters) => self.checked(clusters),
@@ -209,6 +212,15 @@ impl Session {
         let own = self.registration.session();
         if let Some(report) = report.filter(|report| Some(report.session) == own) {
             self.send(Request::Report((&report).into()));
+        }
+    }
+
+    fn report_health(&mut self) {
+        let control = &self.setup.control;
+        let Some((health, began)) = *control.health.borrow() else { return };
+        if !control.leader_ignores_health.load(Ordering::Relaxed) {
+            let report = HealthReport { health, age: began.elapsed() };
+            self.send(Request::Health((&report).into()));
         }
     }
 
@@ -377,7 +389,9 @@ impl Session {
         }
         if let LeaderLink::Attached(connection) = self.link {
             let LeaderConnection { requests, mut replies, .. } = *connection;
-            let goodbye = pb::SessionRequest { request: Some(Request::Leave(pb::Leave {})) };
+            let crashed = self.setup.control.has_crashed.load(Ordering::Relaxed);
+            let goodbye =
+                pb::SessionRequest { request: Some(Request::Leave(pb::Leave { crashed })) };
             let _ = timeout(LEAVE_TIMEOUT, async {
                 if requests.send(goodbye).await.is_ok() {
                     drop(requests);

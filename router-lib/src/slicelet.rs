@@ -46,6 +46,7 @@ mod error;
 mod task_port;
 mod background;
 mod builder;
+mod health;
 mod shutdown;
 
 pub use crate::counters::{COST_MAX_UNITS, CostError};
@@ -53,6 +54,7 @@ pub use crate::guard::{Guard, NotOwner};
 pub use crate::session::{SessionProblem, State};
 pub use crate::slicelet::builder::Builder;
 pub use crate::slicelet::error::{NotReady, NotReadyWithin, StartError};
+pub use crate::slicelet::health::Health;
 pub use crate::slicelet::shutdown::Shutdown;
 
 /// The wait of a registered task for its first slices before it counts as ready without any. The

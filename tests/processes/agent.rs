@@ -228,16 +228,6 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     b.well.store(true, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
-    // Both report a problem at the same time. Both stay, and go on sharing the keys.
-    [&a, &b].iter().for_each(|server| server.well.store(false, Ordering::Relaxed));
-    until("both to be kept", || {
-        let said = agent.stderr();
-        (said.matches("Task stays registered").count() == 3).then_some(())
-    });
-    answered_by(&cluster, &proxy, &["a", "b"]).await;
-    [&a, &b].iter().for_each(|server| server.well.store(true, Ordering::Relaxed));
-    answered_by(&cluster, &proxy, &["a", "b"]).await;
-
     // The server dies, and comes back.
     let address = a.address;
     drop(a);
@@ -347,10 +337,11 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a"]).await;
     cluster.kill_nodes();
+    agent.event("Task is not registered", &[]);
     rustix::process::kill_process(rustix::process::Pid::from_raw(child).unwrap(), Signal::KILL)
         .unwrap();
     agent.event("Server has ended", &[]);
-    // Without another task for its slices, the drain would last for the whole grace period.
+    // Without a leader, the agent would wait for the whole grace period.
     agent.signal(Signal::TERM);
     agent.event("Waiting for the drain; send the signal again", &[]);
     agent.signal(Signal::TERM);

@@ -56,7 +56,7 @@ impl Caller {
     async fn leave(&self, first: Request) -> Reply {
         let channel = self.connector.connect(&self.assigner.parse().unwrap()).await.unwrap();
         let mut client = TasksClient::with_interceptor(channel, self.connector.authorize());
-        let said = [first, Request::Leave(pb::Leave {})];
+        let said = [first, Request::Leave(pb::Leave::default())];
         let said = said.map(|request| pb::SessionRequest { request: Some(request) });
         let replies = client.session(tokio_stream::iter(said)).await.unwrap();
         let reply = timeout(PATIENCE, replies.into_inner().message()).await.unwrap();

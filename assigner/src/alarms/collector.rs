@@ -60,6 +60,7 @@ impl AlarmCollector {
     }
 
     async fn findings(&self) -> Vec<Finding> {
+        let unhealthy = self.leader.unhealthy_tasks().await;
         let status = self.consensus.status();
         let leads = matches!(status.role, RaftRole::Leader { .. });
         let data = self.data.clone();
@@ -87,7 +88,8 @@ impl AlarmCollector {
             let brakes = self.leader.brakes();
             let callers = self.leader.caller_totals();
             for (name, job) in &self.consensus.state().jobs {
-                findings.extend(job_findings(job, brakes.get(name), callers.get(name)));
+                let unhealthy = unhealthy.get(name).map_or(&[][..], Vec::as_slice);
+                findings.extend(job_findings(job, brakes.get(name), callers.get(name), unhealthy));
             }
         }
         findings

@@ -24,6 +24,7 @@ pub(super) fn job_findings(
     job: &Job,
     brake: Option<&ActiveBrake>,
     callers: Option<&CallerTotals>,
+    unhealthy: &[SessionId],
 ) -> Vec<Finding> {
     let name = &job.spec.name;
     let assignment = &job.assignment;
@@ -70,6 +71,12 @@ pub(super) fn job_findings(
             format!("requests to {task} fail for {callers} callers, though it sends heartbeats");
         let advice = format!("read its log, and restart it or run: mandoline task drain {task}");
         add(AlarmKind::TasksFailing, task, what, advice);
+    }
+    for task in unhealthy.iter().map(task) {
+        let what =
+            format!("{task} fails its health checks, and no healthy task has taken its keys");
+        let advice = "check what the servers share, such as a database. The log of each agent names the failure";
+        add(AlarmKind::TasksUnhealthy, task, what, advice.to_owned());
     }
     for (caller, session) in callers.iter().flat_map(|callers| &callers.misrouting) {
         let task = task(session);

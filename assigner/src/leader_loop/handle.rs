@@ -253,6 +253,11 @@ impl LeaderHandle {
         hints.await.unwrap_or_default()
     }
 
+    /// Returns the unhealthy tasks of each job. Empty if this node is not the leader.
+    pub async fn unhealthy_tasks(&self) -> BTreeMap<JobName, Vec<SessionId>> {
+        self.ask_leader(|leader, _, _| leader.unhealthy_tasks()).await.unwrap_or_default()
+    }
+
     /// Returns the total load that callers sent to each job, as of its last round. Empty if this
     /// node is not the leader.
     pub fn caller_totals(&self) -> BTreeMap<JobName, CallerTotals> {

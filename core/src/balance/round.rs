@@ -73,8 +73,8 @@ pub struct OngoingChanges {
     /// The indexes of slices that may not be touched, because they are in a hand-off, are reserved,
     /// or wait for their turn in a drain. A slice in a hand-off is listed with its next task.
     pub moving: Vec<u32>,
-    /// Tasks that the leader cannot reach right now. Urgent slices go to other tasks if there are
-    /// any.
+    /// Tasks that the leader cannot reach right now, or whose health is in doubt. Urgent slices go
+    /// to other tasks if there are any.
     pub away: BTreeSet<SessionId>,
     /// Slices of crashed tasks, in order, each with the session that gets it if it is still
     /// unserved.

@@ -4,6 +4,7 @@ use crate::balance::Round;
 use crate::command::Command;
 use crate::generation::Generation;
 use crate::hand_off::HandOffId;
+use crate::health::HealthReport;
 use crate::name::JobName;
 use crate::plan::Plan;
 use crate::report::CheckedReport;
@@ -58,6 +59,22 @@ pub enum LeaderEvent {
     },
     /// A task asked to drain without a pace, because its server cannot serve meanwhile.
     DrainHurried {
+        /// The job.
+        job: JobName,
+        /// The session.
+        session: SessionId,
+    },
+    /// A task reported a health check of its server.
+    HealthChecked {
+        /// The job.
+        job: JobName,
+        /// The session.
+        session: SessionId,
+        /// The result.
+        report: HealthReport,
+    },
+    /// A task has given up all its slices and left, because its server has died.
+    Crashed {
         /// The job.
         job: JobName,
         /// The session.

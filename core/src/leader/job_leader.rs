@@ -1,13 +1,16 @@
 //! The leader of one job. `tick` lists all that it does on its own, and `applied` all that follows
 //! from a change.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::balance::{BalancePolicy, OngoingChanges, Round};
 use crate::command::{Command, EndReason};
 use crate::former_slices::FormerSlices;
 use crate::hand_off_tracker::HandOffTracker;
+use crate::health::{Health, HealthReport, HealthTable, HealthVerdict};
 use crate::leader::RETRY_AFTER;
 use crate::leader::crash_tracker::CrashTracker;
 use crate::leader::drain_notices::DrainNotices;
@@ -26,16 +29,23 @@ use crate::restart::{RestartDenied, Restarts};
 use crate::returning_tasks::ReturningTasks;
 use crate::spec::Consistency;
 use crate::state::Job;
-use crate::task::{SessionId, Task, TaskInfo};
+use crate::task::{SessionId, Task, TaskInfo, TaskPhase};
 use crate::time::Time;
 
 type Actions = Vec<LeaderAction>;
+
+/// The time from the report of an unhealthy task to its judgement. That reads all tasks, so the
+/// reports of a large job are judged together.
+const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
 
 /// The leader's soft state for one job.
 #[derive(Clone, Debug)]
 pub(super) struct JobLeader {
     margin: Margin,
     pub(super) failures: FailureDetector,
+    pub(super) health: HealthTable,
+    /// When to judge the unhealthy tasks, if one has reported since the last time.
+    next_eviction: Option<Time>,
     crashes: CrashTracker,
     /// Tasks that crashed and are about to get their slices back.
     returning: ReturningTasks,
@@ -59,6 +69,8 @@ impl JobLeader {
         Self {
             margin,
             failures: FailureDetector::new(now, job, margin),
+            health: HealthTable::default(),
+            next_eviction: None,
             crashes: CrashTracker::new(now, assignment),
             returning: ReturningTasks::default(),
             former_slices: FormerSlices::new(job),
@@ -104,6 +116,9 @@ impl JobLeader {
         if self.rounds.is_idle() && self.drain_pace.take_due(now) {
             self.plan(now, job, false, out);
         }
+        if self.rounds.is_idle() && self.next_eviction.take_if(|at| *at <= now).is_some() {
+            self.evict_unhealthy(now, job, out);
+        }
         out.extend(self.loads.store(now, &job.assignment).map(LeaderAction::Propose));
     }
 
@@ -112,7 +127,8 @@ impl JobLeader {
         if let Some(next) = self.next_removal {
             return next;
         }
-        let turn = self.drain_pace.deadline().filter(|_| self.rounds.is_idle());
+        let turn = self.drain_pace.deadline().into_iter().chain(self.next_eviction).min();
+        let turn = turn.filter(|_| self.rounds.is_idle());
         let soon =
             [self.failures.deadline(), self.hand_offs.deadline(), self.restarts.deadline(), turn];
         let always = self.rounds.next_round.min(self.loads.next_store);
@@ -127,6 +143,7 @@ impl JobLeader {
         }
         let assignment = &job.assignment;
         self.failures.sync(now, assignment, self.margin);
+        self.health.sync(assignment);
         self.crashes.sync(now, job);
         self.former_slices.sync(now, job);
         self.restarts.sync(now, job);
@@ -166,6 +183,36 @@ impl JobLeader {
     pub(super) fn reported(&mut self, report: CheckedReport) {
         self.served.note(&report);
         self.loads.receive(report);
+    }
+
+    /// Handles a task's report of a health check.
+    pub(super) fn health_checked(&mut self, now: Time, session: SessionId, report: HealthReport) {
+        self.health.note(now, session, report);
+        match report.health {
+            Health::Passing => self.former_slices.note_recovery(now, session),
+            Health::Doubtful => {}
+            Health::Unhealthy => {
+                self.next_eviction.get_or_insert(now + JUDGE_HEALTH_AFTER);
+            }
+        }
+    }
+
+    /// Ends the session of a task that has reported the crash of its server. The task has given
+    /// its slices up, so neither its lease nor the brake delays that.
+    pub(super) fn crashed(
+        &mut self,
+        now: Time,
+        job: &Job,
+        session: SessionId,
+        leases: &mut LeaseTable,
+        out: &mut Actions,
+    ) {
+        if job.assignment.tasks.contains_key(&session) {
+            self.failures.liveness.note_disconnected(now, session);
+            leases.deny(session);
+            self.note_crash(now, session, job, out);
+            out.push(end_as_lost(job, session));
+        }
     }
 
     /// Handles a failed proposal to end a session.
@@ -236,11 +283,7 @@ impl JobLeader {
         leases: &mut LeaseTable,
         out: &mut Actions,
     ) {
-        let end = |session| {
-            let job = job.spec.name.clone();
-            let reason = EndReason::Lost;
-            LeaderAction::Propose(Command::EndSession { job, session, reason })
-        };
+        let end = |session| end_as_lost(job, session);
         out.extend(self.failures.ends_to_retry(now).into_iter().map(end));
         for session in self.failures.lost_sessions(now, job, &self.loads.caller_reports) {
             if !leases.is_over(now, session) {
@@ -262,6 +305,19 @@ impl JobLeader {
         let at = self.failures.liveness.last_alive(session).unwrap_or(now);
         let quarantine = self.crashes.note_crash(now, at, session, job);
         out.extend(quarantine.map(LeaderAction::Propose));
+    }
+
+    /// Asks for a plan if healthy tasks can take the slices of unhealthy ones.
+    fn evict_unhealthy(&mut self, now: Time, job: &Job, out: &mut Actions) {
+        if !self.judge_health(job).evicted.is_empty() {
+            self.plan(now, job, false, out);
+        }
+    }
+
+    fn judge_health(&self, job: &Job) -> HealthVerdict {
+        let is_connected = |session| self.failures.liveness.is_connected(session);
+        let may_take = |task: &Task| job.quarantines.iter().all(|it| it.task != task.info.name);
+        self.health.judge(&job.assignment, is_connected, may_take)
     }
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
@@ -335,6 +391,8 @@ impl JobLeader {
         // While the brake holds, it is unknown which tasks will be there.
         if !all_connected && self.failures.liveness.hold().is_some() {
             Some(BalanceHold::Brake)
+        } else if self.health.unhealthy().next().is_some() {
+            Some(BalanceHold::Unhealthy)
         } else if self.rounds.waits_for_tasks(all_connected) {
             Some(BalanceHold::TaskAway)
         } else {
@@ -347,18 +405,20 @@ impl JobLeader {
         assignment.serving_tasks().all(|task| liveness.is_connected(task.session))
     }
 
-    /// Returns true if all tasks have joined since the last round and are connected. They have no
-    /// state to lose yet, so load can be evened out among them at once.
+    /// Returns true if all tasks have joined since the last round, and are connected and healthy.
+    /// They have no state to lose yet, so load can be evened out among them at once.
     fn has_only_new_tasks(&self, assignment: &Assignment) -> bool {
         let liveness = &self.failures.liveness;
         let is_new = |session| self.rounds.is_new(session) && !liveness.is_away(session);
         assignment.tasks.keys().all(|session| is_new(*session))
+            && self.health.unhealthy().next().is_none()
     }
 
     /// Asks for a plan. Without `even_out` it handles only emergencies.
     fn plan(&mut self, now: Time, job: &Job, even_out: bool, out: &mut Actions) {
         let Some(round) = self.round(now, job) else { return };
         let round = if even_out || round.fresh { round } else { round.emergencies_only() };
+        self.former_slices.note_evictions(now, &round.assignment);
         self.crashes.has_new_quarantine = false;
         self.rounds.begin_plan(round.assignment.generation);
         out.push(LeaderAction::Plan(Box::new(round)));
@@ -371,6 +431,9 @@ impl JobLeader {
             return None;
         }
         let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
+        let HealthVerdict { evicted, avoided } = self.judge_health(job);
+        let assignment = as_draining(assignment, &evicted);
+        let are_all_healthy = avoided.is_empty();
         moving.extend(self.drain_pace.waiting(now, &assignment));
         assignment.serving_tasks().next()?;
         let liveness = &self.failures.liveness;
@@ -381,7 +444,10 @@ impl JobLeader {
             ongoing: OngoingChanges {
                 recent_moves: self.served.recent_moves(job),
                 moving,
-                away: sessions.filter(|session| liveness.is_away(*session)).collect(),
+                away: sessions
+                    .filter(|session| liveness.is_away(*session))
+                    .chain(avoided)
+                    .collect(),
                 returns: self.returning.slices_to_return(now, &assignment),
                 former_slices: match job.frozen {
                     true => Vec::new(),
@@ -391,12 +457,27 @@ impl JobLeader {
             },
             // Until something was measured, moves lose nothing. So a new job becomes even at once,
             // if its tasks are connected.
-            fresh: measured.fresh && liveness.hold().is_none(),
+            fresh: measured.fresh && are_all_healthy && liveness.hold().is_none(),
             patience: self.rounds.patience,
             sockets: self.loads.closed_by_moves(now, &assignment),
             ..measured
         })
     }
+}
+
+fn end_as_lost(job: &Job, session: SessionId) -> LeaderAction {
+    let job = job.spec.name.clone();
+    LeaderAction::Propose(Command::EndSession { job, session, reason: EndReason::Lost })
+}
+
+/// Returns the assignment as if these tasks drained. Only the planner sees that, so nothing has to
+/// be undone if they recover.
+fn as_draining(mut assignment: Arc<Assignment>, tasks: &BTreeSet<SessionId>) -> Arc<Assignment> {
+    for session in tasks {
+        let task = Arc::make_mut(&mut assignment).tasks.get_mut(session);
+        Arc::make_mut(task.expect("the session is of this assignment")).phase = TaskPhase::Draining;
+    }
+    assignment
 }
 
 /// Returns the balancing policy of a job, with the operator's instructions.

@@ -32,6 +32,8 @@ pub enum BalanceHold {
     Brake,
     /// A task is not connected, and may come back.
     TaskAway,
+    /// A task fails its health checks.
+    Unhealthy,
     /// Tasks are being restarted or updated.
     Rollout,
 }
@@ -46,6 +48,7 @@ impl BalanceHold {
             Self::Frozen => "frozen",
             Self::Brake => "brake",
             Self::TaskAway => "task_away",
+            Self::Unhealthy => "unhealthy",
             Self::Rollout => "rollout",
         }
     }
@@ -64,6 +67,7 @@ impl fmt::Display for BalanceHold {
             }
             Self::Brake => "too many tasks are missing at once: `mandoline status` shows them",
             Self::TaskAway => "a task is not connected, and may come back",
+            Self::Unhealthy => "tasks fail their health checks: `mandoline check` names them",
             Self::Rollout => "tasks are being restarted or updated",
         })
     }

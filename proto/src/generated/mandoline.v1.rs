@@ -692,10 +692,26 @@ pub struct Drain {
     pub hurry: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Leave {}
+pub struct Leave {
+    /// The task's server has died. An older leader takes this for an ordinary stop.
+    #[prost(bool, tag = "1")]
+    pub crashed: bool,
+}
+/// The result of the latest health check of the task's server.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthReport {
+    #[prost(enumeration = "Health", tag = "1")]
+    pub health: i32,
+    /// The time since the check began.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionRequest {
-    #[prost(oneof = "session_request::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "session_request::Request",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
     pub request: ::core::option::Option<session_request::Request>,
 }
 /// Nested message and enum types in `SessionRequest`.
@@ -729,6 +745,9 @@ pub mod session_request {
         /// stream ends without this, the relay was lost.
         #[prost(message, tag = "10")]
         Disconnected(super::Disconnected),
+        /// Only to a leader that says `takes_health`.
+        #[prost(message, tag = "11")]
+        Health(super::HealthReport),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -753,6 +772,9 @@ pub struct Attached {
     /// The id of the node that relays the session, or 0.
     #[prost(uint64, tag = "6")]
     pub relay: u64,
+    /// The leader understands the request `health`. An older relay drops both.
+    #[prost(bool, tag = "7")]
+    pub takes_health: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
@@ -899,6 +921,41 @@ pub mod offer_reply {
         Taken(super::Taken),
         #[prost(message, tag = "2")]
         Redirect(super::Redirect),
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Health {
+    Unspecified = 0,
+    /// The check has passed.
+    Passing = 1,
+    /// The server has failed a check lately, but does not ask to give its slices up.
+    Doubtful = 2,
+    /// The server has failed this check and enough before it: a healthy task should take its slices.
+    Unhealthy = 3,
+}
+impl Health {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HEALTH_UNSPECIFIED",
+            Self::Passing => "HEALTH_PASSING",
+            Self::Doubtful => "HEALTH_DOUBTFUL",
+            Self::Unhealthy => "HEALTH_UNHEALTHY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "HEALTH_PASSING" => Some(Self::Passing),
+            "HEALTH_DOUBTFUL" => Some(Self::Doubtful),
+            "HEALTH_UNHEALTHY" => Some(Self::Unhealthy),
+            _ => None,
+        }
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -235,6 +235,8 @@ impl Session {
             // The task serves nothing before the first grant.
             self.heartbeat_timer.hurry(Instant::now());
         }
+        self.setup.control.leader_ignores_health.store(!attached.takes_health, Ordering::Relaxed);
+        self.report_health();
         if self.drain == DrainState::Asked {
             self.ask_to_drain();
         }

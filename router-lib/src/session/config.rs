@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use mandoline_core::assignment::Assignment;
+use mandoline_core::health::Health;
 use mandoline_core::name::JobName;
 use mandoline_core::task::{Address, TaskInfo};
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::boot_clock::LeaseClock;
@@ -40,6 +42,12 @@ pub(crate) struct TaskControl {
     /// True while the task serves the slices of its predecessor, because no assigner has answered
     /// yet.
     pub(crate) serves_for_predecessor: AtomicBool,
+    /// The result of the latest health check, and when that check began.
+    pub(crate) health: watch::Sender<Option<(Health, Instant)>>,
+    /// True if the latest leader was too old for health reports.
+    pub(crate) leader_ignores_health: AtomicBool,
+    /// True if the session ends because the task's server has died.
+    pub(crate) has_crashed: AtomicBool,
 }
 
 /// The configuration of a session.

@@ -55,6 +55,17 @@ impl Slicelet {
         self.end(timeout_at(deadline, self.stopped()).await.is_ok()).await
     }
 
+    /// Ends the session without a drain, because the server that this task stands for has died. The
+    /// leader counts a crash, so the job's `grace` and the quarantine apply. If no leader answers,
+    /// this waits for one, for the grace period at most.
+    pub async fn report_crash(&self) {
+        self.control.has_crashed.store(true, Ordering::Relaxed);
+        let mut state = self.state.clone();
+        let may_end = |state: &State| !matches!(state, State::Alone { .. }) || self.owned() == 0;
+        drop(timeout_at(self.deadline(), state.wait_for(may_end)).await);
+        self.end(false).await;
+    }
+
     /// Lets the drain move all slices at once, even if that closes many sockets. Call this before
     /// or during the shutdown of a task that cannot serve meanwhile.
     pub fn hurry_drain(&self) {

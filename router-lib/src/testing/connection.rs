@@ -63,8 +63,8 @@ impl TestConnection {
             tokio::select! {
                 biased;
                 request = caller.requests.recv() => match request.and_then(|said| said.request) {
-                    Some(Request::Leave(_)) => {
-                        self.end();
+                    Some(Request::Leave(pb::Leave { crashed })) => {
+                        self.end(crashed);
                         break;
                     }
                     Some(request) => replies.push(self.hear(request)),
@@ -107,6 +107,9 @@ impl TestConnection {
             Request::Report(measured) => {
                 LeaderEvent::Reported { job, report: report(session, measured)? }
             }
+            Request::Health(report) => {
+                LeaderEvent::HealthChecked { job, session, report: report.try_into()? }
+            }
             Request::Drain(_) => {
                 self.plane.propose([Command::Drain { job, session }])?;
                 return Ok(self.drained());
@@ -130,9 +133,12 @@ impl TestConnection {
         Ok(None)
     }
 
-    fn end(&self) {
+    fn end(&self, crashed: bool) {
         let job = self.plane.job.clone();
         let session = self.session;
+        if crashed {
+            return self.plane.notify_leader(LeaderEvent::Crashed { job, session });
+        }
         let reason = EndReason::Left;
         // The session may have ended already.
         drop(self.plane.propose([Command::EndSession { job, session, reason }]));
@@ -152,6 +158,7 @@ impl TestConnection {
             heartbeat_ms: millis(spec.heartbeat),
             report_every_ms: millis(spec.report_every),
             lease_ms: lease.map_or(0, millis),
+            takes_health: true,
             ..pb::Attached::default()
         }))
     }

@@ -2,6 +2,7 @@
 
 mod server;
 mod scene;
+mod health;
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -13,10 +14,7 @@ use crate::gate::scene::{Caller, Scene, Task};
 use crate::gate::server::{HOOK, HookMode, Server};
 use crate::harness::{Process, ask, free_ports, local, text, until};
 
-/// No release outlasts this lease, even on a busy machine.
-const LONG_LEASE: &str = "consistency: exclusive\nlease: 60s\nheartbeat: 10s\n";
-/// Tests wait for the end of this one.
-const SHORT_LEASE: &str = "consistency: exclusive\nlease: 10s\n";
+const EXCLUSIVE: &str = "consistency: exclusive\n";
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.
@@ -37,7 +35,7 @@ pub(crate) fn child_of(agent: &Process) -> i32 {
 
 #[test]
 fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let (a, b) = scene.two_gates();
     let first = a.until_served();
     let forged = "mandoline-fencing-token: f\r\nMandoline_Since: 9.9\r\nmandoline.fencing.token: f\r\n\
@@ -73,7 +71,7 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
 
 #[test]
 fn a_release_closes_streams_waits_for_answers_calls_the_hook_and_only_then_acknowledges() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let (a, b) = scene.two_gates();
     let mut socket = Caller::socket(a.address, "ann");
     let mut events = Caller::send(a.address, "/ann/events", CLOSE);
@@ -104,7 +102,7 @@ fn a_release_closes_streams_waits_for_answers_calls_the_hook_and_only_then_ackno
 
 #[test]
 fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
-    let scene = Scene::start(SHORT_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let (mut a, b) = scene.two_gates();
     let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
     a.server.until_seen("slow ann");
@@ -122,7 +120,7 @@ fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
 
 #[test]
 fn a_slow_caller_or_an_endless_body_does_not_keep_a_key_from_being_stored() {
-    let scene = Scene::start("consistency: exclusive\nlease: 20s\n");
+    let scene = Scene::start(EXCLUSIVE);
     let (a, b) = scene.two_gates();
     let mut readers =
         ["/ann/large", "/ann/endless"].map(|path| Caller::send(a.address, path, CLOSE));
@@ -137,7 +135,7 @@ fn a_slow_caller_or_an_endless_body_does_not_keep_a_key_from_being_stored() {
 
 #[test]
 fn a_hook_that_hangs_or_fails_delays_a_move_by_one_lease_and_then_hears_of_the_loss() {
-    let scene = Scene::start(SHORT_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let (a, mut b) = scene.two_gates();
     for (from, to, mode) in [(&a, &b, HookMode::Hangs), (&b, &a, HookMode::Fails)] {
         from.server.set_hook(mode);
@@ -154,7 +152,7 @@ fn a_hook_that_hangs_or_fails_delays_a_move_by_one_lease_and_then_hears_of_the_l
 
 #[test]
 fn a_server_gets_keys_only_with_its_hook_and_stores_them_though_no_task_takes_them() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let mut last = scene.start_gate("last", HookMode::Missing, &[]);
     last.agent.event("Health check failed", &[("why", "add the hook to the server")]);
     assert_eq!(last.get("/ann").status, 503);
@@ -174,7 +172,7 @@ fn a_server_gets_keys_only_with_its_hook_and_stores_them_though_no_task_takes_th
 
 #[test]
 fn the_hook_hears_of_idle_keys_and_of_the_oldest_at_the_limit() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let mut task = scene.start_gate("a", HookMode::Works, &["--idle-after", "200ms"]);
     task.until_served();
     task.server.until_seen("idle ann");
@@ -192,7 +190,7 @@ fn the_hook_hears_of_idle_keys_and_of_the_oldest_at_the_limit() {
 
 #[test]
 fn in_an_affinity_job_a_move_cuts_no_answer_and_the_hook_comes_after_it() {
-    let scene = Scene::start("heartbeat: 10s\n");
+    let scene = Scene::start("");
     let (a, b) = scene.two_gates();
     let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
     let mut socket = Caller::socket(a.address, "ann");
@@ -208,7 +206,7 @@ fn in_an_affinity_job_a_move_cuts_no_answer_and_the_hook_comes_after_it() {
 
 #[test]
 fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let (_a, mut b) = scene.two_gates();
     let alarm = until("the alarm", || {
         assert_eq!(b.get("/ann").status, 421);
@@ -221,7 +219,7 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_server_dies_with_its_gate_and_no_caller_or_second_agent_reaches_it() {
-    let scene = Scene::start(LONG_LEASE);
+    let scene = Scene::start(EXCLUSIVE);
     let server = local(free_ports(1)[0]);
     let gate = || {
         let args = ["--gate", "127.0.0.1:0", "--key", "path:0", "--for", &server.to_string()];
@@ -250,7 +248,7 @@ fn a_server_dies_with_its_gate_and_no_caller_or_second_agent_reaches_it() {
 
 #[test]
 fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_stay() {
-    let scene = Scene::start("heartbeat: 10s\n");
+    let scene = Scene::start("");
     let start = |name, on_move| {
         let address = local(free_ports(1)[0]);
         let args = ["--name", name, "--for", &address.to_string(), "--on-move", on_move];

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -19,6 +20,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::harness::until;
 
 pub(super) const HOOK: &str = "/_unload";
+pub(super) const HEALTH: &str = "/_health";
 
 /// What the hook does with keys that have moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +43,8 @@ struct Shared {
     events: Mutex<Vec<String>>,
     hook: watch::Sender<HookMode>,
     slow_requests: Semaphore,
+    is_healthy: AtomicBool,
+    checks: AtomicU64,
 }
 
 impl Shared {
@@ -53,9 +57,16 @@ impl Server {
     pub(super) fn start(address: SocketAddr, hook: HookMode) -> Self {
         let hook = watch::Sender::new(hook);
         let slow_requests = Semaphore::new(0);
-        let shared = Arc::new(Shared { events: Mutex::default(), hook, slow_requests });
+        let shared = Arc::new(Shared {
+            events: Mutex::default(),
+            hook,
+            slow_requests,
+            is_healthy: true.into(),
+            checks: 0.into(),
+        });
         let routes = Router::new()
             .route(HOOK, post(unload))
+            .route(HEALTH, any(health))
             .route("/{key}", any(headers))
             .route("/{key}/slow", any(slow))
             .route("/{key}/upload", any(upload))
@@ -75,6 +86,17 @@ impl Server {
         self.shared.hook.send_replace(mode);
     }
 
+    pub(super) fn set_healthy(&self, is_healthy: bool) {
+        self.shared.is_healthy.store(is_healthy, Ordering::Relaxed);
+    }
+
+    /// Waits for this many further health checks.
+    pub(super) fn until_checked(&self, times: u64) {
+        let checks = || self.shared.checks.load(Ordering::Relaxed);
+        let goal = checks() + times;
+        until("health checks", || (checks() >= goal).then_some(()));
+    }
+
     pub(super) fn finish_slow_request(&self) {
         self.shared.slow_requests.add_permits(1);
     }
@@ -85,6 +107,14 @@ impl Server {
 
     pub(super) fn until_seen(&self, event: &str) {
         until(event, || self.events().iter().any(|seen| seen == event).then_some(()));
+    }
+}
+
+async fn health(State(shared): State<Arc<Shared>>) -> StatusCode {
+    shared.checks.fetch_add(1, Ordering::Relaxed);
+    match shared.is_healthy.load(Ordering::Relaxed) {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 

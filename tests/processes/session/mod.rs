@@ -9,7 +9,7 @@ mod slow_tasks;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::cluster::{Cluster, PATIENCE, eventually, kv, quick, rare_heartbeats};
+use self::cluster::{Cluster, PATIENCE, default_heartbeat, eventually, kv, quick};
 use self::scripted_task::{Raw, attach, info, register};
 use mandoline::slicelet::{Builder, NotReady, SessionProblem, Shutdown, Slicelet, State};
 use mandoline_core::command::Command;
@@ -76,7 +76,7 @@ async fn refusals_have_names() {
     let address = &cluster.nodes[0].address;
     let refused = async |first| Raw::open(address, Some(first)).await.unwrap().refused().await.0;
     assert_eq!(refused(register(info("t", 1, "h:1"))).await, pb::RefusedCode::NoSuchJob);
-    cluster.propose(Command::ApplyJob { spec: rare_heartbeats(), if_version: None }).await;
+    cluster.propose(Command::ApplyJob { spec: default_heartbeat(), if_version: None }).await;
     let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     let session = task.session().await;
     assert_eq!(refused(attach(session, 2)).await, pb::RefusedCode::NoSuchSession);
@@ -170,7 +170,7 @@ async fn a_task_that_leaves_ends_its_session_even_as_the_last_one() {
     let address = &cluster.nodes[0].address;
     let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     task.session().await;
-    task.say(Asked::Leave(pb::Leave {})).await;
+    task.say(Asked::Leave(pb::Leave::default())).await;
     while let Ok(Some(_)) = task.next().await {}
     assert!(cluster.assignment().await.tasks.is_empty());
 }

@@ -238,7 +238,21 @@ impl SessionConnection {
                 }
                 Err(error) => self.warn(&error.within("acknowledge")),
             },
-            Some(SessionMessage::Leave(pb::Leave {})) => self.ending = Some(DisconnectReason::Left),
+            Some(SessionMessage::Health(report)) => match report.try_into() {
+                Ok(report) => {
+                    let event = LeaderEvent::HealthChecked { job, session, report };
+                    self.context.leader.tell(event).await;
+                }
+                Err(error) => self.warn(&error),
+            },
+            Some(SessionMessage::Leave(pb::Leave { crashed: false })) => {
+                self.ending = Some(DisconnectReason::Left)
+            }
+            Some(SessionMessage::Leave(pb::Leave { crashed: true })) => {
+                tracing::warn!(%job, %session, "The server of a task has crashed");
+                self.context.leader.tell(LeaderEvent::Crashed { job, session }).await;
+                self.ending = Some(DisconnectReason::SessionOver);
+            }
             Some(SessionMessage::Disconnected(pb::Disconnected {})) => {
                 self.reply_queue.clear();
                 self.ending = Some(DisconnectReason::ConnectionLost);

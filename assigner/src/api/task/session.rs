@@ -54,6 +54,7 @@ impl SessionSettings {
             heartbeat_ms: millis(self.spec.heartbeat),
             report_every_ms: millis(self.spec.report_every),
             lease_ms: self.task.lease.map_or(0, millis),
+            takes_health: true,
             ..pb::Attached::default()
         }
     }

@@ -16,6 +16,7 @@ mod metrics;
 mod hints;
 mod last_tasks;
 mod sockets;
+mod health;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,0 +1,123 @@
+//! Decides which unhealthy tasks lose their slices, and which tasks may take them.
+//!
+//! Health checks often fail on all servers at once, because they share a database. A move would
+//! then gain nothing, and lose state. So an unhealthy task keeps its slices until another task
+//! proves that the trouble is not shared. That takes two things:
+//!
+//! 1. The other task has passed a check that began after the unhealthy task reported its first
+//!    failure. So it is not merely the last one to notice.
+//! 2. The unhealthy task has failed a check that began while the other one was well. So it is not
+//!    merely the last one to recover.
+//!
+//! A task without checks, such as one that links the library, counts as well.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::assignment::Assignment;
+use crate::task::{SessionId, Task};
+use crate::time::Time;
+
+/// The state of a server after a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// The check has passed.
+    Passing,
+    /// The server has failed a check lately. It keeps its slices, but relieves no other task.
+    Doubtful,
+    /// The server has failed this check and enough before it. A healthy task should take its
+    /// slices.
+    Unhealthy,
+}
+
+/// A task's report of its latest health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HealthReport {
+    /// The result.
+    pub health: Health,
+    /// The time since the check began.
+    pub age: Duration,
+}
+
+/// The latest health checks of a job's tasks. Soft state: tasks repeat theirs for a new leader.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HealthTable(BTreeMap<SessionId, TaskHealth>);
+
+#[derive(Clone, Copy, Debug)]
+struct TaskHealth {
+    health: Health,
+    /// When the latest check began.
+    checked: Time,
+    /// From when a passing task counts as well, or when any other reported its first failure.
+    since: Time,
+}
+
+/// What the health of tasks means for a plan.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HealthVerdict {
+    /// The tasks that lose their slices.
+    pub(crate) evicted: BTreeSet<SessionId>,
+    /// The tasks that get no slices if any other can take them.
+    pub(crate) avoided: BTreeSet<SessionId>,
+}
+
+impl HealthTable {
+    /// Records a report.
+    pub(crate) fn note(&mut self, now: Time, session: SessionId, report: HealthReport) {
+        let HealthReport { health, age } = report;
+        let passes = health == Health::Passing;
+        let since = match self.0.get(&session) {
+            Some(before) if (before.health == Health::Passing) == passes => before.since,
+            Some(_) if passes => now + RECOVERY_SPREAD,
+            _ => now,
+        };
+        let checked = Time::ZERO + now.since(Time::ZERO + age);
+        self.0.insert(session, TaskHealth { health, checked, since });
+    }
+
+    /// Forgets the sessions that have ended.
+    pub(crate) fn sync(&mut self, assignment: &Assignment) {
+        self.0.retain(|session, _| assignment.tasks.contains_key(session));
+    }
+
+    /// Iterates over the unhealthy tasks.
+    pub(crate) fn unhealthy(&self) -> impl Iterator<Item = SessionId> {
+        let unhealthy = self.0.iter().filter(|(_, task)| task.health == Health::Unhealthy);
+        unhealthy.map(|(session, _)| *session)
+    }
+
+    /// Judges the unhealthy tasks. Only the reports of a task that `is_connected` are current.
+    /// `may_take` tells whether a task is free for the slices of others.
+    pub(crate) fn judge(
+        &self,
+        assignment: &Assignment,
+        is_connected: impl Fn(SessionId) -> bool,
+        may_take: impl Fn(&Task) -> bool,
+    ) -> HealthVerdict {
+        let connected = || assignment.serving_tasks().filter(|task| is_connected(task.session));
+        let unhealthy: BTreeSet<SessionId> = self.unhealthy().collect();
+        let evicted = connected().map(|task| task.session).filter(|it| unhealthy.contains(it));
+        let evicted: BTreeSet<SessionId> = evicted.collect();
+        let all_stay = HealthVerdict { evicted: BTreeSet::new(), avoided: unhealthy };
+
+        // All unhealthy tasks were failing from the one time to the other.
+        let from = evicted.iter().map(|session| self.0[session].since).max();
+        let until = evicted.iter().map(|session| self.0[session].checked).min();
+        let (Some(from), Some(until)) = (from, until) else { return all_stay };
+        let was_well =
+            |it: &TaskHealth| it.health == Health::Passing && it.checked > from && it.since < until;
+        let takers = connected().filter(|task| may_take(task)).map(|task| task.session);
+        // Right after an election, a task without a report may just be about to send one.
+        let is_well = |session: &SessionId| self.0.get(session).map_or(from < until, was_well);
+        let takers: BTreeSet<SessionId> = takers.filter(is_well).collect();
+        if takers.is_empty() {
+            return all_stay;
+        }
+        let avoided = assignment.tasks.keys().copied().filter(|it| !takers.contains(it)).collect();
+        HealthVerdict { evicted, avoided }
+    }
+}
+
+/// How long a task passes its checks again before it counts as well. Servers reconnect to their
+/// database one by one, and the first must not get the slices of all others.
+const RECOVERY_SPREAD: Duration = Duration::from_secs(5);

@@ -1,0 +1,109 @@
+//! Tasks report the health checks and the crashes of their servers.
+
+use super::*;
+use crate::health::{Health, HealthReport};
+
+fn job(spec: JobSpec, tasks: usize) -> (Scene, Vec<SessionId>) {
+    let mut scene = Scene::new();
+    scene.propose(Command::ApplyJob { spec, if_version: None });
+    let sessions = (1..=tasks as u64).map(|id| scene.register(id)).collect();
+    scene.pass(20, &[], even);
+    (scene, sessions)
+}
+
+/// Plays one line for each task, with one character for each second: `.` passes, `?` is doubtful,
+/// `x` is unhealthy, `s` passes after three seconds, and a space is no report. `expected` tells for
+/// each task whether it has in the end more keys (`+`), the same (`=`), or none (`0`).
+#[track_caller]
+fn check(lines: &[&str], expected: &str) {
+    let (mut scene, sessions) = job(JobSpec::new(kv()), lines.len());
+    let before: Vec<f64> = sessions.iter().map(|session| scene.keys_of(*session)).collect();
+    for second in 0..lines[0].len() {
+        for (line, session) in lines.iter().zip(sessions.clone()) {
+            let (health, age) = match line.as_bytes()[second] {
+                b'.' => (Health::Passing, 0),
+                b's' => (Health::Passing, 3),
+                b'?' => (Health::Doubtful, 0),
+                b'x' => (Health::Unhealthy, 0),
+                _ => continue,
+            };
+            let report = HealthReport { health, age: Duration::from_secs(age) };
+            scene.happen(LeaderEvent::HealthChecked { job: kv(), session, report });
+        }
+        scene.pass(1, &[], even);
+    }
+    let change = |(session, before): (&SessionId, f64)| match scene.keys_of(*session) {
+        0.0 => '0',
+        keys if keys > before => '+',
+        keys if keys < before => '-',
+        _ => '=',
+    };
+    assert_eq!(sessions.iter().zip(before).map(change).collect::<String>(), expected);
+}
+
+#[test]
+fn an_unhealthy_task_loses_its_keys_to_all_healthy_ones() {
+    check(&[".??", "...", "..."], "===");
+    check(&[".??x", "....", "...."], "0++");
+    check(&[".??x", ".??x", "...."], "00+");
+}
+
+#[test]
+fn if_all_are_unhealthy_all_stay() {
+    check(&[".??xxxxxxxxxxxx"], "=");
+    check(&[".??xxxxxxxxxxxx"; 2], "==");
+    check(&[".??xxxxxxxxxxxx"; 8], "========");
+}
+
+#[test]
+fn only_a_check_that_began_after_the_first_failure_counts() {
+    check(&[".??x", "..??"], "==");
+    check(&[".??x", ".   "], "==");
+    check(&[".??x", ".  s"], "==");
+    check(&[".??x", ".   ", "...?", "...."], "0==+");
+}
+
+#[test]
+fn the_first_task_to_recover_takes_keys_only_if_the_others_stay_unhealthy() {
+    check(&[".??xxxxx", ".??x...."], "==");
+    check(&[".??xxxxxxxx", ".??x......."], "0+");
+}
+
+#[test]
+fn a_task_whose_check_flaps_neither_loses_keys_nor_takes_any() {
+    check(&[".??xxxxxxxxx", "?.?.?.?.?.?."], "==");
+}
+
+#[test]
+fn a_task_without_checks_counts_as_healthy() {
+    check(&[".??x", "    "], "0+");
+    check(&["x", " "], "==");
+}
+
+#[test]
+fn a_task_that_recovers_in_its_session_gets_its_keys_back() {
+    check(&[".??x...........", "...............", "..............."], "===");
+}
+
+#[test]
+fn the_keys_of_a_crashed_server_move_at_once_unless_the_job_has_a_grace() {
+    for grace in [0, 600] {
+        let spec = JobSpec { grace: Duration::from_secs(grace), ..JobSpec::new(kv()) };
+        let (mut scene, sessions) = job(spec, 2);
+        let own = scene.keys_of(sessions[1]);
+        scene.happen(LeaderEvent::Crashed { job: kv(), session: sessions[0] });
+        assert_eq!(scene.keys_of(sessions[0]), 0.0);
+        assert_eq!(scene.keys_of(sessions[1]), if grace == 0 { 1.0 } else { own });
+    }
+}
+
+#[test]
+fn reported_crashes_end_in_a_quarantine() {
+    let (mut scene, _) = job(JobSpec::new(kv()), 6);
+    let key = SliceKey::of(b"fatal");
+    for _ in 0..3 {
+        let session = scene.state.jobs[&kv()].assignment.get(key).1.replicas.as_slice()[0].session;
+        scene.happen(LeaderEvent::Crashed { job: kv(), session });
+    }
+    assert!(scene.state.jobs[&kv()].quarantines.iter().any(|it| it.slice.contains(key)));
+}
