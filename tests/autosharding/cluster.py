@@ -59,8 +59,7 @@ class Cluster:
 
     def start_job(self, job: str, homes: list[dict[str, str]]) -> None:
         """Returns when the job is frozen, each task has slices, and each slice has a task."""
-        # With this heartbeat, a busy machine loses no task.
-        spec = {"name": job, "heartbeat": "5m", "balance_every": "1s"}
+        spec = {"name": job, "balance_every": "1s"}
         self.apply(spec)
         tasks = {f"{job}-{number}": self.reserve_address(listen=True) for number in range(TASKS)}
         self.addresses |= tasks

@@ -42,8 +42,7 @@ class Cluster:
 
     def apply(self, job: str) -> None:
         spec = yaml.safe_load((ROOT / "examples/llm/job.yaml").read_text())
-        # With this heartbeat, a busy machine loses no task.
-        spec |= {"name": job, "report_every": "250ms", "balance_every": "250ms", "heartbeat": "20s"}
+        spec |= {"name": job, "report_every": "250ms", "balance_every": "250ms"}
         (self.folder / f"{job}.json").write_text(json.dumps(spec))
         self.mandoline("job", "apply", f"{job}.json")
 

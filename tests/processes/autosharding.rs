@@ -95,7 +95,7 @@ impl Table {
 #[tokio::test]
 async fn a_client_follows_moves_at_an_assigner_and_at_a_distributor() {
     let nodes = Nodes::start(1, &["--autosharding"]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let mut tasks = nodes.settled_tasks(&["kv-0", "kv-1"]);
     let port = free_ports(1)[0];
     let listen = local(port).to_string();
@@ -128,7 +128,7 @@ async fn a_client_follows_moves_at_an_assigner_and_at_a_distributor() {
 #[tokio::test]
 async fn a_rejected_assignment_is_an_alarm_and_mistakes_end_the_stream() {
     let nodes = Nodes::start(1, &["--autosharding"]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let apply = ["job", "apply", "-", "--assigners", &nodes.list];
     assert!(run_with(&apply, "name: locks\nconsistency: exclusive\n").status.success());
     let off = Nodes::start(1, &[]);

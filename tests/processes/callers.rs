@@ -3,8 +3,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex};
-use std::thread::available_parallelism;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +14,6 @@ use mandoline::{Assignment, Clerk, Generation};
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -114,14 +112,6 @@ impl Callers {
         }
         std::mem::take(&mut *self.outcomes.lock().unwrap())
     }
-}
-
-/// Waits until a core is free. A test that keeps a core busy calls this first, because processes on
-/// an overloaded machine miss heartbeats and lose their leaders.
-pub(crate) async fn reserve_core() -> SemaphorePermit<'static> {
-    static CORES: LazyLock<Semaphore> =
-        LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
-    CORES.acquire().await.expect("nothing closes the semaphore")
 }
 
 /// Sends a request on the open connection, or on a new one if there is none or it has been closed.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mandoline_core::feature::Feature;
-use mandoline_core::spec::{Consistency, JobSpec, LEASE_MAX};
+use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_proto::pb;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -157,10 +157,7 @@ async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
 async fn restart_all(consistency: Consistency) -> (usize, String) {
     const TASKS: usize = 3;
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    // A task loses its values with its lease, so a busy machine must not end the lease.
-    let longest = Some(LEASE_MAX.as_millis().try_into().unwrap());
-    let spec = pb::JobSpec { lease_ms: longest, prepare_within_ms: longest, ..job(consistency) };
-    cluster.apply(&spec, PATIENCE).await.unwrap();
+    cluster.apply(&job(consistency), PATIENCE).await.unwrap();
     let mut tasks = vec![cluster.start_task("kv-0").unwrap()];
     cluster.served("kv", 1, PATIENCE).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();

@@ -30,7 +30,7 @@ fn metric(at: SocketAddr, name: &str) -> Option<u64> {
 #[test]
 fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
     let nodes = Nodes::start(3, &[]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let _tasks = nodes.settled_tasks(&["kv-0"]);
     let last = local(nodes.ports[2]);
     until("the last node to know the task", || {

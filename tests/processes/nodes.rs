@@ -43,11 +43,6 @@ impl Nodes {
         self.make_job_with_heartbeat("500ms");
     }
 
-    /// Creates a job whose tasks do not count as lost on a busy machine.
-    pub(crate) fn make_patient_job(&self) {
-        self.make_job_with_heartbeat("10s");
-    }
-
     pub(crate) fn make_job_with_heartbeat(&self, heartbeat: &str) {
         let spec =
             format!("name: kv\nheartbeat: {heartbeat}\nreport_every: 500ms\nbalance_every: 1s\n");

@@ -38,7 +38,7 @@ fn start_followers(nodes: &Nodes) -> ([Process; 2], Vec<SocketAddr>) {
 #[test]
 fn assigners_distributors_and_proxies_name_the_owner_of_a_key() {
     let nodes = Nodes::start(1, &[]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let node = local(nodes.ports[0]);
     let unserved = ask(node, "GET", "/api/v1/jobs/kv/owner?key=a", "").unwrap();
     assert!(unserved.status == 503 && unserved.body.contains("no task has this"), "{unserved:?}");
@@ -110,7 +110,7 @@ fn a_wrong_call_hears_what_to_do() {
 #[test]
 fn load_reaches_the_leader_from_wherever_it_was_reported() {
     let nodes = Nodes::start(3, &[]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let _task = nodes.task("kv-0");
     let (_followers, servers) = start_followers(&nodes);
     let offered = |node: &SocketAddr| {

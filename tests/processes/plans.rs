@@ -37,10 +37,6 @@ fn core(step: &Value) -> Value {
 #[test]
 fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
     let mut scene = Scene::start();
-    // No task dies here. On a busy machine, so many moves delay a heartbeat by seconds, and the
-    // leader would rightly end a silent task that drains.
-    let spec = "name: kv\nheartbeat: 20s\nreport_every: 500ms\nbalance_every: 1s\n";
-    scene.run_with(&["job", "apply", "-"], spec);
     for name in ["kv-2", "kv-3"] {
         let args = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0", "--label", "zone=c"];
         let task = Process::start(&scene.to(&args));

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, Outcome, assert_none, reserve_core};
+use crate::callers::{Callers, Outcome, assert_none};
 use crate::harness::{Process, free_ports, local, run, run_with, text, until};
 
 /// Returns the parts of a file by `tls/renewal.sh`: a key, its authority, and the certificates for
@@ -132,7 +132,6 @@ impl Machines {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
-    let _core = reserve_core().await;
     let machines = Machines::new();
     let old =
         [("ann", "token"), ("proxy", "certificate"), ("proxy", "key")].map(|(process, name)| {

@@ -26,7 +26,7 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt};
 
-use crate::callers::{PATIENCE, program, reserve_core};
+use crate::callers::{PATIENCE, program};
 use crate::harness::{self, Process, free_ports, local, until};
 use crate::processes::{Cluster, ProxyOptions};
 use crate::two_tasks::Scene;
@@ -136,7 +136,6 @@ async fn at(hand: Hand, address: SocketAddr) -> Told {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
-    let _core = reserve_core().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         heartbeat: Duration::from_millis(500),
@@ -223,9 +222,8 @@ fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<Stri
     old
 }
 
-#[tokio::test]
-async fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
-    let _core = reserve_core().await;
+#[test]
+fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
     let scene = Scene::start();
     let ports = free_ports(2);
     let proxy = local(ports[0]);

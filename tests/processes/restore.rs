@@ -8,7 +8,7 @@ use mandoline_proto::pb;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, kv, program, reserve_core};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, kv, program};
 use crate::harness::{run, run_with, text};
 use crate::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 
@@ -65,7 +65,6 @@ fn lose_and_restore(cluster: &mut Cluster, snapshot: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
-    let _core = reserve_core().await;
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     cluster.apply(&kv(), PATIENCE).await.unwrap();
     let locks =

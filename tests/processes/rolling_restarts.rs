@@ -7,7 +7,7 @@ use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_proto::pb;
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, assert_none, program, reserve_core};
+use crate::callers::{Callers, PATIENCE, assert_none, program};
 use crate::harness;
 use crate::processes::{Cluster, ProxyOptions, TaskProcess};
 
@@ -18,7 +18,6 @@ const KEYS: usize = 240;
 /// Returns a spec with frequent balancing, so that keys also move between two restarts.
 fn job() -> JobSpec {
     JobSpec {
-        heartbeat: Duration::from_millis(500),
         report_every: Duration::from_millis(500),
         balance_every: Duration::from_secs(2),
         ..JobSpec::new("kv".parse().unwrap())
@@ -42,7 +41,6 @@ fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
 
 /// Restarts every task once.
 async fn check(spec: &JobSpec) {
-    let _core = reserve_core().await;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     cluster.apply(&pb::JobSpec::from(spec), PATIENCE).await.unwrap();
     let mut tasks: Vec<TaskProcess> =

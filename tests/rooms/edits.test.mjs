@@ -40,8 +40,7 @@ async function visit(proxy, name, acknowledged) {
 
 /** Changes the servers while all type. Returns the numbers of acknowledged and of lost edits. */
 const countEdits = (hook) =>
-  // On a busy machine a release may take longer than the default lease.
-  withCluster("consistency: exclusive\nlease: 15s\nheartbeat: 3s\nbalance_every: 2s\n", async (cluster) => {
+  withCluster("consistency: exclusive\nbalance_every: 2s\n", async (cluster) => {
     const env = { STORE: join(cluster.folder, "store"), WRITE_DELAY_MS: "500" };
     const options = { gate: ["--key", "path:0", ...hook], env };
     const start = (name) => cluster.server(name, file("../../examples/rooms/server.mjs"), options);

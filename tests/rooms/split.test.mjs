@@ -46,7 +46,7 @@ const KINDS = {
 
 for (const [name, { script, key, join }] of Object.entries(KINDS)) {
   test(`no room of ${name} is split, and only rooms that move are closed`, (context) =>
-    withCluster("heartbeat: 3s\nbalance_every: 2s\n", async (cluster) => {
+    withCluster("balance_every: 2s\n", async (cluster) => {
       for (const server of ["a", "b"]) await cluster.server(server, script);
       const proxies = [(await cluster.proxy(key)).address, (await cluster.proxy(key)).address];
       const closed = new Set();

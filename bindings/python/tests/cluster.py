@@ -95,8 +95,8 @@ class Cluster:
             raise AssertionError(f"{command}: {done.stderr}")
         return done.stdout
 
-    def make_job(self, name: str, more: str = "heartbeat: 5s\n") -> None:
-        """Creates a job with slow heartbeats, so that tasks on a busy machine do not count as lost."""
+    def make_job(self, name: str, more: str = "") -> None:
+        """Creates a job whose spec has `more` lines."""
         spec = "report_every: 500ms\nbalance_every: 1s\n"
         self.run("job", "apply", "-", text=f"name: {name}\n{spec}{more}")
 

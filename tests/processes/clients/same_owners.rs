@@ -23,7 +23,7 @@ fn key(nth: u64) -> Vec<u8> {
 async fn all_clients_find_the_same_owners() {
     let drivers = other_drivers();
     let nodes = Nodes::start(1, &["--autosharding"]);
-    nodes.make_patient_job();
+    nodes.make_job_with_heartbeat("1s");
     let _tasks = nodes.settled_tasks(&["kv-0", "kv-1", "kv-2"]);
     let clerk = Clerk::builder("kv").sources([&nodes.list]).start().unwrap();
     clerk.ready().await;

@@ -34,10 +34,9 @@ pub(crate) fn quick() -> JobSpec {
     }
 }
 
-/// Returns a spec for scripted tasks that send no heartbeat while others register.
-pub(crate) fn rare_heartbeats() -> JobSpec {
-    let heartbeat = Duration::from_secs(20);
-    JobSpec { heartbeat, lease: 3 * heartbeat, ..quick() }
+/// Returns the same with the default heartbeat, for scripted tasks that are silent for a moment.
+pub(crate) fn default_heartbeat() -> JobSpec {
+    JobSpec { heartbeat: JobSpec::new(kv()).heartbeat, ..quick() }
 }
 
 pub(crate) struct Node {

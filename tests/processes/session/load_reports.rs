@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::harness::ask;
-use crate::session::cluster::{Cluster, PATIENCE, kv, rare_heartbeats};
+use crate::session::cluster::{Cluster, PATIENCE, default_heartbeat, kv};
 use crate::session::scripted_task::{Raw, info, register};
 use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};
 
@@ -237,7 +237,7 @@ async fn a_proxy_tells_what_it_could_not_deliver() {
 #[tokio::test]
 async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
     let cluster = Cluster::start(1).await;
-    cluster.propose(Command::ApplyJob { spec: rare_heartbeats(), if_version: None }).await;
+    cluster.propose(Command::ApplyJob { spec: default_heartbeat(), if_version: None }).await;
     let address = &cluster.nodes[0].address;
     let mut tasks = Vec::new();
     for n in 1..=5_u64 {
