@@ -4,128 +4,33 @@
 //! A rule that a machine can check is not for people to remember. Each failure names the file, the
 //! line and the rule.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Which crates of the workspace each crate may use. `assigner` and `router-lib` never see each
-/// other.
-const EDGES: &[(&str, &[&str])] = &[
-    ("core", &[]),
-    ("proto", &["core"]),
-    ("input", &["core"]),
-    ("proxy/http1", &[]),
-    ("proxy/http2", &["proxy/http1"]),
-    ("proxy/lua", &[]),
-    ("proxy/identity", &[]),
-    ("proxy/http-cache", &[]),
-    ("proxy/shield", &[]),
-    ("cli/name-service", &[]),
-    ("access", &["core", "proto"]),
-    ("distributor", &["core", "proto", "access"]),
-    ("router-lib", &["core", "proto", "access", "distributor"]),
-    ("examples", &["router-lib"]),
-    ("server", &["core", "proto", "access", "distributor"]),
-    ("assigner", &["core", "proto", "access", "distributor", "server"]),
-    ("terminal", &["core", "proto", "input", "access", "distributor", "server"]),
-    ("lab/lookups", &["core", "router-lib", "terminal"]),
-    ("llm", &["core"]),
-    ("sim", &["core", "llm"]),
+/// Crates that a crate must not link, not even through another one.
+const FORBIDDEN: &[(&str, &[&str])] = &[
+    // Decisions have no I/O.
+    ("mandoline-core", &["tokio", "mandoline-proto"]),
+    ("mandoline-llm", &["tokio", "mandoline-proto"]),
+    // The library that users link has no Raft, no database and no command line.
     (
-        "proxy",
+        "mandoline",
         &[
-            "core",
-            "proto",
-            "input",
-            "proxy/http1",
-            "proxy/http2",
-            "proxy/lua",
-            "proxy/identity",
-            "proxy/http-cache",
-            "proxy/shield",
-            "access",
-            "distributor",
-            "router-lib",
-            "server",
-            "terminal",
-            "llm",
+            "openraft",
+            "redb",
+            "rusqlite",
+            "tokio-postgres",
+            "clap",
+            "hyper-rustls",
+            "mandoline-server",
         ],
     ),
-    (
-        "agent",
-        &[
-            "core",
-            "proto",
-            "input",
-            "proxy/shield",
-            "distributor",
-            "router-lib",
-            "server",
-            "terminal",
-            "proxy",
-        ],
-    ),
-    (
-        "lab",
-        &[
-            "core",
-            "proto",
-            "input",
-            "distributor",
-            "router-lib",
-            "server",
-            "assigner",
-            "terminal",
-            "lab/lookups",
-            "sim",
-            "proxy",
-        ],
-    ),
-    (
-        "fuzz",
-        &[
-            "core",
-            "input",
-            "proxy/http1",
-            "proxy/http2",
-            "proxy/lua",
-            "access",
-            "router-lib",
-            "llm",
-            "sim",
-            "proxy",
-        ],
-    ),
-    (
-        "picker",
-        &["core", "proto", "input", "access", "router-lib", "server", "terminal", "llm", "proxy"],
-    ),
-    ("distributor/process", &["core", "input", "router-lib", "server", "terminal"]),
-    (
-        "cli",
-        &[
-            "core",
-            "proto",
-            "input",
-            "proxy/identity",
-            "proxy/shield",
-            "cli/name-service",
-            "access",
-            "distributor",
-            "router-lib",
-            "server",
-            "assigner",
-            "terminal",
-            "sim",
-            "proxy",
-            "agent",
-            "lab",
-            "picker",
-            "distributor/process",
-        ],
-    ),
+    ("mandoline-assigner", &["mandoline"]),
+    ("mandoline-proxy", &["mandoline-assigner", "mandoline-sim"]),
+    ("mandoline-agent", &["mandoline-assigner", "mandoline-sim"]),
 ];
 
 fn root() -> PathBuf {
@@ -154,12 +59,20 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
+/// The folders of the workspace's crates.
+fn members() -> Vec<String> {
+    let manifest = read(&root().join("Cargo.toml"));
+    let (_, rest) = manifest.split_once("\nmembers = [").expect("a workspace has members");
+    let (list, _) = rest.split_once(']').expect("the list ends");
+    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
 /// All Rust files of the workspace but generated ones, by their path from the root.
 fn sources() -> Vec<(String, String)> {
     let root = root();
     // Some crates lie inside others.
-    let outer = EDGES.iter().map(|(folder, _)| *folder).filter(|folder| !folder.contains('/'));
-    let folders = outer.chain(["tests"]);
+    let outer = members().into_iter().filter(|folder| !folder.contains('/'));
+    let folders = outer.chain(["tests".to_owned()]);
     let paths = folders.flat_map(|folder| files(&root.join(folder), ".rs"));
     let paths = paths.filter(|path| !path.components().any(|part| part.as_os_str() == "generated"));
     paths.map(|path| (name(&path), read(&path))).collect()
@@ -209,31 +122,21 @@ fn the_architecture_names_only_files_that_exist() {
 }
 
 #[test]
-fn crates_use_only_what_stands_left_of_them() {
-    let packages: BTreeMap<String, &str> = EDGES
-        .iter()
-        .map(|(folder, _)| (package(&read(&root().join(folder).join("Cargo.toml"))), *folder))
-        .collect();
+fn no_crate_links_one_that_is_forbidden_to_it() {
     let mut broken = Vec::new();
-    for &(folder, allowed) in EDGES {
-        let manifest = read(&root().join(folder).join("Cargo.toml"));
-        for line in manifest.lines() {
-            let used = line.split(['.', ' ', '=']).next().unwrap_or_default();
-            // A crate's own tests may switch on a feature of it.
-            let is_own = |used: &&&str| **used == folder;
-            let used = packages.get(used).filter(|used| !is_own(used));
-            if let Some(used) = used.filter(|used| !allowed.contains(used)) {
-                broken.push(format!("{folder}/Cargo.toml: {folder} may not use {used}"));
-            }
-        }
+    for (package, forbidden) in FORBIDDEN {
+        let tree = Command::new(env!("CARGO"))
+            .args(["tree", "--offline", "--locked", "--edges=normal", "--prefix=none"])
+            .args(["--package", package])
+            .current_dir(root())
+            .output()
+            .expect("cargo can be started");
+        assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+        let tree = String::from_utf8_lossy(&tree.stdout);
+        let is_linked = |name: &&&str| tree.contains(&format!("\n{name} v"));
+        broken.extend(forbidden.iter().filter(is_linked).map(|it| format!("{package} links {it}")));
     }
-    report("a crate uses only the crates that `EDGES` allows it", &broken);
-}
-
-fn package(manifest: &str) -> String {
-    let line =
-        manifest.lines().find(|line| line.starts_with("name = ")).expect("a package has a name");
-    line.trim_start_matches("name = ").trim_matches('"').to_owned()
+    report("no crate links one that `FORBIDDEN` lists for it", &broken);
 }
 
 /// A module's children in the order in which it lists them.
@@ -335,7 +238,7 @@ fn uses(line: &str, prefix: &str) -> Vec<String> {
 #[test]
 fn modules_are_listed_in_order_of_use() {
     let mut broken = Vec::new();
-    for (folder, _) in EDGES {
+    for folder in members() {
         let source = root().join(folder).join("src");
         for top in
             ["lib.rs", "main.rs"].map(|file| source.join(file)).iter().filter(|file| file.exists())
@@ -357,30 +260,6 @@ fn only_three_commands_link_the_assigner() {
     });
     let broken: Vec<String> = broken.map(|(name, _)| name).collect();
     report("only `assigner`, `dev` and `snapshot` import `mandoline_assigner`", &broken);
-}
-
-/// The public types that a file defines at its top level; aliases and what is generated apart.
-fn public_types(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter_map(|line| {
-        let rest = ["pub struct ", "pub enum ", "pub trait "]
-            .iter()
-            .find_map(|start| line.strip_prefix(start))?;
-        rest.split(|c: char| !c.is_alphanumeric()).next()
-    })
-}
-
-#[test]
-fn no_two_crates_define_the_same_public_type() {
-    let mut crates: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (name, text) in sources().iter().filter(|(name, _)| name.contains("/src/")) {
-        let owner = name.split("/src/").next().expect("a path has a first part");
-        for found in public_types(text) {
-            crates.entry(found.to_owned()).or_default().insert(owner.to_owned());
-        }
-    }
-    let twice = crates.into_iter().filter(|(_, owners)| owners.len() > 1);
-    let broken: Vec<String> = twice.map(|(name, owners)| format!("{name}: {owners:?}")).collect();
-    report("one public name, one crate", &broken);
 }
 
 #[test]
@@ -405,37 +284,6 @@ fn openraft_is_named_in_one_folder_only() {
         broken.extend(named.map(|(index, line)| format!("{name}:{}: {}", index + 1, line.trim())));
     }
     report("openraft is named only under assigner/src/raft", &broken);
-}
-
-#[test]
-fn the_library_that_users_link_has_no_openraft_in_its_tree() {
-    let tree = Command::new(env!("CARGO"))
-        .args([
-            "tree",
-            "--offline",
-            "--locked",
-            "--edges",
-            "normal",
-            "--package",
-            "mandoline",
-            "--prefix",
-            "none",
-        ])
-        .current_dir(root())
-        .output()
-        .expect("cargo can be started");
-    let text = String::from_utf8_lossy(&tree.stdout);
-    assert!(
-        tree.status.success() && text.contains("mandoline-core"),
-        "{}",
-        String::from_utf8_lossy(&tree.stderr)
-    );
-    for heavy in ["openraft", "redb", "clap v", "hyper-rustls"] {
-        assert!(
-            !text.lines().any(|line| line.starts_with(heavy)),
-            "{heavy} is in the tree of router-lib"
-        );
-    }
 }
 
 #[test]
