@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use mandoline::Slicelet;
+use mandoline_core::hot_keys::PRIVATE_KEY_TEXTS;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::sockets::CLOSE_ON_MOVE;
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
@@ -182,6 +183,9 @@ impl AgentContext {
         }
         if has_recovered && labels.len() + 1 < LABELS_MAX {
             labels.extend([RECOVERED]);
+        }
+        if self.gate.is_some() && labels.len() + 1 < LABELS_MAX {
+            labels.extend([PRIVATE_KEY_TEXTS]);
         }
         for (key, value) in labels {
             builder = builder.label(key, value);
