@@ -23,7 +23,7 @@ class Released(unittest.TestCase):
     def test_every_name_is_there_and_takes_what_it_took(self) -> None:
         first = (KEPT / "python.txt").read_text()
         renamed = first.replace("\nmandoline.", "\nmandoline_sharding.")
-        added = (KEPT / "45b1b9f7" / "python.txt").read_text()
+        added = "".join(file.read_text() for file in KEPT.glob("*/python.txt"))
         for line in (first + renamed + added).splitlines():
             if not line.startswith("#"):
                 with self.subTest(line):

@@ -5,7 +5,7 @@ import shutil
 
 from installation import REPOSITORY, Installation, page_commands, until
 
-RELEASED = "45b1b9f7ec08b8531ed927a3ecbe273560b1e08e"
+RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"
 
 

@@ -1,7 +1,9 @@
-//! The data of commit 45b1b9f7 opens without loss, and its callers keep their rights.
+//! The data of whole clusters opens without loss, and their callers keep their rights. The packs
+//! have the same layout, ports and tokens.
 
 use std::process::Output;
 
+use mandoline::Assignment;
 use mandoline_assigner::raft::Consensus;
 use mandoline_assigner::raft::config::{
     Bootstrap, PeerTransport, RaftConfig, SnapshotSchedule, Timings,
@@ -13,12 +15,50 @@ use mandoline_proto::pb;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::agents::{AgentOptions, assert_new_owner};
 use super::data::{compare, generation};
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
 use super::{kept, send};
+use crate::callers::program;
 use crate::harness::{Process, text, until};
 
-const COMMIT: &str = "45b1b9f7";
+/// A folder of `data`, and the facts in which it differs from the others.
+struct Pack {
+    commit: &'static str,
+    /// The stored pause lasts an hour.
+    during_pause: &'static str,
+    after_pause: &'static str,
+    /// The jobs that further callers see.
+    visible_jobs: &'static [(&'static str, &'static str)],
+    /// The generation of each job in the proxy's caches.
+    generations: &'static [(&'static str, u64)],
+    /// A caller, a further job, and its task for the key `user-17`.
+    owners: &'static [(&'static str, &'static str, &'static str)],
+}
+
+const PACKS: [Pack; 2] = [
+    Pack {
+        commit: "45b1b9f7",
+        during_pause: "2026-12-29 02:00:00",
+        after_pause: "2026-12-29 03:00:00",
+        visible_jobs: &[("cluster", "chat full kv ledger"), ("operators", "chat full kv ledger")],
+        generations: &[("kv", 4), ("ledger", 3)],
+        owners: &[],
+    },
+    Pack {
+        commit: "a80eeecd",
+        during_pause: "2026-12-30 23:00:00",
+        after_pause: "2026-12-31 00:00:00",
+        visible_jobs: &[
+            ("agents", "rooms web"),
+            ("cluster", "chat full kv ledger rooms web"),
+            ("operators", "chat full kv ledger rooms web"),
+        ],
+        generations: &[("kv", 5), ("ledger", 3), ("rooms", 3), ("web", 12)],
+        owners: &[("agents", "rooms", "rooms-0"), ("agents", "web", "web-1")],
+    },
+];
+
 // The ports in the released files.
 const ASSIGNER: u16 = 35900;
 const PEER: u16 = 35901;
@@ -27,13 +67,15 @@ const KV_1: u16 = 35951;
 const PROXY: u16 = 35970;
 const ADMIN: u16 = 35971;
 const DISTRIBUTOR: u16 = 35980;
-/// The pause in the data lasts from 01:54 to 02:54.
-const DURING_PAUSE: &str = "2026-12-29 02:00:00";
-const AFTER_PAUSE: &str = "2026-12-29 03:00:00";
+
+/// Returns each commit twice: for its data directory, and for a restore.
+fn assigner_cases() -> impl Iterator<Item = (&'static str, bool)> {
+    PACKS.iter().flat_map(|pack| [(pack.commit, false), (pack.commit, true)])
+}
 
 /// Returns the assigner's data directory, or one that is restored from the snapshot.
-fn assigner_data(is_restored: bool) -> DataCopy {
-    let data = DataCopy::new(COMMIT, &[ASSIGNER, PEER]);
+fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
+    let data = DataCopy::new(commit, &[ASSIGNER, PEER]);
     if is_restored {
         std::fs::remove_dir_all(data.path("a")).unwrap();
         let output =
@@ -66,24 +108,24 @@ fn answer(data: &DataCopy, caller: &str, line: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn kept_list(name: &str) -> Vec<Value> {
-    serde_json::from_str(&kept(&format!("data/{COMMIT}/{name}"))).unwrap()
+fn kept_list(commit: &str, name: &str) -> Vec<Value> {
+    serde_json::from_str(&kept(&format!("data/{commit}/{name}"))).unwrap()
 }
 
 #[test]
 fn an_assigner_has_all_records_after_a_restore_too() {
-    for is_restored in [false, true] {
-        let data = assigner_data(is_restored);
+    for (commit, is_restored) in assigner_cases() {
+        let data = assigner_data(commit, is_restored);
         let _assigner = start_assigner(&data, is_restored);
         let jobs = answer(&data, "ann", "job list");
         let mut differs = vec![];
-        for (index, job) in kept_list("jobs.json").iter().enumerate() {
+        for (index, job) in kept_list(commit, "jobs.json").iter().enumerate() {
             compare(&job["spec"], &jobs[index]["spec"], "spec", &mut differs);
             let then = generation(job);
             let now = generation(&jobs[index]);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
-        for entry in kept("data/45b1b9f7/found.txt").split("\n$ ").skip(1) {
+        for entry in kept(&format!("data/{commit}/found.txt")).split("\n$ ").skip(1) {
             let (asked, then) = entry.split_once('\n').expect("an answer follows");
             // A restored pause depends on the clock, so it has a test of its own.
             if asked != "pause list" || !is_restored {
@@ -91,16 +133,16 @@ fn an_assigner_has_all_records_after_a_restore_too() {
                 compare(&serde_json::from_str(then).unwrap(), &now, asked, &mut differs);
             }
         }
-        assert!(differs.is_empty(), "restored: {is_restored}\n{}", differs.join("\n"));
+        assert!(differs.is_empty(), "{commit}, restored: {is_restored}\n{}", differs.join("\n"));
     }
 }
 
 /// A whole assigner ends the sessions of absent tasks after three seconds, so only its Raft node
 /// runs here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_keep_their_labels_and_a_restore_ends_only_the_exclusive_task() {
-    for is_restored in [false, true] {
-        let data = assigner_data(is_restored);
+async fn tasks_keep_their_labels_and_slices_and_a_restore_ends_only_exclusive_tasks() {
+    for (commit, is_restored) in assigner_cases() {
+        let data = assigner_data(commit, is_restored);
         let config = RaftConfig {
             storage: Storage::Dir(data.path("a")),
             member: ClusterMember {
@@ -116,115 +158,157 @@ async fn tasks_keep_their_labels_and_a_restore_ends_only_the_exclusive_task() {
         };
         let node =
             Consensus::start(config, Box::new(drop), CancellationToken::new()).await.unwrap();
-        let then: Vec<Value> = kept_list("tasks.json")
+        let then: Vec<Value> = kept_list(commit, "tasks.json")
             .iter()
-            .filter(|task| !is_restored || task["job"] == "kv")
-            .map(|task| json!([task["name"], task["capacity"], task["labels"]]))
+            .filter(|task| !is_restored || task["job"] == "kv" || task["job"] == "web")
+            .map(|task| json!([task["name"], task["capacity"], task["labels"], task["slices"]]))
             .collect();
         until(&format!("the tasks {then:?}"), || {
             let state = node.state();
-            let tasks = state.jobs.values().flat_map(|job| job.assignment.tasks.values());
-            let now = tasks
-                .map(|task| pb::TaskInfo::from(&task.info))
-                .map(|info| json!([info.name, f64::from(info.capacity) / 1_000.0, info.labels]));
+            let now = state.jobs.values().flat_map(|job| task_rows(&job.assignment));
             now.eq(then.iter().cloned()).then_some(())
         });
         node.stop().await;
     }
 }
 
+/// Returns the name, the capacity, the labels and the number of slices of each task.
+fn task_rows(assignment: &Assignment) -> impl Iterator<Item = Value> {
+    assignment.tasks.iter().map(|(session, task)| {
+        let info = pb::TaskInfo::from(&task.info);
+        let slices = assignment.slices.iter().filter(|(_, it)| it.replicas.of(*session).is_some());
+        json!([info.name, f64::from(info.capacity) / 1_000.0, info.labels, slices.count()])
+    })
+}
+
 #[test]
 fn callers_keep_their_rights() {
-    let data = assigner_data(false);
-    let _assigner = start_assigner(&data, false);
-    for (caller, visible) in [
-        ("kv-ci", "kv"),
-        ("kv-ci-next", "kv"),
-        ("reader", "ledger"),
-        ("cluster", "chat full kv ledger"),
-        ("operators", "chat full kv ledger"),
-    ] {
-        let jobs = answer(&data, caller, "job list");
-        let names = jobs.as_array().unwrap().iter().map(|job| job["name"].as_str().unwrap());
-        assert_eq!(names.collect::<Vec<_>>().join(" "), visible, "{caller}");
+    for Pack { commit, visible_jobs, .. } in PACKS {
+        let data = assigner_data(commit, false);
+        let _assigner = start_assigner(&data, false);
+        let common = [("kv-ci", "kv"), ("kv-ci-next", "kv"), ("reader", "ledger")];
+        for &(caller, visible) in common.iter().chain(visible_jobs) {
+            let jobs = answer(&data, caller, "job list");
+            let names = jobs.as_array().unwrap().iter().map(|job| job["name"].as_str().unwrap());
+            assert_eq!(names.collect::<Vec<_>>().join(" "), visible, "{commit}: {caller}");
+        }
+        let set = "config set a.txt blocked.txt";
+        for (caller, line, reason) in
+            [("former", "job list", "2020-01-01"), ("cluster", set, "operators")]
+        {
+            let output = run_as(&data, caller, line);
+            let said = text(&output.stderr);
+            assert!(!output.status.success() && said.contains(reason), "{caller}: {said}");
+        }
+        answer(&data, "operators", set);
+        answer(&data, "kv-ci-next", "config set routes/kv.txt blocked.txt");
+        answer(&data, "kv-ci-next", "purge http://kv.example/a");
+        answer(&data, "kv-ci-next", "assignment freeze kv");
     }
-    let set = "config set a.txt blocked.txt";
-    for (caller, line, reason) in
-        [("former", "job list", "2020-01-01"), ("cluster", set, "operators")]
-    {
-        let output = run_as(&data, caller, line);
-        let said = text(&output.stderr);
-        assert!(!output.status.success() && said.contains(reason), "{caller}: {said}");
-    }
-    answer(&data, "operators", set);
-    answer(&data, "kv-ci-next", "config set routes/kv.txt blocked.txt");
-    answer(&data, "kv-ci-next", "purge http://kv.example/a");
-    answer(&data, "kv-ci-next", "assignment freeze kv");
 }
 
 #[test]
 fn a_proxy_and_tasks_start_from_their_caches() {
-    let data = DataCopy::new(COMMIT, &[KV_0, KV_1, PROXY, ADMIN]);
-    let _tasks = [("kv-0", KV_0), ("kv-1", KV_1)]
-        .map(|(name, port)| data.start_task(name, port, "--token-file tokens/kv"));
-    let _proxy = data.start_proxy();
-    assert_metrics(
-        data.address(ADMIN),
-        &[
-            "document_version{document=\"routes/kv.yaml\"} 1",
-            "document_version{document=\"shield/list.yaml\"} 1",
-            "assignment_generation{job=\"kv\"} 4",
-            "assignment_generation{job=\"ledger\"} 3",
-        ],
-    );
-    for (request, host, body) in [
-        ("GET /kv/user-17", "host: a.example", "no such key"),
-        ("GET /team/x", "host: kv.example", "not found: use /kv/KEY"),
-    ] {
-        let page = send(data.address(PROXY), request, &[host], "");
-        assert!(page.status == 404 && page.body.contains(body), "{request}: {page:?}");
+    for Pack { commit, generations, .. } in PACKS {
+        let data = DataCopy::new(commit, &[KV_0, KV_1, PROXY, ADMIN]);
+        let _tasks = [("kv-0", KV_0), ("kv-1", KV_1)]
+            .map(|(name, port)| data.start_task(name, port, "--token-file tokens/kv"));
+        let _proxy = data.start_proxy();
+        assert_metrics(
+            data.address(ADMIN),
+            &[
+                "document_version{document=\"routes/kv.yaml\"} 1",
+                "document_version{document=\"shield/list.yaml\"} 1",
+            ],
+        );
+        for (job, number) in generations {
+            let line = format!("assignment_generation{{job=\"{job}\"}} {number}");
+            assert_metrics(data.address(ADMIN), &[&line]);
+        }
+        for (request, host, body) in [
+            ("GET /kv/user-17", "host: a.example", "no such key"),
+            ("GET /team/x", "host: kv.example", "not found: use /kv/KEY"),
+        ] {
+            let page = send(data.address(PROXY), request, &[host], "");
+            assert!(page.status == 404 && page.body.contains(body), "{request}: {page:?}");
+        }
     }
 }
 
 #[test]
 fn a_distributor_names_owners_from_its_caches() {
-    let data = DataCopy::new(COMMIT, &[KV_0, KV_1, DISTRIBUTOR]);
-    let _distributor = data.start("distributor --config distributor.yaml", "distributor: serving ");
-    for (caller, job, status, task) in [
-        ("kv", "kv", 200, Some("kv-1")),
-        ("reader", "kv", 403, None),
-        ("reader", "ledger", 200, Some("ledger-0")),
-    ] {
-        let token = kept(&format!("data/{COMMIT}/tokens/{caller}"));
-        let header = format!("authorization: Bearer {}", token.trim());
-        let request = format!("GET /api/v1/jobs/{job}/owner?key=user-17");
-        let page = until("the distributor to read its cache", || {
-            let page = send(data.address(DISTRIBUTOR), &request, &[&header], "");
-            (page.status != 503).then_some(page)
-        });
-        let owner: Value = serde_json::from_str(&page.body).unwrap();
-        assert_eq!((page.status, owner["task"].as_str()), (status, task), "{caller}: {page:?}");
+    for Pack { commit, owners, .. } in PACKS {
+        let data = DataCopy::new(commit, &[KV_0, KV_1, DISTRIBUTOR]);
+        let _distributor =
+            data.start("distributor --config distributor.yaml", "distributor: serving ");
+        let common = [
+            ("kv", "kv", 200, Some("kv-1")),
+            ("reader", "kv", 403, None),
+            ("reader", "ledger", 200, Some("ledger-0")),
+        ];
+        let further = owners.iter().map(|&(caller, job, task)| (caller, job, 200, Some(task)));
+        for (caller, job, status, task) in common.into_iter().chain(further) {
+            let token = kept(&format!("data/{commit}/tokens/{caller}"));
+            let header = format!("authorization: Bearer {}", token.trim());
+            let request = format!("GET /api/v1/jobs/{job}/owner?key=user-17");
+            let page = until("the distributor to read its cache", || {
+                let page = send(data.address(DISTRIBUTOR), &request, &[&header], "");
+                (page.status != 503).then_some(page)
+            });
+            let owner: Value = serde_json::from_str(&page.body).unwrap();
+            assert_eq!((page.status, owner["task"].as_str()), (status, task), "{caller}: {page:?}");
+        }
     }
 }
 
 #[test]
 #[ignore = "needs libfaketime"]
 fn a_proxy_has_the_pause_of_its_cache() {
-    let data = DataCopy::new(COMMIT, &[KV_0, KV_1, PROXY, ADMIN]).with_clock(DURING_PAUSE);
-    let _proxy = data.start_proxy();
-    let proxy = data.address(PROXY);
-    let admin = data.address(ADMIN);
-    assert_held(proxy, admin, "a.example/kv/held", "pause_held{pause=\"p1\"}");
+    for Pack { commit, during_pause, .. } in PACKS {
+        let data = DataCopy::new(commit, &[KV_0, KV_1, PROXY, ADMIN]).with_clock(during_pause);
+        let _proxy = data.start_proxy();
+        let proxy = data.address(PROXY);
+        let admin = data.address(ADMIN);
+        assert_held(proxy, admin, "a.example/kv/held", "pause_held{pause=\"p1\"}");
+    }
 }
 
 #[test]
 #[ignore = "needs libfaketime"]
 fn a_restored_pause_ends_at_its_original_time() {
-    for (time, pauses) in [(DURING_PAUSE, 1), (AFTER_PAUSE, 0)] {
-        let data = assigner_data(true).with_clock(time);
-        let _assigner = start_assigner(&data, true);
-        until(&format!("{pauses} pauses at {time}"), || {
-            (answer(&data, "ann", "pause list").as_array()?.len() == pauses).then_some(())
-        });
+    for Pack { commit, during_pause, after_pause, .. } in PACKS {
+        for (time, pauses) in [(during_pause, 1), (after_pause, 0)] {
+            let data = assigner_data(commit, true).with_clock(time);
+            let _assigner = start_assigner(&data, true);
+            until(&format!("{pauses} pauses at {time}"), || {
+                (answer(&data, "ann", "pause list").as_array()?.len() == pauses).then_some(())
+            });
+        }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_gate_fences_out_the_token_that_a_server_has_stored() {
+    let stored = serde_json::from_str(&kept("data/a80eeecd/gate-headers.json")).unwrap();
+    let data = assigner_data("a80eeecd", false);
+    let _assigner = start_assigner(&data, false);
+    let assigner = data.address(ASSIGNER);
+    let token = data.path("tokens/agents");
+    let options = AgentOptions {
+        program: program(),
+        is_gate: true,
+        flags: &format!("--job rooms --assigners {assigner} --token-file {}", token.display()),
+        log_folder: &data.path("."),
+    };
+    let (_agent, server) = options.start("rooms-1").await;
+    assert_new_owner(&stored, &server.gate_headers());
+}
+
+#[test]
+fn a_node_with_the_mark_of_a_second_cluster_does_not_start() {
+    let data = assigner_data("a80eeecd", false);
+    let mut node =
+        Process::spawn(data.command("assigner --config assigner.yaml --data-dir second"));
+    assert_eq!(node.ended(), Some(2));
+    assert!(node.stderr().contains("this node has founded a second cluster"));
 }

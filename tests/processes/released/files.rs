@@ -61,12 +61,12 @@ fn a_distributor_starts_with_its_file() {
 #[test]
 fn an_assigner_and_an_agent_start_with_their_files() {
     // Operators of the later versions have a token of their own.
-    for ((_, version), operators) in VERSIONS.into_iter().zip(["token", "operators", "operators"]) {
-        start_an_assigner_and_an_agent(version, operators);
-    }
+    start_an_assigner_and_an_agent(".", ".", "token");
+    start_an_assigner_and_an_agent("8fcb333", ".", "operators");
+    start_an_assigner_and_an_agent("45b1b9f7", "a80eeecd", "operators");
 }
 
-fn start_an_assigner_and_an_agent(version: &str, operators: &str) {
+fn start_an_assigner_and_an_agent(assigner_version: &str, agent_version: &str, operators: &str) {
     let folder = tempfile::tempdir().unwrap();
     copy_config(folder.path());
     for name in ["token", "operators"] {
@@ -84,7 +84,7 @@ fn start_an_assigner_and_an_agent(version: &str, operators: &str) {
         ("OTHER", servers[1].1.clone()),
         ("THIRD", servers[2].1.clone()),
     ];
-    for (version, name) in [(version, "assigner.yaml"), (".", "tasks.txt")] {
+    for (version, name) in [(assigner_version, "assigner.yaml"), (agent_version, "tasks.txt")] {
         let file = placed(&kept(&format!("{version}/config/{name}")), &places);
         std::fs::write(folder.path().join(name), file).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Headers between a proxy and its tasks mean what they meant in commit 8fcb333.
+//! Headers between a proxy and its tasks mean what they meant in the released commits.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -25,6 +25,7 @@ fn task() -> SocketAddr {
             let body = format!("{count} {}", head.to_ascii_lowercase());
             let control = match head.split(' ').next() {
                 Some("PUT") => "Mandoline-Hold: 0.5",
+                Some("PATCH") => "Mandoline-Cost: 50",
                 Some("POST") => "Cache-Group-Invalidation: \"g\"",
                 _ => "Cache-Groups: \"g\"\r\nCache-Control: max-age=86400, vary-cookie=\"lang\"",
             };
@@ -74,6 +75,10 @@ fn a_task_controls_the_proxy_and_learns_who_calls() {
     number("PUT /held", "x-a: b");
     number("GET /held", "x-a: b");
     assert!(began.elapsed() > Duration::from_millis(300), "Mandoline-Hold");
+
+    let costly = send(proxy, "PATCH /kept/3", &[], "");
+    assert_eq!(costly.status, 200);
+    assert!(!costly.head.to_ascii_lowercase().contains("mandoline-cost"), "{costly:?}");
 
     let known = body_of("GET /known", "x-api-key: secret-of-acme");
     for header in ["mandoline-subject: acme", "mandoline-auth: partners", "mandoline-assertion: ey"]

@@ -5,10 +5,15 @@
 mod library_8fcb333;
 #[path = "../../released/45b1b9f7/library.rs"]
 mod library_45b1b9f7;
+#[path = "../../released/a80eeecd/library.rs"]
+mod library_a80eeecd;
+#[path = "../../released/a80eeecd/server.rs"]
+mod server_a80eeecd;
 mod wire;
 mod surface;
 mod files;
 mod headers;
+mod agents;
 mod data_copy;
 mod data;
 mod data_packs;
@@ -21,8 +26,8 @@ use std::path::{Path, PathBuf};
 use crate::harness::{Answer, PATIENCE, text};
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
-const VERSIONS: [(&str, &str); 3] =
-    [("0e6fa17", "."), ("8fcb333", "8fcb333"), ("45b1b9f7", "45b1b9f7")];
+const VERSIONS: [(&str, &str); 4] =
+    [("0e6fa17", "."), ("8fcb333", "8fcb333"), ("45b1b9f7", "45b1b9f7"), ("a80eeecd", "a80eeecd")];
 
 /// Returns the path of a released file. These files never change.
 fn released(name: &str) -> PathBuf {

@@ -1,0 +1,2 @@
+name: web
+return_slices: true
