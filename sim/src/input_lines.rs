@@ -256,7 +256,7 @@ impl InputLines {
         loop {
             let read = self.read_into(line).map_err(|source| self.read_error(source))?;
             match read {
-                // A log's line may have a prefix, so an array in one line would pass for one request.
+                // A log's line may have a prefix, so a one-line array would pass for a request.
                 LineRead::End if self.is_json_array && self.number == 1 => {
                     return Err(self.error(None, InputProblem::JsonArray));
                 }
