@@ -1,4 +1,5 @@
-# Runs the gate. There are no recorded traces here, so it leaves out that step.
+# Runs the gate, one job for each group of .ci/run. There are no recorded traces here, so it leaves
+# out that step.
 name: ci
 on:
   push: {branches: [main]}
@@ -9,6 +10,9 @@ concurrency:
   cancel-in-progress: true
 jobs:
   gate:
+    strategy:
+      fail-fast: false
+      matrix: {group: [lint, rust, programs, shipping]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The steps install Debian's packages, and start containers and network namespaces.
@@ -22,4 +26,12 @@ jobs:
         with: {init-shell: none}
       # Git and Firefox refuse folders that belong to another user.
       - run: chown -R root "$HOME" .
-      - run: .ci/run
+      - uses: Swatinem/rust-cache@v2
+        with: {key: '${{ matrix.group }}'}
+      # It comes after the other cache, so it is saved before that one cleans `target`.
+      - if: matrix.group == 'shipping'
+        uses: actions/cache@v4
+        with:
+          path: target/tools/released
+          key: released-${{ hashFiles('.ci/setup') }}
+      - run: .ci/run ${{ matrix.group }}
