@@ -17,6 +17,10 @@ const (
 	pauseMax   = 320 * time.Millisecond
 )
 
+// pauseAfterBreak comes before a task that broke off is asked again. A dying process accepts
+// connections for a moment, and would use up the only retry.
+const pauseAfterBreak = 80 * time.Millisecond
+
 type search struct {
 	clerk    *Clerk
 	key      SliceKey
@@ -39,6 +43,13 @@ func (s *search) next() (*Task, error) {
 	}
 	s.asked, s.askedBy = task, current.generation
 	return task, err
+}
+
+// brokeOff lengthens the next pause, unless another replica can take the request.
+func (s *search) brokeOff() {
+	if len(s.clerk.current.Load().ownersOf(s.key)) == 1 {
+		s.pause = pauseAfterBreak
+	}
 }
 
 // wait returns when another attempt can succeed after this failure. After the deadline it returns

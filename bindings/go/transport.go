@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/http/httptrace"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -19,9 +21,14 @@ const (
 	DefaultTimeout = 10 * time.Second
 	// lossCheckAfter spares most requests a goroutine, since their answers come sooner.
 	lossCheckAfter = 100 * time.Millisecond
+	// breaksMax allows one retry, so that a fatal request ends at most two tasks.
+	breaksMax = 2
 )
 
-var errLost = errors.New("it left the job before it answered")
+var (
+	errLost     = errors.New("it left the job before it answered")
+	errBrokeOff = errors.New("it broke off before it answered")
+)
 
 var defaultBase = &http.Transport{
 	// A dead host must not use up the time for finding the next owner. Two seconds allow for one lost
@@ -39,7 +46,8 @@ var defaultBase = &http.Transport{
 // If a task refuses the request or is unreachable, the transport sends the request again, to the
 // key's next owner. If a request breaks off, or its task is lost before it answers, the request may
 // have had an effect. It is then sent again only if it is idempotent: by its method, or by an
-// Idempotency-Key header, as in [http.Transport].
+// Idempotency-Key header, as in [http.Transport]. After the second such failure the transport gives
+// up, because the request may be what crashes its tasks.
 //
 // A request with a body is sent again only if it has GetBody. [http.NewRequest] sets that for
 // bodies in memory.
@@ -75,6 +83,7 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 	t.budget.deposit()
 	timeout := cmp.Or(t.Timeout, DefaultTimeout)
 	search := newSearch(t.Clerk, key, timeout)
+	var brokenAt []Task
 	for {
 		task, failure := search.next()
 		if failure == nil {
@@ -83,7 +92,13 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 				return response, nil
 			}
 			failure = fmt.Errorf("task %s at %s: %w", task.Name, task.Address, err)
-			if !t.mayRetry(request, err) {
+			// One crash often shows as a break and then as a loss.
+			isCounted := errors.Is(err, errLost) && slices.Contains(brokenAt, *task)
+			if mayHaveActed(err) && !isCounted {
+				brokenAt = append(brokenAt, *task)
+				search.brokeOff()
+			}
+			if len(brokenAt) == breaksMax || !t.mayRetry(request, err) {
 				return nil, failure
 			}
 		}
@@ -141,7 +156,7 @@ func (t *Transport) sendUnlessLost(request *http.Request, task *Task) (*http.Res
 	})
 	defer check.Stop()
 
-	response, err := t.base().RoundTrip(request.WithContext(ctx))
+	response, err := t.sendTraced(request.WithContext(ctx), cancel)
 	if decided.Swap(true) {
 		if err == nil {
 			response.Body.Close()
@@ -156,14 +171,42 @@ func (t *Transport) sendUnlessLost(request *http.Request, task *Task) (*http.Res
 	return response, nil
 }
 
+// sendTraced reveals the breaks that [http.Transport] hides. That transport repeats a GET on one
+// idle connection after the other, and reports only the last error. After a crash, that error says
+// that the task is unreachable.
+func (t *Transport) sendTraced(request *http.Request, cancel context.CancelFunc) (*http.Response, error) {
+	var writes atomic.Int32
+	var stopped atomic.Bool
+	ctx := httptrace.WithClientTrace(request.Context(), &httptrace.ClientTrace{
+		WroteHeaders: func() { writes.Add(1) },
+		// Base may send several requests on purpose, such as to authenticate.
+		GotFirstResponseByte: func() { writes.Store(0) },
+		GetConn: func(string) {
+			if writes.Load() >= breaksMax {
+				stopped.Store(true)
+				cancel()
+			}
+		},
+	})
+	response, err := t.base().RoundTrip(request.WithContext(ctx))
+	if stopped.Load() {
+		if err == nil {
+			response.Body.Close()
+		}
+		return nil, errBrokeOff
+	}
+	if isUnreached(err) && writes.Load() > 0 {
+		return nil, fmt.Errorf("%w: %w", errBrokeOff, err)
+	}
+	return response, err
+}
+
 func (t *Transport) mayRetry(request *http.Request, err error) bool {
 	if request.Context().Err() != nil || !isReplayable(request) {
 		return false
 	}
 	var refused *refusal
-	var network *net.OpError
-	isUnreached := errors.As(err, &network) && network.Op == "dial"
-	if isUnreached || errors.As(err, &refused) || errors.Is(err, errLost) {
+	if isUnreached(err) || errors.As(err, &refused) || errors.Is(err, errLost) {
 		return true
 	}
 	return isIdempotent(request) && t.budget.withdraw()
@@ -174,6 +217,17 @@ func (t *Transport) base() http.RoundTripper {
 		return t.Base
 	}
 	return defaultBase
+}
+
+// mayHaveActed reports whether the task of a failed attempt may have worked on the request.
+func mayHaveActed(err error) bool {
+	var refused *refusal
+	return errors.Is(err, errBrokeOff) || !(isUnreached(err) || errors.As(err, &refused))
+}
+
+func isUnreached(err error) bool {
+	var network *net.OpError
+	return errors.As(err, &network) && network.Op == "dial"
 }
 
 // isIdempotent follows RFC 9110, 9.2.2, and net/http's convention for other methods.

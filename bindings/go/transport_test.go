@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -156,13 +157,64 @@ func TestOnlySafeRequestsAreSentAgain(t *testing.T) {
 
 func TestTheBudgetLimitsRetriesOfRequestsThatBrokeOff(t *testing.T) {
 	withTransport(t, func(t *testing.T, r routing) {
-		result := r.send(newRequest("GET", nil))
-		for range 1 + tokensStart/retryTokens {
-			(<-r.tasks).fail(io.ErrUnexpectedEOF)
+		for r.transport.budget.withdraw() {
 		}
+		result := r.send(newRequest("GET", nil))
+		(<-r.tasks).fail(io.ErrUnexpectedEOF)
 		_, err := result()
 		equal(t, err.Error(), "task a at a:1: unexpected EOF")
 	})
+}
+
+func TestALostTaskCountsAsOneThatBrokeOff(t *testing.T) {
+	withTransport(t, func(t *testing.T, r routing) {
+		result := r.send(newRequest("GET", nil))
+		<-r.tasks
+		<-time.After(time.Second)
+		r.watch.send(full("1.6", nil, `"tasks":[]`))
+		r.watch.send(full("1.7", []int{2}))
+		(<-r.tasks).fail(io.ErrUnexpectedEOF)
+		_, err := result()
+		equal(t, err.Error(), "task b at b:1: unexpected EOF")
+	})
+}
+
+func TestATaskThatBreaksOffAndIsThenLostCountsOnce(t *testing.T) {
+	withTransport(t, func(t *testing.T, r routing) {
+		result := r.send(newRequest("GET", nil))
+		(<-r.tasks).fail(io.ErrUnexpectedEOF)
+		<-r.tasks
+		<-time.After(time.Second)
+		r.watch.send(full("1.6", nil, `"tasks":[]`))
+		r.watch.send(full("1.7", []int{2}))
+		(<-r.tasks).respond(200, "")
+		equal(t, must(result()), 200)
+	})
+}
+
+func TestAFatalRequestDoesNotRunOnEveryIdleConnection(t *testing.T) {
+	var runs atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == "GET" {
+			runs.Add(1)
+			panic(http.ErrAbortHandler)
+		}
+		fmt.Fprint(w, "body")
+	}))
+	defer server.Close()
+	transport := &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}
+	defer transport.CloseIdleConnections()
+	var unread []*http.Response // Each holds a connection.
+	for range 20 {
+		unread = append(unread, must(transport.RoundTrip(newRequest("POST", nil))))
+	}
+	for _, response := range unread {
+		discard(response)
+	}
+	_, err := transport.RoundTrip(newRequest("GET", nil))
+	equal(t, errors.Is(err, errBrokeOff), true)
+	// In each attempt, one more write may race with the cancellation.
+	equal(t, runs.Load() <= breaksMax*(breaksMax+1), true)
 }
 
 func TestARetryGoesToAnotherReplica(t *testing.T) {
@@ -260,16 +312,20 @@ func TestARefusalThatStallsDoesNotHoldUpARealRequest(t *testing.T) {
 		<-r.Context().Done()
 	}))
 	defer server.Close()
-	clerk := clerkOf(&update{
-		Generation: Generation{1, 1},
-		Tasks:      []Task{{Address: server.Listener.Addr().String()}},
-		Slices:     []sliceUpdate{{Range: allKeys, Replicas: []replica{{}}}},
-	})
-	client := &http.Client{Transport: &Transport{Clerk: clerk, Key: KeyFromPath(0), Timeout: time.Hour}}
+	client := &http.Client{Transport: &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}}
 	defer client.CloseIdleConnections()
 	request := newRequest("POST", strings.NewReader("first"))
 	request.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(strings.NewReader("again")), nil }
 	response := must(client.Do(request))
 	defer response.Body.Close()
 	equal(t, string(must(io.ReadAll(response.Body))), "kv/key")
+}
+
+// clerkFor gives all keys to one server.
+func clerkFor(server *httptest.Server) *Clerk {
+	return clerkOf(&update{
+		Generation: Generation{1, 1},
+		Tasks:      []Task{{Address: server.Listener.Addr().String()}},
+		Slices:     []sliceUpdate{{Range: allKeys, Replicas: []replica{{}}}},
+	})
 }

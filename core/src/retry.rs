@@ -10,11 +10,13 @@
 use std::cmp::Ordering;
 
 use crate::generation::Generation;
+use crate::task::SessionId;
 
 /// The retry policy, with the state of one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RetryPolicy {
-    has_broken: bool,
+    // The first task that got the request and gave no response.
+    broken_at: Option<SessionId>,
 }
 
 /// Why an attempt brought no response for the caller.
@@ -26,8 +28,10 @@ pub enum AttemptFailure {
     InTransit(Generation),
     /// The task did not get the request.
     Unreached,
-    /// The task may have got the request. Then its connection broke, or it was declared lost.
+    /// The task may have got the request. Then its connection broke.
     Broken {
+        /// The task.
+        task: SessionId,
         /// True if the request may take effect twice.
         is_idempotent: bool,
     },
@@ -63,13 +67,21 @@ impl RetryPolicy {
             AttemptFailure::InTransit(known) if known < chosen_by => RetryWait::LaggingTask(known),
             AttemptFailure::InTransit(known) => RetryWait::HandOff(known),
             AttemptFailure::Unreached => RetryWait::LiveOwner,
-            AttemptFailure::Broken { is_idempotent } => {
-                if std::mem::replace(&mut self.has_broken, true) || !is_idempotent {
+            AttemptFailure::Broken { task, is_idempotent } => {
+                if self.broken_at.replace(task).is_some() || !is_idempotent {
                     return None;
                 }
                 RetryWait::LiveOwner
             }
         })
+    }
+
+    /// Records that a task was declared lost during an attempt. Returns true if the request may go
+    /// to the next owner. The loss counts as a break, unless this task has broken off already: one
+    /// crash often shows in both ways.
+    #[must_use]
+    pub fn may_leave_lost(&mut self, task: SessionId, is_idempotent: bool) -> bool {
+        *self.broken_at.get_or_insert(task) == task && is_idempotent
     }
 }
 
@@ -82,6 +94,8 @@ mod tests {
     const OLDER: Generation = Generation { incarnation: 1, number: 1 };
     const OURS: Generation = Generation { incarnation: 1, number: 2 };
     const NEWER: Generation = Generation { incarnation: 1, number: 3 };
+    const A: SessionId = SessionId(1);
+    const B: SessionId = SessionId(2);
 
     #[track_caller]
     fn check(attempts: &[(AttemptFailure, Option<RetryWait>)]) {
@@ -105,16 +119,29 @@ mod tests {
 
     #[test]
     fn a_request_that_may_have_had_an_effect_is_not_repeated() {
-        check(&[(Unreached, Some(LiveOwner)), (Broken { is_idempotent: false }, None)]);
+        check(&[(Unreached, Some(LiveOwner)), (Broken { task: A, is_idempotent: false }, None)]);
+    }
+
+    #[test]
+    fn a_loss_counts_as_a_break_unless_the_same_task_broke_off() {
+        let broken = |task| Broken { task, is_idempotent: true };
+        let mut policy = RetryPolicy::default();
+        assert_eq!(policy.next(broken(A), OURS), Some(LiveOwner));
+        assert!(policy.may_leave_lost(A, true));
+        assert!(!policy.may_leave_lost(B, true));
+        let mut policy = RetryPolicy::default();
+        assert!(policy.may_leave_lost(A, true));
+        assert_eq!(policy.next(broken(B), OURS), None);
+        assert!(!RetryPolicy::default().may_leave_lost(A, false));
     }
 
     #[test]
     fn the_second_break_is_the_last_even_with_other_failures_in_between() {
         check(&[
-            (Broken { is_idempotent: true }, Some(LiveOwner)),
+            (Broken { task: A, is_idempotent: true }, Some(LiveOwner)),
             (Unreached, Some(LiveOwner)),
             (NotOwner(NEWER), Some(Assignment(NEWER))),
-            (Broken { is_idempotent: true }, None),
+            (Broken { task: A, is_idempotent: true }, None),
         ]);
     }
 }

@@ -8,12 +8,17 @@
 //! * The task has an older assignment: pause shortly, since it will soon catch up.
 //!
 //! So there is no busy loop, and the request finds the new owner as soon as the clerk can know it.
+//!
+//! A request that broke off is sent again only if it is idempotent, and only once, because it may
+//! be what crashes its task. The proxy follows the same [`RetryPolicy`].
 
 use std::time::Duration;
 
 use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::retry::{AttemptFailure, RetryPolicy, RetryWait};
+use mandoline_core::task::SessionId;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::clerk::{Clerk, SnapshotGuard, WaitMovedError};
@@ -22,6 +27,10 @@ use crate::snapshot::{NoTask, Target};
 /// The first and the longest pause for a task behind the clerk. Tasks and callers get an assignment
 /// at the same moment, so the first pause is nearly always enough.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(320));
+
+/// The pause before a task that broke off is asked again. A dying process accepts connections for
+/// a moment, and would use up the only retry.
+const BREAK_PAUSE: Duration = Duration::from_millis(80);
 
 /// The attempts of one request.
 ///
@@ -54,7 +63,13 @@ pub struct Attempts<'a> {
     deadline: Instant,
     // The generation by which the last task was chosen.
     asked_by: Generation,
+    // The last task, and whether its key has other replicas.
+    asked: Option<SessionId>,
+    has_replicas: bool,
+    // A replica that the next attempt avoids.
+    broken_replica: Option<SessionId>,
     refusal: Option<Refusal>,
+    policy: RetryPolicy,
     backoff: Backoff,
 }
 
@@ -93,7 +108,19 @@ impl<'a> Attempts<'a> {
         let began = Instant::now();
         let deadline = began + patience;
         let asked_by = Generation::ZERO;
-        Self { clerk, key, began, deadline, asked_by, refusal: None, backoff: BACKOFF }
+        Self {
+            clerk,
+            key,
+            began,
+            deadline,
+            asked_by,
+            asked: None,
+            has_replicas: false,
+            broken_replica: None,
+            refusal: None,
+            policy: RetryPolicy::default(),
+            backoff: BACKOFF,
+        }
     }
 
     /// Returns the next task to ask. The first time it returns at once. After a refusal it waits
@@ -107,7 +134,12 @@ impl<'a> Attempts<'a> {
             let waited = self.began.elapsed();
             return Err(AttemptsError::TimedOut { key, waited, last: refusal });
         }
-        let target = self.clerk.route_at(self.key)?;
+        let mut target = self.clerk.route_at(self.key)?;
+        if self.broken_replica.take() == Some(target.session()) {
+            target = target.or_other_replica();
+        }
+        self.asked = Some(target.session());
+        self.has_replicas = target.replicas().len() > 1;
         if target.generation() > self.asked_by {
             self.backoff.reset();
         }
@@ -131,8 +163,37 @@ impl<'a> Attempts<'a> {
     }
 
     /// Records that the task was unreachable. It may come back, or another task may get the key.
+    /// If the task may have got the request, call [`Self::broke_off`] instead.
     pub const fn unreached(&mut self) {
         self.refusal = Some(Refusal::Unreached);
+    }
+
+    /// Records that the connection broke after the task may have got the request. Returns false if
+    /// the request must not be sent again: it is not idempotent, or has broken off before.
+    #[must_use]
+    pub fn broke_off(&mut self, is_idempotent: bool) -> bool {
+        let Some(task) = self.asked else { return is_idempotent };
+        self.unreached();
+        if self.has_replicas {
+            self.broken_replica = Some(task);
+        } else {
+            self.backoff.continue_at(BREAK_PAUSE);
+        }
+        self.policy.next(AttemptFailure::Broken { task, is_idempotent }, self.asked_by).is_some()
+    }
+
+    /// Does the same for a task that was declared lost. It had accepted the request, so the timeout
+    /// starts anew.
+    pub(crate) fn lost(&mut self, is_idempotent: bool) -> bool {
+        let Some(task) = self.asked else { return is_idempotent };
+        let timeout = self.deadline - self.began;
+        *self = Self { policy: self.policy, ..Self::new(self.clerk, self.key, timeout) };
+        self.policy.may_leave_lost(task, is_idempotent)
+    }
+
+    /// Records the task of this attempt. With regions, it may be another replica than the target.
+    pub(crate) const fn send_to(&mut self, task: SessionId) {
+        self.asked = Some(task);
     }
 
     /// Waits until a task serves the key. Returns false after the caller's timeout. Use it to wait
@@ -159,28 +220,33 @@ impl<'a> Attempts<'a> {
     /// Waits until a retry can succeed. Returns false after the caller's timeout.
     async fn wait(&mut self, refusal: Refusal) -> Result<bool, NoTask> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let known = match refusal {
-            Refusal::NotOwner(known) | Refusal::InTransit(known) => known,
-            Refusal::Unreached => {
+        let failure = match refusal {
+            Refusal::NotOwner(known) => AttemptFailure::NotOwner(known),
+            Refusal::InTransit(known) => AttemptFailure::InTransit(known),
+            Refusal::Unreached => AttemptFailure::Unreached,
+        };
+        let Some(wait) = self.policy.next(failure, self.asked_by) else { return Ok(false) };
+        match wait {
+            RetryWait::LiveOwner => {
                 let pause = self.backoff.pause().min(left);
                 // The first of two: a newer assignment, or the next attempt at the same task.
                 let _news = self.clerk.wait_for(self.asked_by.next(), pause).await;
-                return Ok(left > pause);
+                Ok(left > pause)
             }
-        };
-        if known < self.asked_by {
-            let until = (Instant::now() + self.backoff.pause()).min(self.deadline);
-            sleep_until(until).await;
-            return Ok(until < self.deadline);
-        }
-        if refusal == Refusal::NotOwner(known) && known > self.asked_by {
-            return Ok(self.clerk.wait_for(known, left).await.is_ok());
-        }
-        // By this assignment no task accepts the request, so wait for the next one.
-        match self.clerk.wait_moved(self.key, known, left).await {
-            Ok(_) => Ok(true),
-            Err(WaitMovedError::TimedOut { .. }) => Ok(false),
-            Err(WaitMovedError::NoTask(nobody)) => Err(nobody),
+            RetryWait::LaggingTask(_) => {
+                let until = (Instant::now() + self.backoff.pause()).min(self.deadline);
+                sleep_until(until).await;
+                Ok(until < self.deadline)
+            }
+            RetryWait::Assignment(known) => Ok(self.clerk.wait_for(known, left).await.is_ok()),
+            // By this assignment no task accepts the request, so wait for the next one.
+            RetryWait::HandOff(known) | RetryWait::Agreement(known) => {
+                match self.clerk.wait_moved(self.key, known, left).await {
+                    Ok(_) => Ok(true),
+                    Err(WaitMovedError::TimedOut { .. }) => Ok(false),
+                    Err(WaitMovedError::NoTask(nobody)) => Err(nobody),
+                }
+            }
         }
     }
 }
@@ -199,7 +265,7 @@ mod tests {
 
     use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
     use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::task::{SessionId, Task, TaskInfo};
+    use mandoline_core::task::{Task, TaskInfo};
     use mandoline_distributor::hub::Hub;
 
     use super::*;
@@ -212,15 +278,22 @@ mod tests {
 
     /// Publishes an assignment of this generation: task `owner` serves everything.
     fn give(hub: &Hub, number: u64, owner: u64) {
+        hub.publish(assignment(number, &[owner]), None);
+    }
+
+    fn assignment(number: u64, owners: &[u64]) -> Arc<Assignment> {
         let mut made = Assignment::new("kv".parse().unwrap(), generation(number));
-        let session = SessionId(owner);
         let since = made.generation;
-        let address = format!("127.0.0.1:{owner}").parse().unwrap();
-        let info = TaskInfo::new(format!("t{owner}").parse().unwrap(), owner, address);
-        made.tasks.insert(session, Arc::new(Task::new(session, info)));
-        let replicas = Replicas::One(Replica { session, since });
+        let replicas = owners.iter().map(|&owner| {
+            let session = SessionId(owner);
+            let address = format!("127.0.0.1:{owner}").parse().unwrap();
+            let info = TaskInfo::new(format!("t{owner}").parse().unwrap(), owner, address);
+            made.tasks.insert(session, Arc::new(Task::new(session, info)));
+            Replica { session, since }
+        });
+        let replicas: Replicas = replicas.collect();
         made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        hub.publish(Arc::new(made), None);
+        Arc::new(made)
     }
 
     async fn clerk(hub: &Hub) -> Clerk {
@@ -259,6 +332,32 @@ mod tests {
         attempts.not_owner(generation(4));
         let (next, ()) = tokio::join!(asked(&mut attempts), async { give(&hub, 5, 1) });
         assert_eq!(next, (1, 5));
+    }
+
+    #[tokio::test]
+    async fn a_request_that_broke_off_has_one_more_attempt_if_it_is_idempotent() {
+        let hub = Hub::new();
+        give(&hub, 1, 1);
+        let clerk = clerk(&hub).await;
+        assert!(!Attempts::new(&clerk, SliceKey(7), PATIENCE).broke_off(false));
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        assert_eq!(asked(&mut attempts).await, (1, 1));
+        assert!(attempts.broke_off(true));
+        assert!(attempts.lost(true));
+        assert_eq!(asked(&mut attempts).await, (1, 1));
+        assert!(!attempts.broke_off(true));
+    }
+
+    #[tokio::test]
+    async fn the_only_retry_goes_to_another_replica() {
+        let clerk = Clerk::frozen(assignment(1, &[1, 2]));
+        // The choice among replicas is random.
+        for _ in 0..20 {
+            let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+            let first = asked(&mut attempts).await;
+            assert!(attempts.broke_off(true));
+            assert_ne!(asked(&mut attempts).await, first);
+        }
     }
 
     #[tokio::test]

@@ -252,6 +252,14 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
         Self { ticket: Some(sent.ticket), lane: sent.lane, is_spilled, ..self }
     }
 
+    /// Returns the key's next replica in place of this task, if there is another one.
+    pub(crate) fn or_other_replica(self) -> Self {
+        let holders = self.held.holders(self.key).unwrap_or_default();
+        let mut later = holders.iter().skip_while(|task| **task != self.task);
+        let next = later.nth(1).or_else(|| holders.first()).copied().unwrap_or(self.task);
+        Self::new(self.held, self.key, next)
+    }
+
     /// Returns the receipt of the request, for jobs with spill. Pass it to
     /// [`crate::Clerk::record_utilisation`] with the load in the answer.
     pub fn sent(&self) -> Option<SendReceipt> {

@@ -10,21 +10,27 @@ from mandoline_sharding import Clerk, Generation, NoTask, grouped_slice_key, sli
 
 #: Longer than anything here takes on a busy machine.
 PATIENCE = 60.0
-TRIES = 5
 
 
 def send(clerk: Clerk, method: str, key: bytes) -> str:
     """Follows refusals with the clerk's calls, as an application does. The package has no HTTP client."""
-    for _ in range(TRIES):
+    deadline = time.monotonic() + PATIENCE
+    has_broken = False
+    while time.monotonic() < deadline:
         target = clerk.route(key)
         connection = http.client.HTTPConnection(target.address, timeout=PATIENCE)
         try:
             connection.request(method, f"/{key.hex()}")
             response = connection.getresponse()
             body = response.read().decode()
+        except ConnectionRefusedError:
+            time.sleep(0.01)  # The task may come back, or another one may get the key.
+            continue
         except OSError as error:
-            if method == "POST":
+            if method == "POST" or has_broken:
                 return f"error {error}"
+            has_broken = True
+            time.sleep(0.08)  # A dying process accepts connections for a moment.
             continue
         finally:
             connection.close()

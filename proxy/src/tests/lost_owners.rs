@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mandoline_core::task::SessionId;
+use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use super::harness::{Backend, Owners, Stage, Wire, debug, until, within};
@@ -200,4 +201,53 @@ async fn a_server_that_restarts_in_its_place_gets_the_requests_that_wait_for_it(
     let (one, two, _backend) = tokio::join!(stage.talk(GET), stage.talk(GET), restart);
     assert!(one.ends_with("back") && two.ends_with("back"), "{one}\n{two}");
     assert_eq!(stage.stats().tasks[&SessionId(1)].answered, 2);
+}
+
+#[tokio::test]
+async fn a_request_that_crashes_two_tasks_on_kept_connections_reaches_no_third() {
+    let stage = Stage::new(Owners::none());
+    let mut runs = Vec::new();
+    let mut kept = Vec::new();
+    for session in 1..=2 {
+        let address = Backend::nobody().await;
+        let listener = TcpListener::bind(address).await.unwrap();
+        runs.push((session - 1, session, address));
+        stage.owners.give(session, &runs).await;
+        let serve = async {
+            let (stream, _) = within("a connection", listener.accept()).await.unwrap();
+            let mut wire = Wire::of(stream);
+            wire.head().await;
+            wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+            wire
+        };
+        kept.push(tokio::join!(stage.talk(GET), serve).1);
+    }
+    let third = Backend::echo("third").await;
+    let crashes = async {
+        // Both ports are closed, and the last run has the key.
+        kept.pop().unwrap().head().await;
+        until("the request to be held", || stage.stats().held == 1).await;
+        stage.owners.give(3, &runs[..1]).await;
+        kept.pop().unwrap().head().await;
+        stage.owners.give(4, &[runs[0], (1, 3, third.address)]).await;
+    };
+    let (answer, ()) = tokio::join!(stage.talk(GET), crashes);
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("terminated"), "{answer}");
+}
+
+#[tokio::test]
+async fn a_lost_task_counts_as_one_that_broke_off() {
+    let (first, mut at_first) = Backend::played().await;
+    let (second, mut at_second) = Backend::played().await;
+    let third = Backend::echo("third").await;
+    let stage = Stage::new(Owners::all(first.address).await);
+    let losses = async {
+        let mut hanging = at_first().await;
+        hanging.head().await;
+        stage.owners.give(2, &[(0, 2, second.address)]).await;
+        at_second().await.head().await;
+        stage.owners.give(3, &[(0, 3, third.address)]).await;
+    };
+    let (answer, ()) = tokio::join!(stage.talk(GET), losses);
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("terminated"), "{answer}");
 }

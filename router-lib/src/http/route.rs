@@ -10,7 +10,7 @@
 //! first 64 KiB are buffered.
 //!
 //! A lost task may never answer. When the leader declares a task lost, its idempotent requests go
-//! to the next owner.
+//! to the next owner. After the second break or loss, a request fails, because it may be the cause.
 //!
 //! [`Rejection`]: crate::http::rejection::Rejection
 
@@ -178,28 +178,35 @@ impl Routing {
             let generation = target.generation();
             drop(target);
             let (asked, answer) = match next {
-                Destination::Task(task) => (Some(task.to.session), attempt.at_task(task).await),
+                Destination::Task(task) => {
+                    tries.send_to(task.to.session);
+                    (Some(task.to.session), attempt.at_task(task).await)
+                }
                 Destination::Region(region) => {
                     (None, attempt.by_gateway(&region, generation).await)
                 }
             };
-            match answer {
+            let (error, may_retry) = match answer {
                 Ok(answer) => return Ok(answer),
                 Err(SendError::Final(error)) => return Err(error),
-                Err(SendError::NotTaken(refusal)) => tries.refused(refusal),
-                Err(SendError::Lost(error)) => {
-                    failure = Some(error);
-                    failed = asked;
-                    // A task had accepted it, so the search for a task starts anew.
-                    tries = Attempts::new(clerk, key, *patience);
+                Err(SendError::NotTaken(refusal)) => {
+                    tries.refused(refusal);
+                    continue;
                 }
-                Err(SendError::BrokeOff(error)) if !budget.withdraw() => return Err(error),
-                Err(SendError::Unreached(error) | SendError::BrokeOff(error)) => {
-                    failure = Some(error);
-                    failed = asked;
+                Err(SendError::Unreached(error)) => {
                     tries.unreached();
+                    (error, true)
                 }
+                Err(SendError::BrokeOff(error)) => {
+                    (error, tries.broke_off(attempt.is_idempotent()) && budget.withdraw())
+                }
+                Err(SendError::Lost(error)) => (error, tries.lost(attempt.is_idempotent())),
+            };
+            if !may_retry {
+                return Err(error);
             }
+            failure = Some(error);
+            failed = asked;
         }
     }
 

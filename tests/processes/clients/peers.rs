@@ -79,7 +79,9 @@ impl Peer {
         let address = listener.local_addr().unwrap();
         let server = tokio::spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((stream, _)) = listener.accept().await {
+            // Locals drop in reverse order, so the port closes before its connections.
+            let port = listener;
+            while let Ok((stream, _)) = port.accept().await {
                 let service = TowerToHyperService::new(service.clone());
                 connections.spawn(async move {
                     let server = auto::Builder::new(TokioExecutor::new());

@@ -1,5 +1,6 @@
 //! Plays the recordings of `bindings/suite` to each client.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
@@ -18,7 +19,7 @@ const TASKS: [&str; 3] = ["a", "b", "c"];
 struct Player {
     driver: Driver,
     sources: Vec<Peer>,
-    tasks: Vec<Peer>,
+    tasks: HashMap<&'static str, Peer>,
     watches: Receiver<Watch>,
     requests: Receiver<TaskRequest>,
     /// The client's watch, unless the recording has ended it.
@@ -36,7 +37,8 @@ impl Player {
         let (to_requests, requests) = channel();
         let source = |_| runtime.block_on(Peer::source(to_watches.clone()));
         let sources: Vec<Peer> = (0..2).map(source).collect();
-        let tasks = TASKS.map(|name| runtime.block_on(Peer::task(name, to_requests.clone())));
+        let tasks =
+            TASKS.map(|name| (name, runtime.block_on(Peer::task(name, to_requests.clone()))));
         let list = format!("{},{}", sources[0].address, sources[1].address);
         Self {
             driver: Driver::start(driver, &list),
@@ -55,7 +57,7 @@ impl Player {
     fn play(&mut self, recording: &str) {
         // An indented line continues its step.
         let mut recording = recording.replace("\n  ", "\t");
-        for (name, task) in TASKS.iter().zip(&self.tasks) {
+        for (name, task) in &self.tasks {
             recording = recording.replace(&format!("${name}"), &task.address.to_string());
         }
         for step in recording.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -92,6 +94,10 @@ impl Player {
             }
             "respond" => self.respond(rest),
             "break" => self.request = None,
+            "crash" => {
+                let task = self.request.as_ref().expect("a request waits").task;
+                self.tasks.remove(task);
+            }
             _ => panic!("unknown step {verb:?}"),
         }
     }

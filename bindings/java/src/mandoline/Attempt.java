@@ -20,6 +20,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BooleanSupplier;
 
 final class Attempt<T> {
     /** How often a waiting request checks that its task still exists. Nearly all responses come sooner. */
@@ -29,6 +30,7 @@ final class Attempt<T> {
 
     private final Task task;
     private final HttpRequest request;
+    private final SendProbe probe;
     private final BodyHandler<T> handler;
     private final boolean isReplayable;
     private final boolean isRepeatable;
@@ -43,15 +45,16 @@ final class Attempt<T> {
     Attempt(Task task, HttpRequest original, BodyHandler<T> handler, boolean isIdempotent) throws IOException {
         this.task = task;
         this.handler = handler;
-        request = addressed(original, task);
+        probe = new SendProbe(original);
+        request = probe.attach(addressed(original, task)).build();
         // A publisher of unknown length reads a stream, and a second attempt might send only its
         // rest.
         isReplayable = original.bodyPublisher().map(body -> body.contentLength() >= 0).orElse(true);
         isRepeatable = isIdempotent && isReplayable;
     }
 
-    /** Throws if the request failed and must not be sent again. */
-    Result<T> run(HttpClient http, Clerk clerk, RetryBudget budget) throws IOException, InterruptedException {
+    /** Throws if the request failed and must not be sent again. Asks {@code grantRetry} after a break. */
+    Result<T> run(HttpClient http, Clerk clerk, BooleanSupplier grantRetry) throws IOException, InterruptedException {
         Future<HttpResponse<T>> exchange = http.sendAsync(request, this::receive);
         try {
             while (true) {
@@ -71,7 +74,7 @@ final class Attempt<T> {
             exchange.cancel(true);
             throw interrupted;
         } catch (ExecutionException failed) {
-            return judge(failed.getCause(), budget);
+            return judge(failed.getCause(), grantRetry);
         }
     }
 
@@ -95,15 +98,16 @@ final class Attempt<T> {
         return handler.apply(head);
     }
 
-    private Result<T> judge(Throwable cause, RetryBudget budget) throws IOException {
+    private Result<T> judge(Throwable cause, BooleanSupplier grantRetry) throws IOException {
         if (refusal != null) {
             return refused();
         }
         if (!isDecided.getAndSet(true)) {
             boolean isUnreached = cause instanceof ConnectException || cause instanceof HttpConnectTimeoutException;
             boolean brokeOff = cause instanceof IOException && !(cause instanceof HttpTimeoutException);
-            if (isUnreached || (brokeOff && isRepeatable && budget.withdraw())) {
-                return retry(Retry.UNAVAILABLE, Sources.describe(cause), cause);
+            if (isUnreached || (brokeOff && isRepeatable && grantRetry.getAsBoolean())) {
+                boolean isUntouched = isUnreached && !probe.wasSent();
+                return retry(isUntouched ? Retry.UNAVAILABLE : Retry.BROKE_OFF, Sources.describe(cause), cause);
             }
         }
         if (cause instanceof HttpTimeoutException timeout) {
@@ -124,12 +128,12 @@ final class Attempt<T> {
         return new IOException("task " + task.name() + " at " + task.address() + ": " + why, cause);
     }
 
-    private static HttpRequest addressed(HttpRequest request, Task task) throws IOException {
+    private static HttpRequest.Builder addressed(HttpRequest request, Task task) throws IOException {
         URI uri = request.uri();
         String query = uri.getRawQuery() == null ? "" : "?" + uri.getRawQuery();
         try {
             URI target = URI.create(uri.getScheme() + "://" + task.address() + uri.getRawPath() + query);
-            return HttpRequest.newBuilder(request, (name, value) -> true).uri(target).build();
+            return HttpRequest.newBuilder(request, (name, value) -> true).uri(target);
         } catch (IllegalArgumentException invalid) {
             throw new IOException("Java cannot call task " + task.name() + " at " + task.address()
                     + ": give it an IP address, or a host name without underscores", invalid);

@@ -40,6 +40,11 @@ final class Backoff {
         return ThreadLocalRandom.current().nextLong(longest / 2, longest);
     }
 
+    /** Goes on with this pause, and doubles from there. */
+    void continueAt(long next) {
+        pause = next;
+    }
+
     void reset() {
         pause = first;
         attemptsInRound = 0;

@@ -14,6 +14,8 @@ final class OwnerSearch {
     /** Tasks and callers get an assignment at the same moment, so the first pause is nearly always enough. */
     private static final long BACKOFF_FIRST = MILLISECONDS.toNanos(5);
     private static final long BACKOFF_MAX = MILLISECONDS.toNanos(320);
+    /** A dying process accepts connections for a moment, and would use up the only retry. */
+    private static final long BACKOFF_AFTER_BREAK = MILLISECONDS.toNanos(80);
 
     private final Clerk clerk;
     private final long key;
@@ -60,7 +62,11 @@ final class OwnerSearch {
             began = System.nanoTime(); // a task had accepted the request, so the search starts anew
             return true;
         }
-        if (retry.reason() == Retry.Reason.UNAVAILABLE) {
+        boolean brokeOff = retry.reason() == Retry.Reason.BROKE_OFF;
+        if (brokeOff && clerk.latest.get().replicas(key).size() == 1) {
+            backoff.continueAt(BACKOFF_AFTER_BREAK);
+        }
+        if (brokeOff || retry.reason() == Retry.Reason.UNAVAILABLE) {
             return pause(newer -> newer.generation.isAfter(askedBy));
         }
         if (askedBy.isAfter(named)) {

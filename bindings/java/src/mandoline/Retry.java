@@ -7,16 +7,24 @@ import java.util.Optional;
 /** {@code named} is the generation of the task's assignment, if the reason has one. */
 record Retry(Reason reason, Generation named) {
     static final Retry UNAVAILABLE = new Retry(Reason.UNAVAILABLE, Generation.ZERO);
+    static final Retry BROKE_OFF = new Retry(Reason.BROKE_OFF, Generation.ZERO);
     static final Retry LOST = new Retry(Reason.LOST, Generation.ZERO);
 
     enum Reason {
         NOT_OWNER,
         /** The task is releasing the key's slice. */
         IN_TRANSIT,
-        /** The task is unreachable, broke off, or has no lease or assignment. */
+        /** The task is unreachable, or has no lease or assignment. */
         UNAVAILABLE,
+        /** The connection broke after the task may have got the request. */
+        BROKE_OFF,
         /** The task left the job before it answered. */
         LOST,
+    }
+
+    /** Returns true if the task may have worked on the request. */
+    boolean mayHaveActed() {
+        return reason == Reason.BROKE_OFF || reason == Reason.LOST;
     }
 
     /** Reads a refusal from a response. A 421 or 503 without Mandoline's headers is the application's own. */

@@ -25,7 +25,8 @@ import java.util.Set;
  *
  * <p>A request is sent again if a task refused it or was unreachable. If it broke off, or its task was lost, it may
  * have had an effect. Then it is sent again only if it is idempotent: by its method, or by
- * {@link #idempotent()}. A body of unknown length is sent only once, so its caller can get a
+ * {@link #idempotent()}. After the second such failure the client gives up, because the request may
+ * be what crashes its tasks. A body of unknown length is sent only once, so its caller can get a
  * refusal as the response. The body handler sees one response at most.
  */
 public final class RoutingClient {
@@ -124,10 +125,21 @@ public final class RoutingClient {
         boolean mayRepeat = isIdempotent || IDEMPOTENT_METHODS.contains(request.method());
         var search = new OwnerSearch(clerk, sliceKey, timeoutNanos);
         budget.deposit();
+        Task brokenAt = null;
         while (true) {
-            var result = new Attempt<>(search.next(), request, handler, mayRepeat).run(http, clerk, budget);
+            Task task = search.next();
+            var attempt = new Attempt<>(task, request, handler, mayRepeat);
+            var result = attempt.run(http, clerk, brokenAt == null ? budget::withdraw : () -> false);
             if (result.retry() == null) {
                 return result.response();
+            }
+            // One crash often shows as a break and then as a loss.
+            boolean isCounted = result.retry().equals(Retry.LOST) && task.equals(brokenAt);
+            if (result.retry().mayHaveActed() && !isCounted) {
+                if (brokenAt != null) {
+                    throw result.failure();
+                }
+                brokenAt = task;
             }
             if (!search.await(result.retry())) {
                 IOException timeout = search.timeout(result.failure().getMessage() + search.advice(result.retry()));

@@ -146,8 +146,33 @@ final class RoutingClientTest {
             job.client = job.client.idempotent();
             var response = job.send("POST", BODY);
             job.old.next().socket().close();
+            job.checkServedBy(job.old, response);
+
+            job.handled.set(0);
+            response = job.send("POST", BODY);
             job.old.next().write("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf").socket().close();
             job.checkServedBy(job.old, response);
+        }
+    }
+
+    static void countsEachLostTaskAsOneBreak() throws Exception {
+        try (var job = new Job()) {
+            var response = job.send("PUT", BODY);
+            job.old.next().socket().close();
+            job.old.next();
+            job.publish(sole("1.6", 2, job.next.address()));
+            equal(job.next.address(), job.next.next().server());
+            job.publish(sole("1.7", 3, job.old.address()));
+            fails(IOException.class, job.next.address() + ": it left the job", response::get);
+        }
+    }
+
+    static void doesNotCountAClosedPortAsABreak() throws Exception {
+        try (var job = new Job(); var dead = ScriptedServer.refusing()) {
+            job.publish(sole("1.6", 1, "127.0.0.1:" + dead.getLocalPort()));
+            Task task = job.clerk.latest.get().replicas(0).get(0);
+            var attempt = new Attempt<>(task, request("GET", BodyPublishers.noBody()), BodyHandlers.ofString(), true);
+            equal(Retry.UNAVAILABLE, attempt.run(Sources.directClient().build(), job.clerk, () -> true).retry());
         }
     }
 

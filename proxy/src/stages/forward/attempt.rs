@@ -58,6 +58,13 @@ pub(crate) async fn exchange(
     let mut kept_may_do = true;
     let mut untouched = 0;
     loop {
+        // If a task breaks a kept connection and accepts no new one, the request may have crashed
+        // it. Gateways run no requests, so the next one may be asked.
+        let may_have_crashed = !kept_may_do && matches!(target.to, NextHop::Task(_));
+        let unreached = |error| match may_have_crashed {
+            true => AttemptError::Broken,
+            false => AttemptError::Unreached(error),
+        };
         // A kept connection that turns out closed costs nothing but the look, so this loop ends
         // with a new one.
         let kept = if kept_may_do { worker.pool.kept(upstream, version) } else { None };
@@ -66,7 +73,7 @@ pub(crate) async fn exchange(
             // Boxed, since few requests open a connection, and else each would have room for that.
             None => Box::pin(worker.pool.connect(upstream, version)).await.map_err(|error| {
                 debug!(%error, "Task not reached");
-                AttemptError::Unreached(error)
+                unreached(error)
             })?,
         };
         let answer = {
@@ -111,15 +118,15 @@ pub(crate) async fn exchange(
                 return Err(AttemptError::Refused);
             }
             (Fate::Untouched, _) => {
-                return Err(AttemptError::Unreached(ConnectError::Closed(
-                    upstream.endpoint.clone(),
-                )));
+                return Err(unreached(ConnectError::Closed(upstream.endpoint.clone())));
             }
-            // The task closed a connection that it had kept, at the moment when it was used.
-            (Fate::Unknown, true) if kept_may_do && forwarded.is_idempotent() => {
+            (Fate::Unknown, is_reused) => {
+                if forwarded.has_broken.replace(true) || !is_reused || !forwarded.is_idempotent() {
+                    return Err(AttemptError::Broken);
+                }
+                // The task may have closed an idle connection at the moment when it was used.
                 kept_may_do = false;
             }
-            (Fate::Unknown, _) => return Err(AttemptError::Broken),
         }
     }
 }

@@ -54,6 +54,8 @@ pub(crate) struct ForwardedRequest<'a> {
     pub(crate) deadline: Option<Instant>,
     /// The turn at the task that is asked first, if tasks are protected from overload.
     pub(crate) turn: Cell<Option<TaskTurn>>,
+    /// True once a connection has broken while it carried the request.
+    pub(crate) has_broken: Cell<bool>,
 }
 
 impl ForwardedRequest<'_> {

@@ -59,6 +59,7 @@ impl OwnerSearch<'_> {
         let Some(failure) = error.failure() else { return Err(error.refusal(is_idempotent)) };
         let next = match retries.next(&Tried {
             failure,
+            task: target.session(),
             chosen_by: target.generation,
             is_spilled: target.is_spilled,
             has_body: body.is_whole(),
@@ -214,6 +215,7 @@ pub(crate) async fn forward(
         is_inference: admitted.route.is_llm && is_inference(head),
         deadline: deadline(exchange, options, is_grpc.then_some(&head.headers)),
         turn: Cell::new(turn),
+        has_broken: Cell::new(false),
     };
     let held = HeldRequest { head, body, presence, totals: waits, waits_for_leave };
     let held = OwnerWait::new(&admitted.job.owner_queue, key, held);
@@ -277,14 +279,15 @@ impl OwnerSearch<'_> {
             answered = answer => return self.ended(answered),
             () = queue.task_gone(target.session(), target.generation) => {}
         }
-        if !request.body.is_whole() || !request.is_idempotent() {
+        let retries = retries.after_loss(target.session(), request.is_idempotent());
+        let Some(retries) = retries.filter(|_| request.body.is_whole()) else {
             // In an exclusive job its connection ends soon: see `ConnectionPool::cuts`.
             let answered = attempted.await;
             return self.ended(answered);
-        }
+        };
         self.exchange.end_attempt();
         debug!(key = %request.key, lost = %target.session(), "Request also goes to the next owner");
-        let next = Box::pin(self.ask_next(target.session(), *retries));
+        let next = Box::pin(self.ask_next(target.session(), retries));
         let (answer, is_late) = Box::pin(first_answer(attempted, next)).await;
         if is_late {
             self.exchange.set_answering_task(target);

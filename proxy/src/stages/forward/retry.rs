@@ -1,16 +1,15 @@
-//! Whether a request is sent again after a try that brought no answer, and what it waits for before
-//! that.
+//! The proxy's pauses and limits for retries.
 //!
-//! A request may be sent again when no task has acted on it: the task could not be reached, the
-//! connection was closed before the request was written, or the task answered 421, or 503 with
-//! `mandoline-transit`, which say so. After a connection that broke off before the answer it may be
-//! sent again only if its method promises that twice is as good as once (RFC 9110, 9.2.2). In each
-//! case its body must still be at hand.
+//! [`RetryPolicy`] decides whether a request may be sent again, and what it waits for. This module
+//! adds how long and how often the proxy waits, and the cases of pools and spill. Each retry needs
+//! the whole body.
 
 use std::time::Duration;
 
 use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
+use mandoline_core::retry::{AttemptFailure, RetryPolicy, RetryWait};
+use mandoline_core::task::SessionId;
 
 use crate::own_responses::proxy_error::ProxyError;
 use crate::upstreams::pool::dial::ConnectError;
@@ -82,6 +81,7 @@ pub(crate) enum Failure {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tried {
     pub(crate) failure: Failure,
+    pub(crate) task: SessionId,
     /// The assignment by which the task was chosen.
     pub(crate) chosen_by: Generation,
     /// Whether the task was none of the key's owners, which are loaded above the cap.
@@ -120,6 +120,7 @@ pub(crate) enum Next {
 /// The tries of one request so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retries {
+    policy: RetryPolicy,
     tries: usize,
     // The assignments of the proxy and of a task that lags, at the first pause for it. And the
     // pauses since then.
@@ -132,7 +133,6 @@ pub(crate) struct Retries {
     unreached: u32,
     refusals: usize,
     contradictions: usize,
-    has_broken: bool,
 }
 
 /// How long a task that lags behind the proxy is given to hear that it owns the key, before it is
@@ -170,12 +170,19 @@ impl Retries {
     /// An owner, fresh or not, that answers by an older assignment than the proxy's is asked again
     /// after a pause: in a move the old owner, the proxy and the new owner hear of it in any order.
     /// If tasks go on to refuse the key by the newest assignment, the request is held: their lease
-    /// or session has ended, and the next assignment is late. A request that two tasks have broken
-    /// off may be what breaks them, so no third one gets it.
+    /// or session has ended, and the next assignment is late.
     pub(crate) fn next(&mut self, tried: &Tried) -> Next {
         self.tries += 1;
-        let may_be_repeated = tried.failure != Failure::Broken || tried.is_idempotent;
-        if !may_be_repeated || !tried.has_body || self.tries == TRIES_MAX {
+        let failure = match tried.failure {
+            Failure::Misdirected(told) => AttemptFailure::NotOwner(told),
+            Failure::InTransit(told) => AttemptFailure::InTransit(told),
+            Failure::Unreached | Failure::Refused | Failure::Unfit => AttemptFailure::Unreached,
+            Failure::Broken => {
+                AttemptFailure::Broken { task: tried.task, is_idempotent: tried.is_idempotent }
+            }
+        };
+        let Some(wait) = self.policy.next(failure, tried.chosen_by) else { return Next::GiveUp };
+        if !tried.has_body || self.tries == TRIES_MAX {
             return Next::GiveUp;
         }
         if tried.is_spilled {
@@ -183,20 +190,23 @@ impl Retries {
             // has not been asked yet.
             return Next::Ask { after: Duration::ZERO };
         }
-        let told = match tried.failure {
-            Failure::Misdirected(told) | Failure::InTransit(told) => told,
-            Failure::Unfit => return self.await_news(None, tried),
-            Failure::Refused => return self.after_refusal(),
-            Failure::Unreached | Failure::Broken => return self.without_answer(tried),
-        };
-        if told < tried.chosen_by {
-            return self.after_lag(tried.chosen_by, told);
+        match wait {
+            RetryWait::Assignment(told) | RetryWait::Agreement(told) => {
+                self.await_news(Some(told), tried)
+            }
+            RetryWait::LaggingTask(told) => self.after_lag(tried.chosen_by, told),
+            RetryWait::HandOff(told) => {
+                self.is_fresh = false;
+                Next::AwaitMove(told)
+            }
+            RetryWait::LiveOwner => self.without_answer(tried),
         }
-        if let Failure::InTransit(_) = tried.failure {
-            self.is_fresh = false;
-            return Next::AwaitMove(told);
-        }
-        self.await_news(Some(told), tried)
+    }
+
+    /// Returns the state for a try at the next owner, while a lost task still has the request.
+    /// Returns `None` if the request must stay with the lost task.
+    pub(crate) fn after_loss(mut self, lost: SessionId, is_idempotent: bool) -> Option<Self> {
+        self.policy.may_leave_lost(lost, is_idempotent).then_some(self)
     }
 
     /// The pauses begin anew if both the proxy and the task name another assignment. The proxy's
@@ -222,11 +232,11 @@ impl Retries {
     }
 
     fn without_answer(&mut self, tried: &Tried) -> Next {
-        if !tried.has_owner {
-            return self.await_news(None, tried);
+        if tried.failure == Failure::Refused {
+            return self.after_refusal();
         }
-        if tried.failure == Failure::Broken && std::mem::replace(&mut self.has_broken, true) {
-            return Next::GiveUp;
+        if tried.failure == Failure::Unfit || !tried.has_owner {
+            return self.await_news(None, tried);
         }
         Next::AwaitOwner { after: self.pause_before_next() }
     }
@@ -273,6 +283,7 @@ mod tests {
     fn tried(failure: Failure, chosen_by: u64) -> Tried {
         Tried {
             failure,
+            task: SessionId(1),
             chosen_by: generation(chosen_by),
             is_spilled: false,
             has_body: true,
@@ -414,6 +425,14 @@ mod tests {
     #[test]
     fn a_task_that_cannot_be_spoken_to_is_not_waited_for() {
         check(&[(Failure::Unfit, 1, Next::AwaitNews(None)), (Failure::Unfit, 1, Next::GiveUp)]);
+    }
+
+    #[test]
+    fn a_break_after_a_spill_counts_too() {
+        let broken = tried(Failure::Broken, 1);
+        let mut retries = Retries::default();
+        assert_eq!(retries.next(&Tried { is_spilled: true, ..broken }), ask(0));
+        assert_eq!(retries.next(&broken), Next::GiveUp);
     }
 
     #[test]

@@ -82,7 +82,7 @@ where
             biased;
             answered = &mut sending => answered,
             () = wait_until_gone(self.routing.clerk(), &to) => {
-                if self.may_be_repeated() && self.body.rewind() {
+                if self.is_idempotent() && self.body.rewind() {
                     let source = "the task was declared lost before it answered".into();
                     return Err(SendError::Lost(RouteError::Task { address: to.address, source }));
                 }
@@ -175,21 +175,19 @@ where
     }
 
     /// Returns true if the request is idempotent.
-    fn may_be_repeated(&self) -> bool {
+    pub(super) fn is_idempotent(&self) -> bool {
         let Parts { method, extensions, .. } = &self.head;
         method.is_idempotent() || extensions.get::<Idempotent>().is_some()
     }
 
     fn failed(&mut self, address: Address, source: BoxError) -> SendError {
-        let may_be_repeated = self.may_be_repeated();
         let unreached = is_unreached(&*source);
         debug!(key = %self.key, %address, error = %source, unreached, "No answer");
         let error = RouteError::Task { address, source };
-        match (unreached, may_be_repeated) {
+        match unreached {
             _ if !self.body.rewind() => SendError::Final(error),
-            (true, _) => SendError::Unreached(error),
-            (false, true) => SendError::BrokeOff(error),
-            (false, false) => SendError::Final(error),
+            true => SendError::Unreached(error),
+            false => SendError::BrokeOff(error),
         }
     }
 }

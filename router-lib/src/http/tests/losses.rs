@@ -53,3 +53,28 @@ async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
         assert_eq!(body, wanted, "{method}");
     }
 }
+
+#[tokio::test]
+async fn a_request_fails_when_its_second_task_is_lost() {
+    let mut fleet = Fleet::of(3).await;
+    let asked = Arc::new(Notify::new());
+    for task in &mut fleet.tasks {
+        let asked = Arc::clone(&asked);
+        task.serve(service_fn(move |_: Request<Incoming>| {
+            asked.notify_one();
+            std::future::pending::<Result<Response<Full<Bytes>>, Infallible>>()
+        }));
+    }
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let client = RouteLayer::new(fleet.clerk.clone(), KeyFrom::path(1)).layer(client);
+    let answer = client.oneshot(Request::get("/kv/a").body(Full::<Bytes>::default()).unwrap());
+    let losses = async {
+        for next in [2, 3] {
+            asked.notified().await;
+            fleet.give(&[(SliceKey::MIN, next)]).await;
+        }
+    };
+    let both = async { tokio::join!(answer, losses).0 };
+    let error = tokio::time::timeout(PATIENCE, both).await.expect("it ends").unwrap_err();
+    assert!(error.to_string().ends_with(&fleet.tasks[1].address.to_string()), "{error}");
+}

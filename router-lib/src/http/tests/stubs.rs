@@ -179,8 +179,7 @@ async fn what_may_have_had_an_effect_is_not_done_again_unasked() {
     let mut twice_is_fine = request("a", "a".into());
     twice_is_fine.extensions_mut().insert(Idempotent);
     say(&channel, twice_is_fine).await.unwrap_err();
-    // As often as the retry budget allows.
-    assert!(count.load(Ordering::Relaxed) > 3, "{count:?}");
+    assert_eq!(count.load(Ordering::Relaxed), 1 + 2, "the second break is the last");
 }
 
 #[tokio::test]
