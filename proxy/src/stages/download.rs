@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use mandoline::http::grpc_end;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::config::compression::ResponseCoding;
@@ -131,6 +132,7 @@ pub(crate) struct Stream {
     stall: Option<Pin<Box<Sleep>>>,
     // Why the answer breaks off.
     failure: Option<DownloadError>,
+    ends_with_grpc_status: bool,
     // Whether something has come since the timer was set.
     moved: bool,
 }
@@ -156,6 +158,7 @@ impl Stream {
             recording,
             stall: None,
             failure: None,
+            ends_with_grpc_status: false,
             moved: false,
         });
         if stream.source.is_over() {
@@ -171,12 +174,20 @@ impl Stream {
         }
     }
 
+    /// Ends the body with the status `UNAVAILABLE` if the task breaks off. A gRPC client would read
+    /// a reset as `INTERNAL`, which it does not retry.
+    pub(crate) const fn end_with_grpc_status(&mut self) {
+        self.ends_with_grpc_status = true;
+    }
+
     pub(super) const fn is_recorded(&self) -> bool {
         self.recording.is_some()
     }
 
+    /// Returns true if the response is complete. A source that broke off has nothing left either.
     pub(super) fn is_over(&self) -> bool {
         match &self.compression {
+            _ if self.failure.is_some() => false,
             Some(compression) => compression.is_over(),
             None => self.source.is_over(),
         }
@@ -237,7 +248,12 @@ impl Stream {
 
     fn poll_source(&mut self, context: &mut Context<'_>) -> PolledFrame<DownloadError> {
         if let Some(failure) = self.failure.take() {
-            return Poll::Ready(Some(Err(failure)));
+            return Poll::Ready(Some(match failure {
+                DownloadError::Task(_) if self.ends_with_grpc_status => {
+                    Ok(Frame::trailers(grpc_end::unavailable()))
+                }
+                failure => Err(failure),
+            }));
         }
         let Some(checkout) = &mut self.checkout else { return Poll::Ready(None) };
         let mut frame = match checkout.poll_frame(context, &mut self.source) {

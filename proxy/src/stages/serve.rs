@@ -11,6 +11,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::response::Parts;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
+use mandoline::http::grpc_end;
 use mandoline::http::rejection::is_grpc;
 use mandoline::{OpenSocket, SliceKey, Task};
 use mandoline_core::sockets::{asks_to_close, has_moved};
@@ -342,6 +343,7 @@ fn pass_on_task(
     recording: Option<Box<Recording>>,
 ) -> Response<Download> {
     let rest = request.body.rest(request.is_http2);
+    let is_grpc_call = request.is_http2 && is_grpc(&request.head.headers);
     let is_head = request.head.method == Method::HEAD;
     let IncomingRequest { worker, client, mut exchange, switch, head: asked, .. } = *request;
     recycle(asked.headers);
@@ -388,6 +390,9 @@ fn pass_on_task(
     let mut stream = Stream::new(body, checkout, worker, exchange, outcome, rest, recording);
     if let Some(coding) = coding {
         stream.compress(coding);
+    }
+    if is_grpc_call && grpc_end::is_in_trailers(&head.headers) {
+        stream.end_with_grpc_status();
     }
     Response::from_parts(head, Download::Task(stream))
 }

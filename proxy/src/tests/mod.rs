@@ -11,6 +11,7 @@ mod framing;
 mod corpus;
 mod hyper_comparison;
 mod bodies;
+mod cut_responses;
 mod lost_owners;
 mod retries;
 mod headers;

@@ -59,6 +59,7 @@ use tracing::debug;
 
 use crate::clerk::Clerk;
 use crate::http::connect::{connector, connector_http2};
+use crate::http::grpc_end::{self, GrpcBody};
 use crate::http::headers::{HOPS, PROXY_STATUS, SPILL, hops, lists, strip_hop_by_hop};
 use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
 use crate::http::key::KeyFrom;
@@ -118,7 +119,8 @@ pub struct ServeOrForward<S> {
     inner: S,
 }
 
-/// The body of a response: from this task, or from the key's owner.
+/// The body of a response: from this task, or unchanged from the key's owner. A forwarded gRPC
+/// call is of the first kind, because this task may have to add its status.
 pub type BackhaulBody<R> = Either<ResponseBody<R>, Incoming>;
 
 impl<S, B, R> Service<Request<B>> for ServeOrForward<S>
@@ -154,9 +156,13 @@ where
             return Box::pin(std::future::ready(Ok(answer)));
         }
         let backhaul = Arc::clone(&self.backhaul);
+        let reads_status = is_grpc && head.version == Version::HTTP_2;
         let request = Request::from_parts(head, body.map_err(Into::into).boxed_unsync());
         Box::pin(async move {
             Ok(match backhaul.forward(request).await {
+                Ok(answer) if reads_status && grpc_end::is_in_trailers(answer.headers()) => {
+                    answer.map(GrpcBody::new).map(ResponseBody::forwarded).map(Either::Left)
+                }
                 Ok(answer) => answer.map(Either::Right),
                 Err(error) => {
                     debug!(error = %error, "Request was not forwarded");

@@ -31,6 +31,7 @@
 //! | a gateway is not in the region that it is listed for | 502, `proxy_loop_detected` | `INTERNAL` | as in HTTP |
 //! | a request from another region would leave this one too | 421, `mandoline-generation` | `FAILED_PRECONDITION` | as in HTTP |
 //! | a forwarded request came back | 502, `proxy_loop_detected` | `INTERNAL` | 508, `proxy_loop_detected` |
+//! | the owner breaks off within its response | the body fails | `UNAVAILABLE`, if forwarded | the same |
 //! | a task accepts and never answers | the caller's own deadline | `DEADLINE_EXCEEDED` | 504, `http_response_timeout` |
 //! | the assignment is older than allowed | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
 //! | no assignment is known, and the only source answers for another job | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
@@ -59,6 +60,8 @@ pub mod refused {
 pub mod replay;
 mod retry_budget;
 mod grpc_timeout;
+#[doc(hidden)] // Shared with the proxy.
+pub mod grpc_end;
 mod connect;
 mod http2;
 pub mod verdict;

@@ -40,6 +40,7 @@ use http_body::{Body, Frame, SizeHint};
 use tower::{Layer, Service};
 
 use crate::guard::Guard;
+use crate::http::grpc_end::GrpcBody;
 use crate::http::headers::SPILL;
 use crate::http::key::KeyFrom;
 use crate::http::load::{RequestCost, find_key};
@@ -119,11 +120,12 @@ impl AcceptedRequest {
     }
 }
 
-/// The body of a response: from the handler, or the text of a refusal.
+/// The body of a response: from the handler, of a forwarded gRPC call, or the text of a refusal.
 pub struct ResponseBody<R>(BodyKind<R>);
 
 enum BodyKind<R> {
     Served { body: R, _own: Option<KeyGuard> },
+    Forwarded(GrpcBody),
     Refused(Bytes),
 }
 
@@ -131,6 +133,11 @@ impl<R> ResponseBody<R> {
     /// Makes the response to a refused request.
     pub(crate) fn refused(why: &Rejection, is_grpc: bool) -> Response<Self> {
         why.answer(is_grpc).map(Self::from_text)
+    }
+
+    /// Makes the body of a gRPC call that another task answers.
+    pub(crate) const fn forwarded(body: GrpcBody) -> Self {
+        Self(BodyKind::Forwarded(body))
     }
 
     /// Makes a body without a handler.
@@ -149,6 +156,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     ) -> Poll<Option<Result<Frame<Bytes>, R::Error>>> {
         match &mut self.0 {
             BodyKind::Served { body, .. } => Pin::new(body).poll_frame(cx),
+            BodyKind::Forwarded(body) => body.poll_frame(cx).map(|frame| frame.map(Ok)),
             BodyKind::Refused(text) if text.is_empty() => Poll::Ready(None),
             BodyKind::Refused(text) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
         }
@@ -157,6 +165,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             BodyKind::Served { body, .. } => body.is_end_stream(),
+            BodyKind::Forwarded(body) => body.is_end_stream(),
             BodyKind::Refused(text) => text.is_empty(),
         }
     }
@@ -164,6 +173,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             BodyKind::Served { body, .. } => body.size_hint(),
+            BodyKind::Forwarded(_) => SizeHint::default(),
             BodyKind::Refused(text) => SizeHint::with_exact(text.len() as u64),
         }
     }

@@ -7,7 +7,7 @@
 //! - A response is not HTTP, or its end is ambiguous: 502, and the task's connection closes
 //!   (`requests_failed`).
 //! - A response breaks off or stalls: the client's connection or stream is aborted
-//!   (`requests_failed`).
+//!   (`requests_failed`). A gRPC call that breaks off ends with `UNAVAILABLE`.
 //! - Bytes follow the end of a response: the proxy drops them, and closes the task's connection.
 //! - No response begins in time: 504 (`requests_failed`). When `grpc-timeout` expires, the call
 //!   ends with `DEADLINE_EXCEEDED`, or its stream is reset on both sides if the response has begun.

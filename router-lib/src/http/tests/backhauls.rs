@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http::header::{CONNECTION, ETAG, UPGRADE, VIA};
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::header::{CONNECTION, CONTENT_TYPE, ETAG, UPGRADE, VIA};
+use http::{HeaderMap, Request, Response, StatusCode, Version};
 use http_body::{Body, Frame};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
@@ -17,7 +17,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mandoline_core::key_hash::SliceKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
@@ -284,8 +284,48 @@ async fn a_client_that_came_by_tls_is_forwarded_and_its_host_goes_on() {
     }));
     // The URI as hyper's server has it from HTTP/2 behind TLS.
     let uri = format!("https://kv.example/kv/{}", key_in(true));
-    let request = Request::get(uri).version(http::Version::HTTP_2).body(any(Empty::new())).unwrap();
+    let request = Request::get(uri).version(Version::HTTP_2).body(any(Empty::new())).unwrap();
     let answer = tokio::time::timeout(PATIENCE, here.oneshot(request)).await.unwrap().unwrap();
     assert_eq!(answer.status(), StatusCode::OK);
     assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "t2");
+}
+
+#[tokio::test]
+async fn half_a_response_does_not_look_whole() {
+    const GRPC: &str = "application/grpc";
+    for (is_http2, kind) in [(false, "text/plain"), (true, "text/plain"), (true, GRPC)] {
+        let mut fleet = Fleet::of(2).await;
+        let slicelet = Arc::clone(&fleet.tasks[0].slicelet);
+        let layer = BackhaulLayer::new("t1", slicelet, fleet.clerk.clone(), KeyFrom::path(1));
+        fleet.tasks[0].serve(layer.layer(service_fn(|request| handle("t1".into(), request))));
+        let cut = Arc::new(Notify::new());
+        let is_cut = Arc::clone(&cut);
+        fleet.tasks[1].serve(service_fn(move |_: Request<Incoming>| {
+            let is_cut = Arc::clone(&is_cut);
+            let failure = stream::once(async move {
+                is_cut.notified().await;
+                Err("it breaks off")
+            });
+            let frames = stream::iter([Ok(Frame::data(Bytes::from("half")))]).chain(failure);
+            let response = Response::builder().header(CONTENT_TYPE, kind);
+            std::future::ready(response.body(any(StreamBody::new(frames))))
+        }));
+        fleet.give(&[(SliceKey::MIN, 2)]).await;
+        let client = Client::builder(TokioExecutor::new()).http2_only(is_http2).build_http();
+        for dies in [false, true] {
+            let request = Request::post(format!("http://{}/kv/a", fleet.tasks[0].address));
+            let request = request.header(CONTENT_TYPE, kind).body(any(Empty::new())).unwrap();
+            let mut body = client.request(request).await.unwrap().into_body();
+            assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "half");
+            match dies {
+                true => fleet.tasks[1].stop(),
+                false => cut.notify_one(),
+            }
+            let rest = tokio::time::timeout(PATIENCE, body.collect()).await.unwrap();
+            match kind {
+                GRPC => assert_eq!(rest.unwrap().trailers().unwrap()["grpc-status"], "14"),
+                _ => assert!(rest.is_err(), "HTTP/2: {is_http2}, dies: {dies}"),
+            }
+        }
+    }
 }
