@@ -1,7 +1,7 @@
 //! Updates a cluster of each released commit to today's build, one assigner after another, while
-//! callers continue. Tasks and proxies of both versions run all the time. Then the cluster goes
-//! from one token to names, as `docs/access.md` says. The program of a commit is
-//! `$MANDOLINE_RELEASED/COMMIT/mandoline`.
+//! callers continue. Tasks and proxies of both versions run all the time, under leaders of both
+//! versions. Then the cluster goes from one token to names, as `docs/access.md` says. The program
+//! of a commit is `$MANDOLINE_RELEASED/COMMIT/mandoline`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -9,17 +9,53 @@ use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
 use serde_json::Value;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::agents::{AgentOptions, Server};
 use super::released;
 use crate::alarms::raised;
 use crate::callers::{Callers, PATIENCE, assert_none, program};
 use crate::harness::{needed_path, text, until};
-use crate::processes::{Cluster, ClusterAccess, ProxyOptions, TaskProcess};
+use crate::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
 
 const TASKS: usize = 4;
 /// Number of keys.
 const KEYS: usize = 120;
+
+/// How a server becomes a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TaskKind {
+    Library,
+    Agent,
+    Gate,
+}
+
+struct Task {
+    name: String,
+    kind: TaskKind,
+    process: Process,
+    /// Only agents and gates have one.
+    server: Option<Server>,
+}
+
+async fn start_task(cluster: &mut Cluster, name: &str, kind: TaskKind, program: &Path) -> Task {
+    let (process, server) = if kind == TaskKind::Library {
+        program.clone_into(&mut cluster.program);
+        (cluster.start_task(name).unwrap().process, None)
+    } else {
+        let token = cluster.access.task_flags.join(" ");
+        let options = AgentOptions {
+            program,
+            is_gate: kind == TaskKind::Gate,
+            flags: &format!("--job kv --assigners {} {token}", assigners(cluster)),
+            log_folder: cluster.dir(),
+        };
+        let (agent, server) = options.start(name).await;
+        (agent, Some(server))
+    };
+    Task { name: name.to_owned(), kind, process, server }
+}
 
 /// Stops an assigner with SIGTERM, and restarts it with this program and its old data.
 async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
@@ -33,23 +69,44 @@ async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
 }
 
 /// Does the same with a task, and waits until all keys are served.
-async fn restart_task(cluster: &mut Cluster, task: &mut TaskProcess, program: &Path) {
+async fn restart_task(cluster: &mut Cluster, task: &mut Task, program: &Path) {
     task.process.terminate().unwrap();
     let ended = task.process.wait_ended(PATIENCE).await.unwrap();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
-    program.clone_into(&mut cluster.program);
-    *task = cluster.start_task(&task.name).unwrap();
+    *task = start_task(cluster, &task.name, task.kind, program).await;
     cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+}
+
+/// Lets one server after another fail its health checks until it has no keys, and then recover.
+async fn fail_health_checks(cluster: &Cluster, tasks: &[Task]) {
+    for Task { name, server, .. } in tasks {
+        let Some(server) = server else { continue };
+        for (is_healthy, what) in [(true, "have"), (false, "lose"), (true, "regain")] {
+            server.set_healthy(is_healthy);
+            let look = async |cluster: &Cluster| {
+                let jobs = cluster.status(0).await.ok()?.jobs;
+                let owners =
+                    jobs.into_iter().flat_map(|job| job.tasks).filter(|task| task.slices > 0);
+                let has_keys = owners.filter_map(|it| it.task?.info).any(|it| it.name == *name);
+                (has_keys == is_healthy).then_some(())
+            };
+            cluster.until(&format!("{name} to {what} keys"), PATIENCE, look).await.unwrap();
+        }
+    }
+}
+
+fn assigners(cluster: &Cluster) -> String {
+    let clients: Vec<String> = cluster.nodes.iter().map(|node| node.client.to_string()).collect();
+    clients.join(",")
 }
 
 /// Runs an operator's command with this program. It must succeed.
 fn operate(program: &Path, cluster: &Cluster, words: &str) {
-    let assigners: Vec<String> = cluster.nodes.iter().map(|node| node.client.to_string()).collect();
     let token = match cluster.access.authorization {
         Some(_) => format!(" --token-file {}", cluster.dir().join("operators").display()),
         None => String::new(),
     };
-    let output = run_command(program, &assigners.join(","), &format!("{words}{token}"));
+    let output = run_command(program, &assigners(cluster), &format!("{words}{token}"));
     assert!(output.status.success(), "{} {words}: {}", program.display(), text(&output.stderr));
 }
 
@@ -112,22 +169,30 @@ async fn name_callers(cluster: &mut Cluster) {
     assert!(all.any(|by| by.starts_with("[operators] ")), "{changes}");
 }
 
-async fn update_from(commit: &str) {
+async fn update_from(commit: &str, kind: TaskKind) {
+    // A released leader keeps a core busy, so two clusters at a time would starve each other.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    let _turn = ONE_AT_A_TIME.lock().await;
     let old = needed_path("MANDOLINE_RELEASED").join(commit).join("mandoline");
     assert!(
         old.exists(),
         "{} is missing: build {commit}, and copy its program there",
         old.display()
     );
-    for consistency in [Consistency::Affinity, Consistency::Exclusive] {
+    let consistencies: &[_] = match kind {
+        TaskKind::Library => &[Consistency::Affinity, Consistency::Exclusive],
+        TaskKind::Agent => &[Consistency::Affinity],
+        TaskKind::Gate => &[Consistency::Exclusive],
+    };
+    for &consistency in consistencies {
         println!("updating with a job of the kind {consistency:?}");
-        update(&old, consistency, commit).await;
+        update(&old, consistency, kind, commit).await;
     }
 }
 
 /// Updates a cluster of the binary `old`. Only later ones know documents, and limits for all
 /// proxies together.
-async fn update(old: &Path, consistency: Consistency, commit: &str) {
+async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &str) {
     let knows_documents = commit != "0e6fa17";
     let new = program();
     let spec = JobSpec {
@@ -146,8 +211,8 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
     // Tasks of both versions begin with assigners of the old version.
     let mut tasks = vec![];
     for index in 0..TASKS {
-        [old, new][index % 2].clone_into(&mut cluster.program);
-        tasks.push(cluster.start_task(&format!("kv-{index}")).unwrap());
+        let version = [old, new][index % 2];
+        tasks.push(start_task(&mut cluster, &format!("kv-{index}"), kind, version).await);
     }
     cluster.served("kv", TASKS, PATIENCE).await.unwrap();
     let mut proxies = vec![];
@@ -165,13 +230,16 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
     }
     let callers: Vec<Callers> =
         proxies.iter().map(|proxy| Callers::start(proxy.address, KEYS)).collect();
+    // The first two tasks differ in their versions, both here and after the update.
+    fail_health_checks(&cluster, &tasks[..2]).await;
 
     // The leader comes last. One node returns to the old version meanwhile, as in a cancelled
-    // update.
+    // update. The leader first restarts as it is, so that an old node follows a new one.
     let leader = cluster.settled(PATIENCE).await.unwrap().index;
     let first = (leader + 1) % 3;
     let second = (leader + 2) % 3;
-    let steps = [(first, new), (first, old), (first, new), (second, new), (leader, new)];
+    let steps =
+        [(first, new), (first, old), (first, new), (second, new), (leader, old), (leader, new)];
     for (step, (node, version)) in steps.into_iter().enumerate() {
         restart_node(&mut cluster, node, version).await;
         let by = [new, old][step % 2];
@@ -189,6 +257,7 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
         }
         restart_task(&mut cluster, &mut tasks[step % TASKS], by).await;
     }
+    fail_health_checks(&cluster, &tasks[..2]).await;
     operate(new, &cluster, "config set a.yaml Cargo.toml");
     for program in [old, new] {
         let known = ["status", "job get kv", "assignment show kv", "moves kv", "pause list"];
@@ -219,23 +288,46 @@ async fn update(old: &Path, consistency: Consistency, commit: &str) {
         });
         assert!(excused.len() * 1_000 <= outcomes.len(), "{excused:?}");
         assert_none(&format!("requests by the {version} proxy failed"), failed);
+        if kind != TaskKind::Library {
+            let refused =
+                outcomes.iter().filter(|it| it.answer.as_ref().is_ok_and(|it| it.status != 200));
+            assert_none(&format!("requests by the {version} proxy reached no server"), refused);
+        }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of a80eeecd"]
+async fn callers_go_on_during_an_update_from_a80eeecd() {
+    update_from("a80eeecd", TaskKind::Library).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of a80eeecd"]
+async fn agents_go_on_during_an_update_from_a80eeecd() {
+    update_from("a80eeecd", TaskKind::Agent).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of a80eeecd"]
+async fn gates_go_on_during_an_update_from_a80eeecd() {
+    update_from("a80eeecd", TaskKind::Gate).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the program of 45b1b9f7"]
 async fn callers_go_on_during_an_update_from_45b1b9f7() {
-    update_from("45b1b9f7").await;
+    update_from("45b1b9f7", TaskKind::Library).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the program of 8fcb333"]
 async fn callers_go_on_during_an_update_from_8fcb333() {
-    update_from("8fcb333").await;
+    update_from("8fcb333", TaskKind::Library).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the program of 0e6fa17"]
 async fn callers_go_on_during_an_update_from_0e6fa17() {
-    update_from("0e6fa17").await;
+    update_from("0e6fa17", TaskKind::Library).await;
 }
