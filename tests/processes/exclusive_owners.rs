@@ -157,7 +157,7 @@ async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
 async fn restart_all(consistency: Consistency) -> (usize, String) {
     const TASKS: usize = 3;
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    let spec = pb::JobSpec { lease_ms: None, heartbeat_ms: None, ..job(consistency) };
+    let spec = pb::JobSpec { lease_ms: None, heartbeat_ms: 1_000, ..job(consistency) };
     cluster.apply(&spec, PATIENCE).await.unwrap();
     let mut tasks = vec![cluster.start_task("kv-0").unwrap()];
     cluster.served("kv", 1, PATIENCE).await.unwrap();
