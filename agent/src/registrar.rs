@@ -4,6 +4,7 @@
 //! of an unhealthy server (`mandoline_core::health`). The task leaves only when it has none left,
 //! so a server never has to forget a key that no other task has had.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,6 @@ use tracing::{info, warn};
 use crate::context::{AgentContext, LastCheck};
 use crate::gate::options::check_server_is_private;
 use crate::last_sockets::wait_for_sockets;
-use crate::problems::is_new;
 use crate::server_entry::ServerEntry;
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
@@ -37,7 +37,7 @@ pub(crate) async fn keep_registered(
         slicelet: None,
         failure_log: LogThrottle::default(),
         unhealthy_log: LogThrottle::default(),
-        last_health: None,
+        logged_failures: BTreeSet::new(),
         last_session: None,
         began: Instant::now(),
         was_healthy: false,
@@ -80,8 +80,9 @@ struct Registrar {
     slicelet: Option<Arc<Slicelet>>,
     failure_log: LogThrottle,
     unhealthy_log: LogThrottle,
-    /// The last logged results. Another one is logged at once.
-    last_health: Option<String>,
+    /// The reasons that were logged in this interval of `failure_log`.
+    logged_failures: BTreeSet<String>,
+    /// The last logged state of the session, so that the agent logs only changes.
     last_session: Option<Result<(), String>>,
     began: Instant,
     was_healthy: bool,
@@ -140,8 +141,10 @@ impl Registrar {
     /// Logs a new reason at once, and the same one at a limited rate: a check may flap.
     fn log_failure(&mut self, why: &str) {
         let task = &self.entry.name;
-        let is_due = self.failure_log.is_due(Instant::now());
-        if is_new(&mut self.last_health, why) || is_due {
+        if self.failure_log.is_due(Instant::now()) {
+            self.logged_failures.clear();
+        }
+        if self.logged_failures.insert(why.to_owned()) {
             match self.slicelet {
                 Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
                 None => warn!(%task, why, "Health check failed; the task gets no slices yet"),

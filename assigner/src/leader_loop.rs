@@ -227,7 +227,8 @@ impl LeaderLoop {
 
 /// Returns false for the frequent events, which can only postpone the leader's next `tick`. A
 /// heartbeat also gives a missing task a deadline again. But then the brake holds, and its next
-/// `tick` comes earlier.
+/// `tick` comes earlier. A task that passes its check again waits for the next `tick` to get its
+/// slices back, which is a few heartbeats at most.
 const fn may_advance_deadline(event: &LeaderEvent) -> bool {
     !matches!(
         event,

@@ -118,14 +118,17 @@ impl FormerSlices {
         }
     }
 
-    /// Records that a task passes its health checks. If it was evicted, it has returned.
-    pub(crate) fn note_recovery(&mut self, now: Time, session: SessionId) {
+    /// Records that a task passes its health checks. Returns true if it was evicted, and so is
+    /// due to get its slices back.
+    pub(crate) fn note_recovery(&mut self, now: Time, session: SessionId) -> bool {
         if self.evicted.remove(&session)
             && let Some(task) = self.before.tasks.get(&session)
             && let Some(departure) = self.departures.get_mut(&task.info.name)
         {
             departure.returned = Some(now);
+            return true;
         }
+        false
     }
 
     /// Returns the slices that tasks have not got back yet. Older claims come first.

@@ -68,7 +68,7 @@ impl HealthTable {
         let passes = health == Health::Passing;
         let since = match self.0.get(&session) {
             Some(before) if (before.health == Health::Passing) == passes => before.since,
-            Some(_) if passes => now + RECOVERY_SPREAD,
+            _ if passes => now + RECOVERY_SPREAD,
             _ => now,
         };
         let checked = Time::ZERO + now.since(Time::ZERO + age);
@@ -87,12 +87,12 @@ impl HealthTable {
     }
 
     /// Judges the unhealthy tasks. Only the reports of a task that `is_connected` are current.
-    /// `may_take` tells whether a task is free for the slices of others.
+    /// The keeper of a quarantine takes slices only if all other tasks lose theirs.
     pub(crate) fn judge(
         &self,
         assignment: &Assignment,
         is_connected: impl Fn(SessionId) -> bool,
-        may_take: impl Fn(&Task) -> bool,
+        is_keeper: impl Fn(&Task) -> bool,
     ) -> HealthVerdict {
         let connected = || assignment.serving_tasks().filter(|task| is_connected(task.session));
         let unhealthy: BTreeSet<SessionId> = self.unhealthy().collect();
@@ -106,7 +106,10 @@ impl HealthTable {
         let (Some(from), Some(until)) = (from, until) else { return all_stay };
         let was_well =
             |it: &TaskHealth| it.health == Health::Passing && it.checked > from && it.since < until;
-        let takers = connected().filter(|task| may_take(task)).map(|task| task.session);
+        let needs_keepers =
+            assignment.serving_tasks().all(|it| is_keeper(it) || evicted.contains(&it.session));
+        let takers =
+            connected().filter(|task| needs_keepers || !is_keeper(task)).map(|task| task.session);
         // Right after an election, a task without a report may just be about to send one.
         let is_well = |session: &SessionId| self.0.get(session).map_or(from < until, was_well);
         let takers: BTreeSet<SessionId> = takers.filter(is_well).collect();
@@ -118,6 +121,6 @@ impl HealthTable {
     }
 }
 
-/// How long a task passes its checks again before it counts as well. Servers reconnect to their
-/// database one by one, and the first must not get the slices of all others.
+/// How long a task passes its checks before it counts as well. Servers reconnect to their database
+/// one by one, and the first must not get the slices of all others. It may have a new session then.
 const RECOVERY_SPREAD: Duration = Duration::from_secs(5);

@@ -189,7 +189,11 @@ impl JobLeader {
     pub(super) fn health_checked(&mut self, now: Time, session: SessionId, report: HealthReport) {
         self.health.note(now, session, report);
         match report.health {
-            Health::Passing => self.former_slices.note_recovery(now, session),
+            Health::Passing => {
+                if self.former_slices.note_recovery(now, session) {
+                    self.rounds.bring_forward(now);
+                }
+            }
             Health::Doubtful => {}
             Health::Unhealthy => {
                 self.next_eviction.get_or_insert(now + JUDGE_HEALTH_AFTER);
@@ -316,8 +320,8 @@ impl JobLeader {
 
     fn judge_health(&self, job: &Job) -> HealthVerdict {
         let is_connected = |session| self.failures.liveness.is_connected(session);
-        let may_take = |task: &Task| job.quarantines.iter().all(|it| it.task != task.info.name);
-        self.health.judge(&job.assignment, is_connected, may_take)
+        let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
+        self.health.judge(&job.assignment, is_connected, is_keeper)
     }
 
     /// Proposes the next steps of the job's hand-offs, if any are due.

@@ -246,7 +246,7 @@ impl SessionConnection {
                 Err(error) => self.warn(&error),
             },
             Some(SessionMessage::Leave(pb::Leave { crashed: false })) => {
-                self.ending = Some(DisconnectReason::Left)
+                self.ending = Some(DisconnectReason::Left);
             }
             Some(SessionMessage::Leave(pb::Leave { crashed: true })) => {
                 tracing::warn!(%job, %session, "The server of a task has crashed");

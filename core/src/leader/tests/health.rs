@@ -18,7 +18,8 @@ fn job(spec: JobSpec, tasks: usize) -> (Scene, Vec<SessionId>) {
 fn check(lines: &[&str], expected: &str) {
     let (mut scene, sessions) = job(JobSpec::new(kv()), lines.len());
     let before: Vec<f64> = sessions.iter().map(|session| scene.keys_of(*session)).collect();
-    for second in 0..lines[0].len() {
+    // Each task has been in its first state for a while.
+    for second in [0; 5].into_iter().chain(0..lines[0].len()) {
         for (line, session) in lines.iter().zip(sessions.clone()) {
             let (health, age) = match line.as_bytes()[second] {
                 b'.' => (Health::Passing, 0),
@@ -66,6 +67,7 @@ fn only_a_check_that_began_after_the_first_failure_counts() {
 #[test]
 fn the_first_task_to_recover_takes_keys_only_if_the_others_stay_unhealthy() {
     check(&[".??xxxxx", ".??x...."], "==");
+    check(&[" xxxx", "  ..."], "==");
     check(&[".??xxxxxxxx", ".??x......."], "0+");
 }
 
@@ -77,12 +79,26 @@ fn a_task_whose_check_flaps_neither_loses_keys_nor_takes_any() {
 #[test]
 fn a_task_without_checks_counts_as_healthy() {
     check(&[".??x", "    "], "0+");
-    check(&["x", " "], "==");
+    check(&[" x", "  "], "==");
 }
 
 #[test]
 fn a_task_that_recovers_in_its_session_gets_its_keys_back() {
-    check(&[".??x...........", "...............", "..............."], "===");
+    check(&[".??x.", ".....", "....."], "===");
+}
+
+#[test]
+fn the_keeper_of_a_quarantine_takes_the_keys_if_no_other_task_is_healthy() {
+    let (mut scene, sessions) = job(JobSpec::new(kv()), 2);
+    let slices = vec![Slice::new(SliceKey(1), SliceKey(2)).unwrap()];
+    let task = "t2".parse().unwrap();
+    scene.propose(Command::Quarantine { job: kv(), slices, task, crashes: Vec::new() });
+    for _ in 0..2 {
+        let report = HealthReport { health: Health::Unhealthy, age: Duration::ZERO };
+        scene.happen(LeaderEvent::HealthChecked { job: kv(), session: sessions[0], report });
+        scene.pass(1, &[], even);
+    }
+    assert_eq!(scene.keys_of(sessions[1]), 1.0);
 }
 
 #[test]
