@@ -204,7 +204,7 @@ async fn a_server_that_restarts_in_its_place_gets_the_requests_that_wait_for_it(
 }
 
 #[tokio::test]
-async fn a_request_that_crashes_two_tasks_on_kept_connections_reaches_no_third() {
+async fn a_request_that_crashes_a_task_on_a_kept_connection_gets_one_new_connection() {
     let stage = Stage::new(Owners::none());
     let mut runs = Vec::new();
     let mut kept = Vec::new();
@@ -220,15 +220,20 @@ async fn a_request_that_crashes_two_tasks_on_kept_connections_reaches_no_third()
             wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;
             wire
         };
-        kept.push(tokio::join!(stage.talk(GET), serve).1);
+        let (_, wire) = tokio::join!(stage.talk(GET), serve);
+        kept.push((listener, wire));
     }
     let third = Backend::echo("third").await;
     let crashes = async {
-        // Both ports are closed, and the last run has the key.
-        kept.pop().unwrap().head().await;
+        // The last run has the key.
+        let (listener, mut wire) = kept.pop().unwrap();
+        drop(listener);
+        wire.head().await;
+        drop(wire);
         until("the request to be held", || stage.stats().held == 1).await;
         stage.owners.give(3, &runs[..1]).await;
-        kept.pop().unwrap().head().await;
+        let (stream, _) = within("a new connection", kept[0].0.accept()).await.unwrap();
+        Wire::of(stream).head().await;
         stage.owners.give(4, &[runs[0], (1, 3, third.address)]).await;
     };
     let (answer, ()) = tokio::join!(stage.talk(GET), crashes);

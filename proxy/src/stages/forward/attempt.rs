@@ -55,12 +55,15 @@ pub(crate) async fn exchange(
     let ForwardedRequest { worker, admitted, body, .. } = forwarded;
     let version = http_version(forwarded, upstream);
     let limit = admitted.route.response_timeout;
-    let mut kept_may_do = true;
+    let has_broken_before = forwarded.has_broken.get();
     let mut untouched = 0;
     loop {
+        // After a break, other kept connections may be dead too, and a second break is the last.
+        let kept_may_do = !forwarded.has_broken.get();
         // If a task breaks a kept connection and accepts no new one, the request may have crashed
         // it. Gateways run no requests, so the next one may be asked.
-        let may_have_crashed = !kept_may_do && matches!(target.to, NextHop::Task(_));
+        let may_have_crashed =
+            !kept_may_do && !has_broken_before && matches!(target.to, NextHop::Task(_));
         let unreached = |error| match may_have_crashed {
             true => AttemptError::Broken,
             false => AttemptError::Unreached(error),
@@ -121,11 +124,11 @@ pub(crate) async fn exchange(
                 return Err(unreached(ConnectError::Closed(upstream.endpoint.clone())));
             }
             (Fate::Unknown, is_reused) => {
+                // The task may have closed an idle connection at the moment when it was used, so a
+                // new one is worth a try.
                 if forwarded.has_broken.replace(true) || !is_reused || !forwarded.is_idempotent() {
                     return Err(AttemptError::Broken);
                 }
-                // The task may have closed an idle connection at the moment when it was used.
-                kept_may_do = false;
             }
         }
     }
