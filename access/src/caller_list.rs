@@ -136,6 +136,8 @@ impl CallerList {
         let find = |name: &str| self.certificates.get(name).cloned();
         names.iter().find_map(|name| match name {
             CertificateName::Uri(uri) => find(uri),
+            // A CA may guard URIs more strictly than host names.
+            CertificateName::Dns(host) if host.contains(':') => None,
             CertificateName::Dns(host) => find(host).or_else(|| {
                 let (_, domain) = host.split_once('.')?;
                 find(&format!("*.{domain}"))
@@ -272,6 +274,17 @@ mod tests {
             let found: Vec<_> = needs.iter().copied().filter(|need| right.allows(*need)).collect();
             assert_eq!(found, allowed, "{right}");
         }
+    }
+
+    #[test]
+    fn a_host_name_does_not_pass_for_a_uri() {
+        let uri = || "spiffe://example.org/ann".to_owned();
+        let may = vec!["admin".parse().unwrap()];
+        let ann =
+            NamedCaller { name: "ann".to_owned(), certificates: vec![uri()], tokens: vec![], may };
+        let callers = CallerList::new([ann]).unwrap();
+        assert!(callers.with_certificate(&[CertificateName::Uri(uri())]).is_some());
+        assert!(callers.with_certificate(&[CertificateName::Dns(uri())]).is_none());
     }
 
     #[test]
