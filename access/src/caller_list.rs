@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn a_host_name_does_not_pass_for_a_uri() {
         let uri = || "spiffe://example.org/ann".to_owned();
-        let may = vec!["admin".parse().unwrap()];
+        let may = vec!["peer".parse().unwrap()];
         let ann =
             NamedCaller { name: "ann".to_owned(), certificates: vec![uri()], tokens: vec![], may };
         let callers = CallerList::new([ann]).unwrap();
