@@ -3,10 +3,12 @@
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
+//! ```text
 //!     target/debug/mandoline assigner --init --data-dir example-data
 //!     echo 'name: echo' | target/debug/mandoline job apply -
 //!     target/debug/examples/echo serve echo-0 127.0.0.1:9070
 //!     target/debug/examples/echo ask user-42
+//! ```
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
