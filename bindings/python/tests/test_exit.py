@@ -35,10 +35,11 @@ class Exit(unittest.TestCase):
     def test_a_program_ends_well_while_callbacks_run(self) -> None:
         cluster = Cluster()
         self.addCleanup(cluster.close)
-        cluster.make_job("kv")
         for n, how in enumerate(["kept", "dropped", "ready"] * 3):
             with self.subTest(how=how, n=n):
-                task = ["kv", f"kv-{n}", f"127.0.0.1:{n + 1}", cluster.assigner, how]
+                # In one job, so many tasks that end without a drain would engage the brake.
+                cluster.make_job(f"job-{n}")
+                task = [f"job-{n}", f"kv-{n}", f"127.0.0.1:{n + 1}", cluster.assigner, how]
                 command = [sys.executable, "-c", TASK, *task]
                 done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
                 self.assertEqual((done.returncode, done.stderr), (0, ""))
