@@ -55,6 +55,8 @@ spec:
           args: [proxy, --config, /etc/mandoline/proxy.yaml]
           env:
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}
+            # With the last assignments on disk, the container can restart while the assigners are down.
+            - {name: MANDOLINE_CACHE_DIR, value: /last-assignments}
           ports:
             - {name: http, containerPort: 8080}
             - {name: admin, containerPort: 7480}
@@ -81,6 +83,7 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/mandoline}
             - {name: access, mountPath: /access}
+            - {name: last-assignments, mountPath: /last-assignments}
       volumes:
         - name: access
           projected:
@@ -89,3 +92,4 @@ spec:
               - secret: {name: proxies-token}
         - name: config
           configMap: {name: proxy}
+        - {name: last-assignments, emptyDir: {}}

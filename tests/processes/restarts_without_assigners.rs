@@ -69,7 +69,7 @@ fn routing_goes_on_without_any_assigner_and_can_even_begin() {
         };
         until("the proxy to route", || (0..32).all(is_taken).then_some(()));
     };
-    let _first = proxy(&first, &first_admin, &["--watch-listen", &watch, "--cache", &cache]);
+    let _first = proxy(&first, &first_admin, &["--watch-listen", &watch, "--cache-dir", &path("")]);
     routes(&first);
     until("the assignment to be on disk", || std::path::Path::new(&cache).exists().then_some(()));
 
@@ -82,8 +82,10 @@ fn routing_goes_on_without_any_assigner_and_can_even_begin() {
     let second_proxy = proxy(&second, &other_admin, &["--watch-peers", &watch]);
     routes(&second);
     drop(second_proxy);
-    let _third = proxy(&third, &other_admin, &["--cache", &cache]);
-    routes(&third);
+    for option in [["--cache", &cache], ["--cache-dir", &path("")]] {
+        let _third = proxy(&third, &other_admin, &option);
+        routes(&third);
+    }
 }
 
 #[test]

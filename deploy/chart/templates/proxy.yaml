@@ -64,6 +64,10 @@ spec:
           args: [proxy, --config, /etc/mandoline/proxy.yaml]
           env:
             {{- include "mandoline.credentials" . | trim | nindent 12 }}
+            {{- if not .Values.proxy.config.cache_dir }}
+            # With the last assignments on disk, the container can restart while the assigners are down.
+            - {name: MANDOLINE_CACHE_DIR, value: /last-assignments}
+            {{- end }}
             {{- with .Values.proxy.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -88,6 +92,7 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/mandoline}
             - {name: access, mountPath: /access}
+            - {name: last-assignments, mountPath: /last-assignments}
             {{- with .Values.proxy.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -95,6 +100,7 @@ spec:
         {{- include "mandoline.access" (list . "proxies") | nindent 8 }}
         - name: config
           configMap: {name: proxy}
+        - {name: last-assignments, emptyDir: {}}
         {{- with .Values.proxy.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

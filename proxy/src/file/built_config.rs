@@ -126,13 +126,14 @@ impl ProxySettings {
                 own.and_then(|own| own.value.cache.clone())
             }
         };
+        let in_folder = args.cache_dir.as_ref().map(|it| it.join(format!("{job}.assignment")));
         ClerkConfig {
             job,
             assigners: self.assigners(),
             peers: args.watch_peers.clone().map_or_else(Vec::new, unwrap_texts),
             zone: args.zone.clone(),
             region: self.region(),
-            cache,
+            cache: cache.or(in_folder),
             listen: self.listen(),
         }
     }

@@ -20,7 +20,8 @@ use crate::file::sections::FileSections;
 
 /// The options of `mandoline proxy`. Flags and environment variables override its file. There,
 /// relative paths start at the file's folder, but at the working directory for `handover`,
-/// `access_log.to`, the files of `access`, and each `cache` except that of `documents`.
+/// `access_log.to`, the files of `access`, `cache_dir`, and each `cache` except that of
+/// `documents`.
 ///
 /// In the file, the sections stand beside the options that have flags.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -104,6 +105,10 @@ pub struct ProxyArgs {
     /// under `jobs` [default: none]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
     pub cache: Option<PathBuf>,
+    /// Existing folder for the last assignments of all jobs and for the pauses, unless they have a
+    /// `cache` of their own [default: none]
+    #[arg(long, env = "MANDOLINE_CACHE_DIR", value_name = "DIR")]
+    pub cache_dir: Option<PathBuf>,
     /// Socket file for upgrades without downtime: a new process with the same file takes over the
     /// listening sockets, and the old one finishes its requests [default: none]
     #[arg(long, env = "MANDOLINE_HANDOVER", value_name = "FILE")]

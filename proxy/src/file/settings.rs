@@ -80,7 +80,7 @@ impl ProxyFile {
             overlay!(
                 args, from_file;
                 listen, admin, job, key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
-                hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover,
+                hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover, cache_dir,
             );
             args.access.overlay(from_file.access);
             args.sections = from_file.sections;
@@ -214,9 +214,10 @@ impl ProxySettings {
         let sections = &self.args.sections;
         // By default, next to the cached assignment of the job.
         let beside = self.args.cache.as_ref().map(|path| path.with_added_extension("flags"));
+        let in_folder = self.args.cache_dir.as_ref().map(|folder| folder.join("flags"));
         FlagsConfig {
             assigners: self.assigners(),
-            cache: sections.pauses.cache.clone().or(beside),
+            cache: sections.pauses.cache.clone().or(beside).or(in_folder),
             // Purges of the cache are a document, too.
             follows_documents: sections.documents.is_some() || self.needs_cache(),
             name: format!("proxy {}", self.listen()),

@@ -34,6 +34,10 @@ class Container:
             self.environment[variable["name"]] = fields[field] if field else self.expand(variable["value"])
         for folder in "usr", "dev", "proc", "data", "etc", "tmp":
             (root / folder).mkdir(parents=True)
+        empty = {volume["name"] for volume in pod["spec"]["volumes"] if "emptyDir" in volume}
+        for mount in self.spec["volumeMounts"]:
+            if mount["name"] in empty:
+                (root / mount["mountPath"].lstrip("/")).mkdir(parents=True, exist_ok=True)
         for link in "bin", "lib", "lib64":
             (root / link).symlink_to(f"usr/{link}")
         (root / "mandoline").touch()

@@ -27,6 +27,7 @@ pub(super) const GOOD: &[&str] = &[
     "{routes: [{job: kv, control_headers: true}]}",
     "{routes: [{job: chat, key: llm-session, llm: true}], llm_alone: true, limits: {llm_body_bytes: 8MiB}}",
     "{max_staleness: 1m, workers: 2, hold_wait: 5s, hold_requests: 10, hold_bytes: 1MiB}",
+    "{cache_dir: /tmp, routes: [{job: kv}]}",
     "{limits: {replay_bytes: 0}}",
     "{limits: {replay_bytes: '0'}}",
     "{timeouts: {connect: 500ms, response: 1m}, limits: {connections: 100, header_bytes: 16KiB}}",
