@@ -71,6 +71,19 @@ func TestASourceIsLeftAfterTwoDeltasThatDoNotFit(t *testing.T) {
 	})
 }
 
+func TestASilentSourceIsLeftAfterTheTimeThatItNames(t *testing.T) {
+	for named, want := range map[string]time.Duration{
+		"3000": 3 * time.Second, "": silenceTimeout, "0": silenceTimeout, "soon": silenceTimeout, "99000": silenceTimeout,
+	} {
+		withClerk(t, twoSources, func(t *testing.T, f fixture) {
+			first, began := <-f.network, time.Now()
+			first.streamWith(http.Header{"Mandoline-Silence-Timeout-Ms": {named}}).send(full("1.1", []int{1}))
+			equal(t, (<-f.network).Host != first.Host, true)
+			equal(t, time.Since(began).Truncate(time.Second), want)
+		})
+	}
+}
+
 func TestCommentsKeepAWatchAliveButDoNotReplaceTheAssignment(t *testing.T) {
 	withClerk(t, oneSource, func(t *testing.T, f fixture) {
 		idle := func(stream fakeStream) {

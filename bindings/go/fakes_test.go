@@ -88,9 +88,14 @@ func (c *fakeCall) fail(err error) {
 
 // stream accepts a watch.
 func (c *fakeCall) stream() fakeStream {
+	return c.streamWith(http.Header{})
+}
+
+func (c *fakeCall) streamWith(header http.Header) fakeStream {
+	header.Set("Content-Type", "text/event-stream")
 	in, out := io.Pipe()
 	context.AfterFunc(c.Context(), func() { out.CloseWithError(c.Context().Err()) })
-	c.answer <- &http.Response{StatusCode: 200, Header: http.Header{"Content-Type": {"text/event-stream"}}, Body: in}
+	c.answer <- &http.Response{StatusCode: 200, Header: header, Body: in}
 	return fakeStream{out}
 }
 

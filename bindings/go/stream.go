@@ -10,13 +10,14 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strconv"
 	"strings"
 	"time"
 )
 
 const (
 	openTimeout    = 5 * time.Second
-	silenceTimeout = 10 * time.Second // a source sends a comment after each 4 s of silence
+	silenceTimeout = 10 * time.Second // unless the source names a shorter one
 	fullTimeout    = 30 * time.Second // enough for the largest assignment over a slow connection
 )
 
@@ -36,12 +37,12 @@ func (w *watcher) stream(ctx context.Context, source string) error {
 	fullTimer := time.AfterFunc(fullTimeout, func() { cancel(errNoFull) })
 	defer fullTimer.Stop()
 
-	body, err := w.open(ctx, source)
+	response, err := w.open(ctx, source)
 	if err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
-	defer body.Close()
-	events := newEventReader(watchedReader{body, watchdog})
+	defer response.Body.Close()
+	events := newEventReader(watchedReader{response.Body, watchdog, silenceTimeoutOf(response)})
 	for {
 		if !w.needsFull {
 			fullTimer.Stop()
@@ -59,7 +60,7 @@ func (w *watcher) stream(ctx context.Context, source string) error {
 	}
 }
 
-func (w *watcher) open(ctx context.Context, source string) (io.ReadCloser, error) {
+func (w *watcher) open(ctx context.Context, source string) (*http.Response, error) {
 	path := "/watch"
 	if !w.needsFull {
 		path += "?known=" + w.clerk.current.Load().generation.String()
@@ -75,7 +76,17 @@ func (w *watcher) open(ctx context.Context, source string) (io.ReadCloser, error
 	if !w.needsFull {
 		w.clerk.health.setLive(source)
 	}
-	return response.Body, nil
+	return response, nil
+}
+
+// silenceTimeoutOf returns how long a watch may be silent. Only its source knows how often it sends
+// a comment.
+func silenceTimeoutOf(response *http.Response) time.Duration {
+	millis, err := strconv.ParseInt(response.Header.Get("Mandoline-Silence-Timeout-Ms"), 10, 32)
+	if err != nil || millis <= 0 {
+		return silenceTimeout
+	}
+	return min(time.Duration(millis)*time.Millisecond, silenceTimeout)
 }
 
 func (w *watcher) handle(source string, e event) error {
@@ -143,14 +154,15 @@ func (w *watcher) takeDelta(source string, delta *update) error {
 	return nil
 }
 
-// watchedReader gives the source silenceTimeout for each read.
+// watchedReader gives the source a timeout for each read.
 type watchedReader struct {
 	io.Reader
 	watchdog *time.Timer
+	timeout  time.Duration
 }
 
 func (r watchedReader) Read(p []byte) (int, error) {
-	r.watchdog.Reset(silenceTimeout)
+	r.watchdog.Reset(r.timeout)
 	defer r.watchdog.Stop()
 	return r.Reader.Read(p)
 }

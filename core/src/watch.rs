@@ -45,6 +45,11 @@ pub const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// How long a source may take to accept a stream.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which a source has to show that it lives. With `PING_TIMEOUT`, a watcher
+/// leaves a frozen host at about the time when the leader gives away the keys of that host's tasks.
+pub const PING_AFTER: Duration = Duration::from_secs(2);
+/// How long a source may take for that. It covers a stall of a second and a long round trip.
+pub const PING_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a source may take to send a full assignment: 256 MiB over a slow connection.
 pub const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an unknown job before asking another source, which may know it.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt as _, Limited};
 use mandoline_access::join_token::{JoinToken, read_token_file};
 use mandoline_core::task::Address;
+use mandoline_core::watch::{PING_AFTER, PING_TIMEOUT};
 use mandoline_proto::metadata::{CLUSTER, NODE_PROOF};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -25,8 +26,9 @@ use tracing::warn;
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default keep-alive: the silence before a ping, and the timeout for its answer. A watch may
-/// be silent for hours, and so is a machine that lost its power.
+/// The default keep-alive: the silence before a ping, and the timeout for its answer. A stream may
+/// be silent for hours, and so is a machine that lost its power. Watches have shorter times: see
+/// [`Connector::share`].
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// Opens connections. The default is plain text without a token, for loopback.
@@ -36,7 +38,7 @@ pub struct Connector {
     token: Option<JoinToken>,
     /// The operators' token, if this process is a node that has it.
     node: Option<JoinToken>,
-    keepalive: Duration,
+    keepalive: Option<Duration>,
     shared: Arc<Mutex<SharedConnections>>,
     refusals: Arc<RefusalLog>,
 }
@@ -54,7 +56,7 @@ impl Default for Connector {
             tls: None,
             token: None,
             node: None,
-            keepalive: KEEPALIVE,
+            keepalive: None,
             shared: Default::default(),
             refusals: Default::default(),
         }
@@ -123,7 +125,7 @@ impl Connector {
     /// the same time.
     #[must_use]
     pub fn with_keepalive(mut self, keepalive: Duration) -> Self {
-        self.keepalive = keepalive;
+        self.keepalive = Some(keepalive);
         self.unshared()
     }
 
@@ -142,8 +144,8 @@ impl Connector {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(self.keepalive)
-            .keep_alive_timeout(self.keepalive)
+            .http2_keep_alive_interval(self.keepalive.unwrap_or(KEEPALIVE))
+            .keep_alive_timeout(self.keepalive.unwrap_or(KEEPALIVE))
             .keep_alive_while_idle(true);
         match &self.tls {
             // The timeout above covers only TCP.
@@ -159,6 +161,9 @@ impl Connector {
 
     /// Returns the connection that all clones of this connector share. Opens one if there is none,
     /// or if it broke.
+    ///
+    /// It carries watches, which cost little to resume elsewhere, while requests may wait for their
+    /// updates. So by default it gives up a silent server sooner than other connections do.
     pub async fn share(&self, address: &Address) -> Result<SharedConnection, Arc<Error>> {
         let state = {
             let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,7 +176,13 @@ impl Connector {
             })
         };
         // One caller connects, and all who wait get the result.
-        let connect = async || self.connect(address).await.map_err(Arc::new);
+        let connect = async || {
+            let endpoint = self
+                .endpoint(address)?
+                .http2_keep_alive_interval(self.keepalive.unwrap_or(PING_AFTER))
+                .keep_alive_timeout(self.keepalive.unwrap_or(PING_TIMEOUT));
+            endpoint.connect().await.map_err(Arc::new)
+        };
         let channel = state.channel.get_or_init(connect).await.clone()?;
         let channel = InterceptedService::new(channel, self.authorize());
         let refusals = Arc::clone(&self.refusals);
@@ -410,5 +421,19 @@ mod tests {
             assert_eq!(status.code(), Code::Unauthenticated);
         }
         assert!(admit(&Connector::default(), &Connector::default()).is_ok());
+    }
+
+    /// The clock is virtual. The kernel accepts the connections, and nobody reads them.
+    #[tokio::test]
+    async fn a_shared_connection_gives_up_a_frozen_server_soon_but_outlasts_a_stall() {
+        let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = frozen.local_addr().unwrap().to_string().parse().unwrap();
+        let before = Instant::now();
+        let connection = Connector::default().share(&address).await.unwrap();
+        tokio::time::pause();
+        let connected = Instant::now();
+        assert_eq!(connection.cluster().await, None);
+        assert!(before.elapsed() > PING_AFTER + Duration::from_secs(1));
+        assert!(connected.elapsed() < Duration::from_secs(4));
     }
 }

@@ -8,7 +8,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
@@ -26,6 +25,7 @@ use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::Transit;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskPhase};
+use mandoline_core::watch::{PING_AFTER, PING_TIMEOUT};
 use mandoline_distributor::hub::leader_contact::LEADERLESS;
 use mandoline_distributor::hub::shared_text::SharedText;
 use mandoline_distributor::hub::{Frame, Subscription, SubscriptionUpdate};
@@ -37,9 +37,8 @@ use tracing::debug;
 
 use crate::job_access::{JobAccess, JobRequestError};
 
-/// The interval between keep-alive comments. There are two within ten seconds, when impatient
-/// proxies close a quiet stream.
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(4);
+/// The header with the silence, in milliseconds, after which a client should ask another source.
+const SILENCE_TIMEOUT: &str = "mandoline-silence-timeout-ms";
 /// The slices or tasks in one piece. It takes a tenth of a millisecond, and some 64 KiB.
 const ITEMS_PER_PIECE: usize = 256;
 /// The client's wait, in milliseconds, before it reconnects by itself.
@@ -72,7 +71,7 @@ async fn watch(
         leaderless: Box::pin(contact.clone().until_stream_ends(contact.is_lost())),
         subscription,
         rest: None,
-        keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
+        keep_alive_at: Instant::now() + PING_AFTER,
         has_ended: false,
         stop: source.stop,
     };
@@ -81,7 +80,8 @@ async fn watch(
         stream::once(async { Bytes::from_static(RETRY.as_bytes()) }),
         told,
     );
-    Ok((Extension(caller), event_stream(events)).into_response())
+    let timeout = [(SILENCE_TIMEOUT, (PING_AFTER + PING_TIMEOUT).as_millis().to_string())];
+    Ok((Extension(caller), timeout, event_stream(events)).into_response())
 }
 
 /// Answers with server-sent events.
@@ -157,7 +157,7 @@ impl SseStream {
                 }
             }
         };
-        self.keep_alive_at = Instant::now() + KEEP_ALIVE_EVERY;
+        self.keep_alive_at = Instant::now() + PING_AFTER;
         Some((text, self))
     }
 
@@ -349,7 +349,7 @@ mod tests {
         SseStream {
             subscription: hub.subscribe(&kv(), None).unwrap(),
             rest: None,
-            keep_alive_at: Instant::now() + KEEP_ALIVE_EVERY,
+            keep_alive_at: Instant::now() + PING_AFTER,
             leaderless: Box::pin(hub.leader_contact().clone().until_stream_ends(false)),
             has_ended: false,
             stop: CancellationToken::new(),
@@ -455,7 +455,7 @@ mod tests {
         let (_, _, _, feed) = event(feed(&hub));
         let began = Instant::now();
         let (beat, feed) = feed.next().await.unwrap();
-        assert_eq!((&beat[..], began.elapsed()), (&b":\n\n"[..], KEEP_ALIVE_EVERY));
+        assert_eq!((&beat[..], began.elapsed()), (&b":\n\n"[..], PING_AFTER));
         feed.stop.cancel();
         assert!(feed.next().await.is_none());
     }

@@ -49,6 +49,7 @@ impl Events {
             writeln!(head, "{line}").unwrap();
         }
         assert!(head.contains("content-type: text/event-stream\n"), "{head}");
+        assert!(head.contains("mandoline-silence-timeout-ms: 3500\n"), "{head}");
         events
     }
 

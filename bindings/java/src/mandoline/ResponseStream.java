@@ -5,6 +5,7 @@ package mandoline;
 import java.io.EOFException;
 import java.io.IOException;
 import java.net.http.HttpClient;
+import java.net.http.HttpHeaders;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodySubscribers;
 import java.nio.ByteBuffer;
@@ -22,6 +23,7 @@ final class ResponseStream implements AutoCloseable {
     private final CompletableFuture<Flow.Subscription> subscription = new CompletableFuture<>();
     private final Runnable onProgress;
     private final Future<?> exchange;
+    private volatile HttpHeaders headers;
     private volatile int status;
     private volatile IOException end;
 
@@ -29,6 +31,7 @@ final class ResponseStream implements AutoCloseable {
     ResponseStream(HttpClient http, HttpRequest request, Runnable onProgress) {
         this.onProgress = onProgress;
         var response = http.sendAsync(request, head -> {
+            headers = head.headers();
             status = head.statusCode();
             onProgress.run();
             return BodySubscribers.fromSubscriber(new Receiver());
@@ -43,6 +46,11 @@ final class ResponseStream implements AutoCloseable {
             throw end;
         }
         return status;
+    }
+
+    /** Returns a header, or an empty text if it is missing. Call it once the status has come. */
+    String header(String name) {
+        return headers.firstValue(name).orElse("");
     }
 
     /** Returns the next bytes, or null if none have come. Throws at the end of the response. */

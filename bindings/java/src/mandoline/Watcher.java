@@ -103,12 +103,13 @@ final class Watcher {
             awaitSuccess(stream);
             long opened = System.nanoTime();
             lag.grantGrace(opened);
+            long timeoutNanos = silenceNanosOf(stream);
             var parser = new EventParser(EVENT_MAX_BYTES);
             while (true) {
                 if (phase == Phase.RESUMING) {
                     becomeLive();
                 }
-                for (EventParser.Event event : parser.feed(read(stream))) {
+                for (EventParser.Event event : parser.feed(read(stream, timeoutNanos))) {
                     handle(event);
                 }
                 long age = System.nanoTime() - opened;
@@ -137,11 +138,18 @@ final class Watcher {
         }
     }
 
+    /** Returns how long a watch may be silent. Only its source knows how often it sends a comment. */
+    private long silenceNanosOf(ResponseStream stream) {
+        String millis = stream.header("mandoline-silence-timeout-ms");
+        boolean isValid = millis.matches("[1-9][0-9]{0,8}");
+        return isValid ? Math.min(MILLISECONDS.toNanos(Long.parseLong(millis)), silenceNanos) : silenceNanos;
+    }
+
     private String readError(ResponseStream stream) throws IOException, InterruptedException {
         var body = new ByteArrayOutputStream();
         try {
             while (body.size() < ERROR_MAX_BYTES) {
-                body.write(read(stream));
+                body.write(read(stream, silenceNanos));
             }
         } catch (EOFException complete) {
             // The body is whole.
@@ -150,8 +158,8 @@ final class Watcher {
     }
 
     /** Waits for the next bytes. Throws if the source is silent or lags. */
-    private byte[] read(ResponseStream stream) throws IOException, InterruptedException {
-        long deadline = System.nanoTime() + silenceNanos;
+    private byte[] read(ResponseStream stream, long timeoutNanos) throws IOException, InterruptedException {
+        long deadline = System.nanoTime() + timeoutNanos;
         while (!Thread.interrupted()) {
             byte[] bytes = stream.poll();
             if (bytes != null) {

@@ -58,6 +58,14 @@ final class ClerkTest {
         }
     }
 
+    static void leavesASilentSourceAfterTheTimeThatItNames() throws Exception {
+        try (var source = new ScriptedServer(); var clerk = source.clerk().build()) {
+            source.next().write("HTTP/1.1 200 OK\r\nmandoline-silence-timeout-ms: 1\r\n\r\n");
+            source.next();
+            equal(true, clerk.state().lastError().orElse("").contains("fell silent"));
+        }
+    }
+
     static void leavesASourceThatLagsBehindATask() throws Exception {
         try (var a = new ScriptedServer(); var b = a.sibling();
                 var clerk = a.clerk().sources(a.address() + "," + b.address()).build()) {
