@@ -40,6 +40,8 @@ pub enum Feature {
     ReturnSlices = 7,
     /// A move leaves the history of its job if its hand-off is cancelled.
     CancelledMoves = 8,
+    /// In a job with spill, a label marks the tasks with pinned or quarantined keys.
+    SpillExemptions = 9,
 }
 
 impl Feature {
@@ -51,6 +53,7 @@ impl Feature {
         Self::Together,
         Self::ReturnSlices,
         Self::CancelledMoves,
+        Self::SpillExemptions,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -61,6 +64,7 @@ impl Feature {
         Self::Together,
         Self::ReturnSlices,
         Self::CancelledMoves,
+        Self::SpillExemptions,
         Self::OperatorToken,
     ];
 

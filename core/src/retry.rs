@@ -17,6 +17,8 @@ use crate::task::SessionId;
 pub struct RetryPolicy {
     // The first task that got the request and gave no response.
     broken_at: Option<SessionId>,
+    unreached_owners: usize,
+    has_used_second_choice: bool,
 }
 
 /// Why an attempt brought no response for the caller.
@@ -74,6 +76,18 @@ impl RetryPolicy {
                 RetryWait::LiveOwner
             }
         })
+    }
+
+    /// Records that one of a key's `owners` was not reached. Returns true if the request goes to
+    /// the key's [second choice](crate::spill::second_choice): once, after a try for each owner.
+    ///
+    /// A request that has broken a connection waits for an owner instead. It may crash the next
+    /// task too, and the quarantine finds a key only by the crashes of its owners.
+    #[must_use]
+    pub const fn may_use_second_choice(&mut self, owners: usize) -> bool {
+        self.unreached_owners += 1;
+        let is_due = self.unreached_owners >= owners && self.broken_at.is_none();
+        is_due && !std::mem::replace(&mut self.has_used_second_choice, true)
     }
 
     /// Records that a task was declared lost during an attempt. Returns true if the request may go
@@ -143,5 +157,14 @@ mod tests {
             (NotOwner(NEWER), Some(Assignment(NEWER))),
             (Broken { task: A, is_idempotent: true }, None),
         ]);
+    }
+
+    #[test]
+    fn the_second_choice_comes_once_after_all_owners_and_never_after_a_break() {
+        let mut policy = RetryPolicy::default();
+        assert_eq!([2; 3].map(|owners| policy.may_use_second_choice(owners)), [false, true, false]);
+        let mut policy = RetryPolicy::default();
+        assert_eq!(policy.next(Broken { task: A, is_idempotent: true }, OURS), Some(LiveOwner));
+        assert!(!policy.may_use_second_choice(1));
     }
 }

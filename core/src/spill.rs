@@ -36,9 +36,12 @@
 //! its response, and a gRPC call until its end. A program with a clerk counts from `Target::begin`
 //! on.
 //!
+//! A request also spills if its owners cannot be reached: see [`second_choice`].
+//!
 //! `sim` tests this with callers that each see a part of the requests and get answers late:
 //! `policy::spill`.
 
+pub mod exemption;
 mod window;
 mod gauge;
 mod memory;
@@ -49,12 +52,16 @@ use std::time::Duration;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
+use crate::assignment::Assignment;
 use crate::key_hash::SliceKey;
+use crate::region::REGION;
 use crate::replica_choice::draw_two;
 use crate::spec::Ratio;
+use crate::spill::exemption::{is_exempt, keeps_quarantine};
 use crate::spill::gauge::TaskGauge;
 use crate::spill::memory::{NOBODY, SpillMemory};
 use crate::spill::window::LoadWindow;
+use crate::task::{SessionId, Task, TaskPhase};
 use crate::time::Time;
 
 /// The shortest window, several times the duration of an answer. With windows of more than a
@@ -83,6 +90,52 @@ pub struct SpillTask {
     pub region: u64,
     /// Whether keys may spill to the task. A leaving task serves only its own keys.
     pub is_open: bool,
+}
+
+impl SpillTask {
+    /// Describes a task of an assignment.
+    pub fn of(task: &Task) -> Self {
+        let hash = |text: &str| SliceKey::of(text.as_bytes()).0;
+        Self {
+            session: task.session.0,
+            name: hash(task.info.name.as_str()),
+            capacity: f64::from(task.info.capacity.thousandths()) / 1_000.0,
+            region: task.info.labels.get(REGION).map_or(0, |region| hash(region)),
+            is_open: task.phase == TaskPhase::Serving && !keeps_quarantine(task),
+        }
+    }
+
+    /// Returns true if the task may serve keys of another.
+    const fn may_relieve(&self, holder: &Self) -> bool {
+        self.is_open && self.region == holder.region
+    }
+
+    /// Returns the task's rank in a key's order. The highest comes first.
+    const fn rank(&self, key: SliceKey) -> u64 {
+        mix(key.0 ^ self.name)
+    }
+}
+
+/// Returns the task that serves a key while its owner `unreached` cannot be reached. It depends
+/// only on the assignment, so all callers agree without a leader, and fill one cache.
+///
+/// There is none in a job without spill, for an exempt key, or if the key has left that owner.
+pub fn second_choice(
+    assignment: &Assignment,
+    key: SliceKey,
+    unreached: SessionId,
+) -> Option<SessionId> {
+    assignment.spill?;
+    let owners = &assignment.get(key).1.replicas;
+    let is_owner = |task: &Task| owners.of(task.session).is_some();
+    let owner = SpillTask::of(assignment.tasks.get(&unreached).filter(|task| is_owner(task))?);
+    let tasks = assignment.tasks.values();
+    if tasks.clone().any(|task| is_owner(task) && is_exempt(task, key)) {
+        return None;
+    }
+    let others = tasks.filter(|task| !is_owner(task)).map(|task| SpillTask::of(task));
+    let first = others.filter(|task| task.may_relieve(&owner)).max_by_key(|task| task.rank(key))?;
+    Some(SessionId(first.session))
 }
 
 /// The task for a request.
@@ -246,6 +299,13 @@ impl SpillRouter {
         }
     }
 
+    /// Chooses one of `holders` for a request that must not spill.
+    pub fn choose_holder(&mut self, now: Time, holders: &[u32]) -> SpillChoice {
+        self.advance(now);
+        let holder = self.less_loaded(holders);
+        self.send(holder, self.cost, false)
+    }
+
     /// Records an answer. `served` is the task's total for all callers since its session began.
     pub fn record_answer(&mut self, now: Time, seat: u32, ticket: SentMark, served: u64) {
         self.advance(now);
@@ -304,9 +364,7 @@ impl SpillRouter {
 
     /// Returns true if a task may serve keys of another.
     fn may_take(&self, seat: u32, holder: u32) -> bool {
-        let seat = self.gauges[seat as usize].seat;
-        let holder = self.gauges[holder as usize].seat;
-        seat.is_open && seat.region == holder.region
+        self.gauges[seat as usize].seat.may_relieve(&self.gauges[holder as usize].seat)
     }
 
     /// Returns the less loaded of two random holders. This is nearly as even as the least loaded of
@@ -339,7 +397,7 @@ impl SpillRouter {
     ) -> Option<u32> {
         let mut best = None;
         for (seat, gauge) in (0..).zip(&self.gauges) {
-            let place = mix(key.0 ^ gauge.seat.name);
+            let place = gauge.seat.rank(key);
             if best.is_none_or(|(first, _)| place > first)
                 && self.may_take(seat, holder)
                 && has_room(seat)

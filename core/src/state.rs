@@ -7,6 +7,7 @@
 mod command_error;
 mod records;
 mod job;
+mod spill_labels;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -134,7 +135,7 @@ impl ClusterState {
             Some(OperatorChange { at, by, what: self.describe(&command).into() })
         });
         let before = self.assignment_before_cancellations(&command);
-        let result = self.apply_command(command, origin)?;
+        let result = self.apply_and_label(command, origin)?;
         if let Some((before, delta)) = before.zip(result.delta.as_ref())
             && let Some(job) = self.jobs.get_mut(&delta.job)
         {
@@ -392,7 +393,7 @@ impl ClusterState {
         let before = Arc::clone(&before.assignment);
         let mut next = self.clone();
         for command in commands {
-            next.apply_command(command, origin.cloned())?;
+            next.apply_and_label(command, origin.cloned())?;
         }
         let job = next.job(name)?;
         let after = Arc::clone(&job.assignment);

@@ -17,7 +17,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
 use mandoline_core::replica_choice::Locality;
 use mandoline_core::spec::Ratio;
-use mandoline_core::task::Task;
+use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
 use mandoline_core::watch::WatchState;
 use mandoline_distributor::clock::TokioClock;
@@ -164,6 +164,24 @@ impl Clerk {
         };
         let routed = self.spill(cap, &held, key)?;
         Ok(Target::new(held, key, routed.found).with_spill(routed.sent, routed.is_spilled))
+    }
+
+    /// Finds the task that serves a key while its owner `unreached` cannot be reached. All callers
+    /// find the same one. There is none in a job without spill, or for a pinned or quarantined key.
+    /// [`crate::retry::Attempts`] uses it by itself.
+    pub fn second_choice(
+        &self,
+        key: SliceKey,
+        unreached: SessionId,
+    ) -> Option<Target<SnapshotGuard>> {
+        Target::second_choice(SnapshotGuard(self.inner.snapshot.load()), key, unreached)
+    }
+
+    /// Finds an owner of a key, whatever its load.
+    pub(crate) fn route_to_holder(&self, key: SliceKey) -> Result<Target<SnapshotGuard>, NoTask> {
+        let held = SnapshotGuard(self.inner.snapshot.load());
+        let found = held.find(key, next_turn)?;
+        Ok(Target::new(held, key, found))
     }
 
     /// Finds the task for a key, unless the assignment may be older than `most`: see

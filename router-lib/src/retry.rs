@@ -9,6 +9,8 @@
 //!
 //! So there is no busy loop, and the request finds the new owner as soon as the clerk can know it.
 //!
+//! In a job with spill, a request whose owners are unreachable goes to the key's second choice.
+//!
 //! A request that broke off is sent again only if it is idempotent, and only once, because it may
 //! be what crashes its task. The proxy follows the same [`RetryPolicy`].
 
@@ -66,8 +68,8 @@ pub struct Attempts<'a> {
     // The last task, and whether its key has other replicas.
     asked: Option<SessionId>,
     has_replicas: bool,
-    // A replica that the next attempt avoids.
-    broken_replica: Option<SessionId>,
+    // Whether the last task was no owner of the key.
+    is_spilled: bool,
     refusal: Option<Refusal>,
     policy: RetryPolicy,
     backoff: Backoff,
@@ -116,7 +118,7 @@ impl<'a> Attempts<'a> {
             asked_by,
             asked: None,
             has_replicas: false,
-            broken_replica: None,
+            is_spilled: false,
             refusal: None,
             policy: RetryPolicy::default(),
             backoff: BACKOFF,
@@ -127,17 +129,11 @@ impl<'a> Attempts<'a> {
     /// until a retry can succeed. Without a refusal in between, it returns the current owner. Needs
     /// a tokio runtime with time.
     pub async fn next(&mut self) -> Result<Target<SnapshotGuard>, AttemptsError> {
-        if let Some(refusal) = self.refusal.take()
-            && !self.wait(refusal).await?
-        {
-            let key = self.key;
-            let waited = self.began.elapsed();
-            return Err(AttemptsError::TimedOut { key, waited, last: refusal });
-        }
-        let mut target = self.clerk.route_at(self.key)?;
-        if self.broken_replica.take() == Some(target.session()) {
-            target = target.or_other_replica();
-        }
+        let target = match self.refusal.take() {
+            Some(refusal) => self.after(refusal).await?,
+            None => self.clerk.route_at(self.key)?,
+        };
+        self.is_spilled = target.is_spilled();
         self.asked = Some(target.session());
         self.has_replicas = target.replicas().len() > 1;
         if target.generation() > self.asked_by {
@@ -174,9 +170,7 @@ impl<'a> Attempts<'a> {
     pub fn broke_off(&mut self, is_idempotent: bool) -> bool {
         let Some(task) = self.asked else { return is_idempotent };
         self.unreached();
-        if self.has_replicas {
-            self.broken_replica = Some(task);
-        } else {
+        if !self.has_replicas {
             self.backoff.continue_at(BREAK_PAUSE);
         }
         self.policy.next(AttemptFailure::Broken { task, is_idempotent }, self.asked_by).is_some()
@@ -215,6 +209,26 @@ impl<'a> Attempts<'a> {
     #[deprecated(note = "renamed to `wait_for_task`")]
     pub async fn anyone(&self) -> bool {
         self.wait_for_task().await
+    }
+
+    /// Finds the task for a retry, and waits until the retry can succeed.
+    async fn after(&mut self, refusal: Refusal) -> Result<Target<SnapshotGuard>, AttemptsError> {
+        let failed = self.asked.filter(|_| refusal == Refusal::Unreached);
+        let has_time = Instant::now() < self.deadline;
+        if has_time
+            && let Some(second) = failed.and_then(|task| self.clerk.second_choice(self.key, task))
+            && self.policy.may_use_second_choice(second.replicas().len())
+        {
+            return Ok(second);
+        }
+        // A task that does not take a spilled request says nothing about the owner.
+        let may_retry = if self.is_spilled { has_time } else { self.wait(refusal).await? };
+        if !may_retry {
+            let waited = self.began.elapsed();
+            return Err(AttemptsError::TimedOut { key: self.key, waited, last: refusal });
+        }
+        let owner = self.clerk.route_to_holder(self.key)?;
+        Ok(if failed == Some(owner.session()) { owner.or_other_replica() } else { owner })
     }
 
     /// Waits until a retry can succeed. Returns false after the caller's timeout.
@@ -265,6 +279,7 @@ mod tests {
 
     use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
     use mandoline_core::slice_map::SliceMap;
+    use mandoline_core::spec::Ratio;
     use mandoline_core::task::{Task, TaskInfo};
     use mandoline_distributor::hub::Hub;
 
@@ -408,5 +423,26 @@ mod tests {
         clerk.wait_for(generation(2), PATIENCE).await.unwrap();
         let attempts = Attempts::new(&clerk, SliceKey(7), Duration::from_millis(20));
         assert!(!attempts.wait_for_task().await, "nobody comes in the caller's time");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_spill_the_second_choice_follows_the_unreachable_owners_once() {
+        let mut made = Arc::unwrap_or_clone(assignment(1, &[1, 2]));
+        made.tasks.extend(assignment(1, &[3]).tasks.clone());
+        made.spill = Some(Ratio::percent(1_000));
+        let clerk = Clerk::frozen(Arc::new(made));
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        let ask_both_owners = async |attempts: &mut Attempts<'_>| {
+            let (first, _) = asked(attempts).await;
+            attempts.unreached();
+            assert!(matches!((first, asked(attempts).await.0), (1, 2) | (2, 1)));
+            attempts.unreached();
+        };
+        ask_both_owners(&mut attempts).await;
+        let second = attempts.next().await.unwrap();
+        assert_eq!((second.session(), second.is_spilled()), (SessionId(3), true));
+        attempts.not_owner(generation(1));
+        ask_both_owners(&mut attempts).await;
+        ask_both_owners(&mut attempts).await;
     }
 }

@@ -14,7 +14,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::TaskName;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::Ratio;
-use mandoline_core::spill::SentMark;
+use mandoline_core::spill::{SentMark, second_choice};
 use mandoline_core::task::{Address, SessionId, Task};
 
 use crate::buckets::Buckets;
@@ -252,6 +252,13 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
         Self { ticket: Some(sent.ticket), lane: sent.lane, is_spilled, ..self }
     }
 
+    /// Finds the second choice of a key whose owner `unreached` cannot be reached.
+    pub(crate) fn second_choice(held: H, key: SliceKey, unreached: SessionId) -> Option<Self> {
+        let session = second_choice(&held.assignment, key, unreached)?;
+        let task = held.sessions.binary_search(&session).ok()? as u32;
+        Some(Self { is_spilled: true, ..Self::new(held, key, task) })
+    }
+
     /// Returns the key's next replica in place of this task, if there is another one.
     pub(crate) fn or_other_replica(self) -> Self {
         let holders = self.held.holders(self.key).unwrap_or_default();
@@ -269,8 +276,8 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
     }
 
     /// Returns true if the request is spilled: the task does not own the key, and replaces owners
-    /// above the load cap. Tell the task so, by `mandoline-spill` or in your own protocol. It
-    /// accepts the request by [`crate::Slicelet::claim_spilled`].
+    /// that are above the load cap or unreachable. Tell the task so, by `mandoline-spill` or in
+    /// your own protocol. It accepts the request by [`crate::Slicelet::claim_spilled`].
     pub fn is_spilled(&self) -> bool {
         self.is_spilled
     }

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::region::REGION;
 use mandoline_core::spec::Ratio;
+use mandoline_core::spill::exemption::is_exempt;
 use mandoline_core::spill::{SpillChoice, SpillRouter, SpillTask};
-use mandoline_core::task::{SessionId, Task, TaskPhase};
+use mandoline_core::task::SessionId;
 use mandoline_core::text::parse_digits;
 use mandoline_distributor::clock::TokioClock;
 use tracing::debug;
@@ -149,7 +149,12 @@ impl CallerSpill {
         }
         let holders = snapshot.holders(key)?;
         spill.read_in_flight(snapshot, holders);
-        let mut choice = spill.overflow.choose(spill.clock.now(), key, holders, 1);
+        let now = spill.clock.now();
+        let must_stay = holders.iter().any(|seat| is_exempt(&snapshot.tasks[*seat as usize], key));
+        let mut choice = match must_stay {
+            true => spill.overflow.choose_holder(now, holders),
+            false => spill.overflow.choose(now, key, holders, 1),
+        };
         // A failing task is avoided even below the load cap.
         if snapshot.is_avoided(choice.seat) {
             let turn = || (choice.seat + 1).wrapping_mul(TURN_STEP);
@@ -204,7 +209,7 @@ impl CallerSpill {
 
     fn follow(&mut self, snapshot: &Snapshot) {
         let tasks = &snapshot.tasks;
-        self.overflow.set_tasks(&tasks.iter().map(|task| seat(task)).collect::<Vec<_>>());
+        self.overflow.set_tasks(&tasks.iter().map(|task| SpillTask::of(task)).collect::<Vec<_>>());
         let known = |session| {
             let place = self.heard.binary_search_by_key(&session, |(session, _)| *session);
             place.map_or_else(|_| Utilisation::default(), |place| self.heard[place].1)
@@ -222,17 +227,6 @@ impl CallerSpill {
 const POLLED_MAX: usize = 4;
 /// The number of requests between two updates of the mean cost.
 const REQUESTS_PER_COST_UPDATE: u64 = 1_000;
-
-fn seat(task: &Task) -> SpillTask {
-    let hash = |text: &str| SliceKey::of(text.as_bytes()).0;
-    SpillTask {
-        session: task.session.0,
-        name: hash(task.info.name.as_str()),
-        capacity: f64::from(task.info.capacity.thousandths()) / 1_000.0,
-        region: task.info.labels.get(REGION).map_or(0, |region| hash(region)),
-        is_open: task.phase == TaskPhase::Serving,
-    }
-}
 
 /// The spill state of threads that share a clerk.
 #[derive(Debug)]
@@ -274,7 +268,8 @@ mod tests {
 
     use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
     use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::spill::exemption::{NO_SPILL, QUARANTINE};
+    use mandoline_core::task::{Task, TaskInfo};
 
     use super::*;
     use crate::clerk::Clerk;
@@ -411,5 +406,14 @@ mod tests {
         assert_eq!(strict.utilisation(), Utilisation::default());
         let owner = Slicelet::frozen(SessionId(1), assignment(None));
         assert_eq!(owner.claim_spilled(b"x"), Claim::Mine, "it is its own");
+    }
+
+    #[test]
+    fn an_exempt_key_stays_with_its_overloaded_owner() {
+        let mut made = Arc::unwrap_or_clone(assignment(CAP));
+        let owner = Arc::make_mut(made.tasks.get_mut(&SessionId(1)).unwrap());
+        owner.info.labels.insert(NO_SPILL.to_owned(), QUARANTINE.to_owned());
+        let clerk = Clerk::frozen(Arc::new(made));
+        assert!((0..1_000).all(|_| clerk.route(b"x").unwrap().session() == SessionId(1)));
     }
 }

@@ -188,6 +188,11 @@ impl LlmRequest {
         self.answer.usage()
     }
 
+    /// Returns true if the server stores the request's session, so no other server may answer.
+    pub(crate) fn needs_owner(&self) -> bool {
+        self.prompt.affinity == Affinity::Storage
+    }
+
     fn record_error(&mut self, record: fn(&mut LlmRouter, Time, &mut LlmCall)) {
         self.count_attempt();
         if let AttemptStage::Counted(call) = &mut self.attempt {

@@ -63,8 +63,8 @@ counters! {
     Retried retried = "mandoline_proxy_requests_retried";
     /// Requests for keys that no task serves
     Unserved unserved = "mandoline_proxy_requests_unserved";
-    /// Requests sent to a task that does not own their key, because its owners were loaded above
-    /// the cap
+    /// Requests sent to a task that does not own their key, because its owners were overloaded or
+    /// unreachable
     Spilled spilled = "mandoline_proxy_requests_spilled";
     /// Client connections accepted
     ConnectionsOpened connections_opened = "mandoline_proxy_connections_opened";

@@ -1,12 +1,16 @@
 //! Spill: requests above the cap go to another task with a mark. If that task rejects them, they go
-//! to the owner.
+//! to the owner. The same holds for requests whose owner is unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use http::header::HeaderValue;
+use mandoline_core::slice::Slice;
+use mandoline_core::spec::Ratio;
+use mandoline_core::spill::exemption::NO_SPILL;
+use mandoline_core::task::SessionId;
 
-use super::harness::{Backend, Owners, Stage, generation, status, text};
+use super::harness::{Backend, Owners, Stage, generation, made, status, text, until};
 use mandoline::http::headers::{LOAD, SPILL};
 
 /// The client claims that its request was spilled, which the proxy ignores.
@@ -87,5 +91,48 @@ async fn a_cost_is_kept_from_clients_even_if_it_is_invalid() {
         let owner = Backend::serve(async move |_| status(200, &[("mandoline-cost", cost)])).await;
         let answer = Stage::new(Owners::all(owner.address).await).talk(GET).await;
         assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("cost"), "{cost}: {answer}");
+    }
+}
+
+/// A cap that two tasks cannot exceed.
+const HIGH_CAP: Option<Ratio> = Some(Ratio::percent(1_000));
+
+/// Starts a proxy for an unreachable owner and one other task.
+async fn without_owner(other: &Backend, spill: Option<Ratio>, pin: Option<Slice>) -> Stage {
+    let mut assignment = made(3, &[(0, 1, Backend::nobody().await), (u64::MAX, 2, other.address)]);
+    assignment.spill = spill;
+    let owner = Arc::make_mut(assignment.tasks.get_mut(&SessionId(1)).unwrap());
+    owner.info.labels.extend(pin.map(|pin| (NO_SPILL.to_owned(), pin.to_string())));
+    let stage = Stage::new(Owners::none());
+    stage.owners.tell(assignment).await;
+    stage
+}
+
+#[tokio::test]
+async fn a_request_whose_owner_is_unreachable_goes_to_the_second_choice_marked() {
+    let other = loaded("other").await;
+    let stage = without_owner(&other, HIGH_CAP, None).await;
+    for method in ["GET", "POST"] {
+        let answer = stage.talk(&GET.replace("GET", method)).await;
+        assert!(answer.ends_with("other 1.3"), "{answer}");
+    }
+    assert_eq!(stage.stats().spilled, 2);
+}
+
+#[tokio::test]
+async fn without_a_second_choice_that_takes_it_a_request_waits_for_the_next_owner() {
+    let next = loaded("next").await;
+    let strict =
+        Backend::serve(async move |_| status(421, &[("mandoline-generation", "1.3")])).await;
+    for (spill, pin, spilled) in
+        [(None, None, 0), (HIGH_CAP, Some(Slice::FULL), 0), (HIGH_CAP, None, 1)]
+    {
+        let stage = without_owner(&strict, spill, pin).await;
+        let (answer, ()) = tokio::join!(stage.talk(GET), async {
+            until("the request to be held", || stage.stats().held == 1).await;
+            stage.owners.give(4, &[(0, 3, next.address)]).await;
+        });
+        assert!(answer.ends_with("next unmarked"), "{answer}");
+        assert_eq!(stage.stats().spilled, spilled);
     }
 }

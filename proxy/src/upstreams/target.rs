@@ -1,6 +1,7 @@
 //! Finds the task that owns a key, and waits for a newer assignment if the current one was wrong.
 
 use std::cell::RefCell;
+use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,7 @@ pub(crate) struct RequestTarget {
     sent: Option<SendReceipt>,
     /// The request in the task's load, until its result is known.
     pub(crate) call: RefCell<Option<Call>>,
-    /// True if the task does not own the key, because the owners are loaded above the cap.
+    /// True if the task does not own the key, because the owners are overloaded or unreachable.
     pub(crate) is_spilled: bool,
     /// True if the task is releasing the key's slice, so asking it is useless. For another region
     /// its gateway checks this.
@@ -184,9 +185,10 @@ impl OwnerLookup {
         matches!(self.clerk.state(), State::Stale { .. }) || !self.clerk.leaderless_for().is_zero()
     }
 
-    fn target(
+    /// Returns the way to a task that a look-up has found.
+    pub(crate) fn target(
         &self,
-        found: &mandoline::Target<&Snapshot>,
+        found: &mandoline::Target<impl Deref<Target = Snapshot>>,
         pool: &ConnectionPool,
         failed: Option<SessionId>,
     ) -> RequestTarget {
@@ -223,10 +225,10 @@ impl OwnerLookup {
 }
 
 /// Returns the found task, or another replica of the slice if that task has just failed.
-fn replica_except<'a>(
-    found: &'a mandoline::Target<&Snapshot>,
+fn replica_except(
+    found: &mandoline::Target<impl Deref<Target = Snapshot>>,
     failed: Option<SessionId>,
-) -> &'a Arc<Task> {
+) -> &Arc<Task> {
     let has_failed = failed == Some(found.session());
     let other = || found.replicas().find(|task| Some(task.session) != failed);
     has_failed.then(other).flatten().unwrap_or_else(|| found.task())

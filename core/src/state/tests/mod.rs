@@ -4,6 +4,7 @@ mod sessions;
 mod plans;
 mod specs;
 mod pins;
+mod second_choice;
 mod cluster;
 mod transcript;
 mod handoffs;

@@ -19,7 +19,7 @@ use tracing::debug;
 
 use crate::hold::{HeldRequest, OwnerWait};
 use crate::limits::task_queue::TaskTurn;
-use crate::llm::request::is_inference;
+use crate::llm::request::{LlmRequest, is_inference};
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::attempt::{attempt, deadline, http_version};
@@ -87,6 +87,9 @@ impl OwnerSearch<'_> {
                 next
             }
             Next::AwaitOwner { after } => {
+                if let Some(second) = self.second_choice(target.session(), retries) {
+                    return Ok(second);
+                }
                 let returns = answers_again(request, target);
                 let next = self.other_owner(target.session(), after, returns).await?;
                 next.ok_or_else(|| error.refusal(is_idempotent))?
@@ -105,6 +108,19 @@ impl OwnerSearch<'_> {
         let chosen_by = target.generation;
         debug!(%key, %from, %chosen_by, ?failure, %to, "Request is tried again");
         Ok(next)
+    }
+
+    /// Finds the key's second choice, if the request may go there instead of waiting for its owner.
+    fn second_choice(&self, owner: SessionId, retries: &mut Retries) -> Option<RequestTarget> {
+        let ForwardedRequest { worker, admitted, key, .. } = self.request;
+        let owners = &admitted.job.owners;
+        let second = owners.clerk.second_choice(*key, owner)?;
+        let needs_owner = self.exchange.llm.as_deref().is_some_and(LlmRequest::needs_owner);
+        if needs_owner || !retries.may_use_second_choice(second.replicas().len()) {
+            return None;
+        }
+        debug!(%key, %owner, to = %second.session(), "Request spills, because its owner is unreachable");
+        Some(owners.target(&second, &worker.pool, None))
     }
 
     /// Finds the next task for a request whose task was declared lost.

@@ -84,7 +84,7 @@ pub(crate) struct Tried {
     pub(crate) task: SessionId,
     /// The assignment by which the task was chosen.
     pub(crate) chosen_by: Generation,
-    /// Whether the task was none of the key's owners, which are loaded above the cap.
+    /// Whether the task was none of the key's owners, which are overloaded or unreachable.
     pub(crate) is_spilled: bool,
     /// Whether the body can be sent from its beginning.
     pub(crate) has_body: bool,
@@ -186,8 +186,7 @@ impl Retries {
             return Next::GiveUp;
         }
         if tried.is_spilled {
-            // A task that cannot take what was spilled to it says nothing about the owner, which
-            // has not been asked yet.
+            // A task that cannot take what was spilled to it says nothing about the owner.
             return Next::Ask { after: Duration::ZERO };
         }
         match wait {
@@ -201,6 +200,11 @@ impl Retries {
             }
             RetryWait::LiveOwner => self.without_answer(tried),
         }
+    }
+
+    /// See [`RetryPolicy::may_use_second_choice`].
+    pub(crate) const fn may_use_second_choice(&mut self, owners: usize) -> bool {
+        self.policy.may_use_second_choice(owners)
     }
 
     /// Returns the state for a try at the next owner, while a lost task still has the request.
