@@ -278,8 +278,11 @@ impl Slicelet {
 
     /// Records that a caller has sent a key of another task. If the caller keeps doing so,
     /// `mandoline check` names it. Returns true once, when that begins.
+    ///
+    /// Nothing counts while the task is not attached, because then the caller may know better.
     pub fn note_misrouted(&self, caller: IpAddr) -> bool {
-        lock(&self.owned.misrouting).note(Instant::now(), caller, self.generation())
+        let is_attached = matches!(*self.state.borrow(), State::Attached { .. });
+        is_attached && lock(&self.owned.misrouting).note(Instant::now(), caller, self.generation())
     }
 
     /// Records the text of a slice key, for requests counted by slice key. If the key is hot,

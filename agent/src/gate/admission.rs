@@ -183,7 +183,9 @@ impl AdmissionRules {
         let request = registration.requests.token();
         // The cost is counted with the answer.
         let guard = slicelet.acquire_at(key, 0.0).map_err(Rejection::from).inspect_err(|why| {
-            if matches!(why, Rejection::NotOwner { .. }) && slicelet.note_misrouted(caller) {
+            // A caller has no better place for a key without an owner.
+let has_other_owner = matches!(why, Rejection::NotOwner { owner: Some(_), .. });
+if has_other_owner && slicelet.note_misrouted(caller) {
                 warn!(
                     %caller,
                     key = %self.key,

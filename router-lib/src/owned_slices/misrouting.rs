@@ -61,6 +61,7 @@ impl Misrouting {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::slicelet::Slicelet;
 
     #[test]
     fn only_a_caller_that_does_not_catch_up_is_named() {
@@ -81,6 +82,18 @@ mod tests {
             }
             assert_eq!(misrouting.callers(now) == [caller], is_named, "{case}");
             assert!(misrouting.callers(now + FORGET_AFTER).is_empty(), "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_waits_for_its_session_blames_no_caller() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let assigners = [silent.local_addr().unwrap().to_string()];
+        let task =
+            Slicelet::builder("kv", "a", "127.0.0.1:1").assigners(assigners).start().unwrap();
+        for _ in 0..REFUSALS {
+            tokio::time::advance(SPAN).await;
+            assert!(!task.note_misrouted(IpAddr::from([10, 0, 0, 7])));
         }
     }
 }
