@@ -5,6 +5,7 @@
 //! alarm. Findings about the same job or node become one alarm.
 
 mod job_findings;
+pub(crate) mod failing_tasks;
 pub(crate) mod rejected_documents;
 mod node_findings;
 mod access_findings;
@@ -52,8 +53,10 @@ named_enum! {
         SlicesUnserved = "slices_unserved",
         /// Too many tasks are missing at once, so nothing is reassigned.
         TasksMissing = "tasks_missing",
-        /// Callers avoid a task that sends heartbeats.
+        /// Callers avoid a task that sends heartbeats, or cannot connect to it.
         TasksFailing = "tasks_failing",
+        /// A task crashes or loses its lease again and again.
+        TasksUnstable = "tasks_unstable",
         /// Tasks fail their health checks, and no healthy task has taken their slices.
         TasksUnhealthy = "tasks_unhealthy",
         /// Tasks reach the leader only through another node.

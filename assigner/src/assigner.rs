@@ -172,6 +172,7 @@ impl Assigner {
             tls: entrance.tls.clone(),
             data: config.data.clone(),
             rejected_documents: rejected_documents.clone(),
+            broken_links: tasks.broken_links.clone(),
             has_operator_token: operators.is_some(),
             guard: entrance.guard(),
         };
@@ -473,6 +474,7 @@ impl StatusPages for NodePages {
                 held_for: brake.held_for(),
             }),
             callers: callers.remove(name).unwrap_or_default(),
+            incidents: self.consensus.incidents().counts(name),
         });
         with_process_metrics(&self.metrics.page(&node, jobs, &self.alarms.alarms()))
     }

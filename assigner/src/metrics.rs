@@ -11,6 +11,7 @@ use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_r
 use tonic::Code;
 
 use crate::alarms::{Alarm, AlarmKind};
+use crate::incidents::IncidentCounts;
 use crate::leader_loop::RoundStats;
 
 /// The metrics of a node. Clones share their counters.
@@ -68,6 +69,8 @@ pub struct JobReading<'a> {
     pub brake: Option<BrakeReading>,
     /// The reports of its callers. Empty if this node is not the leader.
     pub callers: CallerTotals,
+    /// Its incidents since this node started.
+    pub incidents: IncidentCounts,
 }
 
 /// A brake that holds.
@@ -116,17 +119,20 @@ impl AssignerMetrics {
         let mut brakes = Vec::new();
         let mut callers = Vec::new();
         let mut rounds = Vec::new();
+        let mut incidents = Vec::new();
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
             all.push((labels.clone(), reading.job));
             brakes.push((labels.clone(), reading.brake));
             rounds.push((labels.clone(), reading.round));
+            incidents.push((labels.clone(), reading.incidents));
             callers.push((labels, reading.callers));
         }
         record(&page, &JOBS, &all);
         record(&page, &ROUNDS, &rounds);
         record(&page, &BRAKES, &brakes);
         record(&page, &CHURN, &all);
+        record(&page, &INCIDENTS, &incidents);
         record(&page, &CALLERS, &callers);
         if let Some(days) = node.certificate_days {
             record(&page, &CERTIFICATE, &[(LabelSet::default(), days)]);
@@ -301,6 +307,20 @@ const CHURN: [MetricRow<Job>; 4] = [
     ),
 ];
 
+/// The incidents of each job. Every node counts them.
+const INCIDENTS: [MetricRow<IncidentCounts>; 2] = [
+    MetricRow::counter(
+        "mandoline_assigner_job_tasks_lost",
+        "Tasks that crashed or fell silent.",
+        |counts| counts.tasks_lost,
+    ),
+    MetricRow::counter(
+        "mandoline_assigner_job_leases_ended",
+        "Leases that ended while their tasks ran.",
+        |counts| counts.leases_ended,
+    ),
+];
+
 /// The callers of each job.
 const CALLERS: [MetricRow<CallerTotals>; 5] = [
     MetricRow::gauge(
@@ -395,6 +415,7 @@ mod tests {
         round.largest_report_slices = 32;
         let reading = JobReading {
             job: &job,
+            incidents: IncidentCounts { tasks_lost: 2, leases_ended: 5 },
             round,
             brake: Some(BrakeReading { missing: 6, held_for: Duration::from_secs(90) }),
             callers: CallerTotals {

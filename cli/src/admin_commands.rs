@@ -337,8 +337,9 @@ pub(crate) async fn cluster(command: ClusterCommand) -> Result<ExitCode, UserErr
         ClusterCommand::Status(ask) => {
             let mut status = ask.client()?.status().await?;
             status.jobs.clear();
-            let table = status_output::node_table(&status.nodes);
-            ask.output.print(&status_output::status_json(&status), table);
+            let table = status_output::node_table(&status);
+            let text = format!("{}{table}", status_output::stale_warning(&status));
+            ask.output.print(&status_output::status_json(&status), text);
         }
         ClusterCommand::Add { node, seat, ask } => {
             let request = pb::AddMemberRequest {

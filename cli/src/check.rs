@@ -12,7 +12,9 @@ use mandoline_input::units::age;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::{hint_json, hints, job_name};
+use mandoline_terminal::status_output::{
+    hint_json, hints, incidents, incidents_json, job_name, stale_warning,
+};
 use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -26,9 +28,9 @@ pub(crate) struct ClusterCheck {
     nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>,
     /// The alarms, each once.
     alarms: Vec<pb::Alarm>,
-    /// The jobs. Their hints are no alarms, and neither is a job that never had a task: its tasks
-    /// may start later.
-    jobs: Vec<pb::JobStatus>,
+    /// The status, with the jobs. Their incidents and hints are no alarms, and neither is a job
+    /// that never had a task: its tasks may start later.
+    status: pb::StatusReply,
 }
 
 /// The answer of a node.
@@ -55,12 +57,12 @@ impl ClusterCheck {
     /// Asks every node of the first assigner's cluster, and every given address for its cluster.
     pub(crate) async fn ask(client: &AssignerClient) -> Result<Self, UserError> {
         let members = async {
-            let pb::StatusReply { nodes, jobs, .. } = client.status().await?;
-            let asked = nodes.into_iter().map(async |node| {
+            let status = client.status().await?;
+            let asked = status.nodes.clone().into_iter().map(async |node| {
                 let answer = ask_node(client, &node).await;
                 (node, answer.map_err(|error| error.line()))
             });
-            Ok::<_, UserError>((join_all(asked).await, jobs))
+            Ok::<_, UserError>((join_all(asked).await, status))
         };
         let cluster_of = async |address: &Address| {
             let status = client.only(address.clone()).status().await.ok()?;
@@ -68,14 +70,20 @@ impl ClusterCheck {
         };
         let clusters = join_all(client.addresses.iter().map(cluster_of));
         let (members, clusters) = tokio::join!(members, clusters);
-        let (nodes, jobs) = members?;
+        let (nodes, status) = members?;
         let clusters = clusters_differ(clusters.into_iter().flatten());
         let alarms = clusters.into_iter().chain(all_alarms(&nodes)).collect();
-        Ok(Self { nodes, alarms, jobs })
+        Ok(Self { nodes, alarms, status })
+    }
+
+    /// Returns true if no leader has answered. Only the leader knows most alarms of jobs.
+    fn is_stale(&self) -> bool {
+        let mut answers = self.nodes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        self.status.stale && !answers.any(|answer| answer.leads)
     }
 
     fn jobs_without_task(&self) -> impl Iterator<Item = &str> {
-        self.jobs.iter().filter(|job| never_had_a_task(job)).map(job_name)
+        self.status.jobs.iter().filter(|job| never_had_a_task(job)).map(job_name)
     }
 
     /// Returns the answers for programs.
@@ -112,17 +120,23 @@ impl ClusterCheck {
                 "seconds_ago": call.before_ms / 1_000,
             })
         };
-        let hints = self.jobs.iter().flat_map(|job| job.hints.iter().map(move |hint| (job, hint)));
-        let hint = |(job, hint)| {
-            let mut json = hint_json(hint);
-            json["job"] = job_name(job).into();
-            json
-        };
+        let mut hints = Vec::new();
+        let mut incidents = Vec::new();
+        for job in &self.status.jobs {
+            let with_job = |mut json: Value| {
+                json["job"] = job_name(job).into();
+                json
+            };
+            hints.extend(job.hints.iter().map(hint_json).map(with_job));
+            incidents.extend(job.incidents.iter().map(incidents_json).map(with_job));
+        }
         json!({
             "nodes": self.nodes.iter().map(node).collect::<Value>(),
             "alarms": self.alarms.iter().map(alarm).collect::<Value>(),
             "jobs_without_task": self.jobs_without_task().collect::<Value>(),
-            "hints": hints.map(hint).collect::<Value>(),
+            "stale": self.is_stale(),
+            "incidents": incidents,
+            "hints": hints,
             "calls": self.calls().map(call).collect::<Value>(),
         })
     }
@@ -150,6 +164,9 @@ impl ClusterCheck {
             ]);
         }
         let mut text = format!("{table}\n");
+        if self.is_stale() {
+            text += &stale_warning(&self.status);
+        }
         for alarm in &self.alarms {
             let about = match alarm.job.as_str() {
                 "" => String::new(),
@@ -167,7 +184,8 @@ impl ClusterCheck {
         for job in self.jobs_without_task() {
             text += &format!("job {job} has no task yet, so requests for its keys fail\n");
         }
-        text += &hints(&self.jobs);
+        text += &incidents(&self.status.jobs);
+        text += &hints(&self.status.jobs);
         let mut calls = TextTable::new(&["NODE", "CALLER", "SINCE ITS START", "TIMES", "LATEST"]);
         for (node, pb::CallCount { caller, what, count, before_ms }) in self.calls() {
             let latest = format!("{} ago", age(Duration::from_millis(*before_ms)));
@@ -236,12 +254,8 @@ mod tests {
     fn text(nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>) -> String {
         let alarms = all_alarms(&nodes);
         let spec = Some(pb::JobSpec { name: "hello".to_owned(), ..pb::JobSpec::default() });
-        ClusterCheck {
-            nodes,
-            alarms,
-            jobs: vec![pb::JobStatus { spec, ..pb::JobStatus::default() }],
-        }
-        .text()
+        let jobs = vec![pb::JobStatus { spec, ..pb::JobStatus::default() }];
+        ClusterCheck { nodes, alarms, status: pb::StatusReply { jobs, ..<_>::default() } }.text()
     }
 
     #[test]

@@ -64,8 +64,9 @@ enum CliCommand {
     /// It looks at the nodes, their clocks, certificates, disks and versions, and at the tasks,
     /// moves and callers of each job. Exits with 1 if there is an alarm.
     ///
-    /// It also shows hints and jobs that never had a task, which are no alarms. And it lists
-    /// refused calls and purges by caller, as each node has counted them since its start.
+    /// It also shows the crashes and ended leases of the last 15 minutes, hints, and jobs that
+    /// never had a task, which are no alarms. And it lists refused calls and purges by caller, as
+    /// each node has counted them since its start.
     ///
     /// Example: mandoline check || page-me
     Check(AdminArgs),

@@ -112,6 +112,7 @@ impl TopPage {
         };
         let leader = match status.leader {
             0 => "no leader".to_owned(),
+            leader if status.stale => format!("leader n{leader} does not answer"),
             leader => format!("leader n{leader}"),
         };
         let (title, mut rows): (String, Vec<TopRow>) = match job {

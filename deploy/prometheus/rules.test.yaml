@@ -135,6 +135,17 @@ tests:
             exp_annotations: {summary: "Tasks reach the leader only through another node", runbook: "docs/operations.md#tasks_relayed"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_unstable",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="tasks_unstable",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineTasksUnstable, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MandolineTasksUnstable
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "tasks_unstable"}
+            exp_annotations: {summary: "A task crashes or loses its lease again and again", runbook: "docs/operations.md#tasks_unstable"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="callers_misroute",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="callers_misroute",instance="b"}', values: '0x13'}
     alert_rule_test:

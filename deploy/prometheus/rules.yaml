@@ -129,6 +129,13 @@ groups:
         annotations:
           summary: Requests to a task fail, though it sends heartbeats
           runbook: docs/operations.md#tasks_failing
+      - alert: MandolineTasksUnstable
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="tasks_unstable"}) > 0
+        for: 0m
+        labels: {severity: ticket}
+        annotations:
+          summary: A task crashes or loses its lease again and again
+          runbook: docs/operations.md#tasks_unstable
       - alert: MandolineTasksUnhealthy
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="tasks_unhealthy"}) > 0
         for: 5m

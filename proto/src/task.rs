@@ -204,6 +204,7 @@ pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
         avoided: offer.avoided.to_wire(),
         lacks_outcomes: offer.lacks_outcomes,
         sockets: offer.sockets.to_wire(),
+        ..pb::Offer::default()
     }
 }
 

@@ -89,9 +89,29 @@ impl AssignerClient {
         }
     }
 
-    /// Returns the status of the cluster.
+    /// Returns the status of the cluster. It is stale only if no other assigner of the same cluster
+    /// soon gives a current one.
     pub async fn status(&self) -> Result<pb::StatusReply, UserError> {
-        self.ask(pb::StatusRequest {}, AdminStub::status).await
+        let first = self.ask(pb::StatusRequest {}, AdminStub::status).await?;
+        if !first.stale || self.addresses.len() == 1 {
+            return Ok(first);
+        }
+        let mut replies = FuturesUnordered::new();
+        for address in &self.addresses {
+            let one = self.only(address.clone());
+            let asked = async move { one.ask(pb::StatusRequest {}, AdminStub::status).await };
+            replies.push(tokio::time::timeout(CURRENT_STATUS_TIMEOUT, asked));
+        }
+        while let Some(reply) = replies.next().await {
+            // An older node never calls its reply stale, but only a leader knows who is reachable.
+            if let Ok(Ok(reply)) = reply
+                && reply.cluster == first.cluster
+                && reply.nodes.iter().any(|node| node.leader && node.reachable)
+            {
+                return Ok(reply);
+            }
+        }
+        Ok(first)
     }
 
     /// Returns a job's status, or `None` if the job does not exist.
@@ -239,6 +259,10 @@ impl AssignerClient {
 /// A connection, or the reason why this assigner did not answer. The outer error means that the
 /// other assigners would fail too.
 type ConnectOutcome = Result<Result<Channel, String>, UserError>;
+
+/// The wait for a better status than a stale one: time to connect, and the second for which a node
+/// waits for its leader.
+const CURRENT_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The metrics of a thousand jobs take some megabytes.
 const PAGE_MAX_BYTES: usize = 64 << 20;

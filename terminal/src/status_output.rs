@@ -3,11 +3,14 @@
 //! In JSON, slice keys are 16 hex digits, generations "incarnation.number", durations "5s", shares
 //! "10%", and loads are units per second. Commands and files accept the same forms.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 use mandoline_core::closest::{closest, suggestion};
 use mandoline_core::load::Load;
 use mandoline_core::pause_flags::PauseId;
 use mandoline_core::slice::Slice;
+use mandoline_input::units::age;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
@@ -61,6 +64,7 @@ pub fn status_json(status: &pb::StatusReply) -> Value {
         "node": status.node,
         "leader": (status.leader != 0).then_some(status.leader),
         "term": status.term,
+        "stale": status.stale,
         "last_log": status.last_log,
         "applied": status.applied,
         "nodes": status.nodes.iter().map(node_json).collect::<Vec<_>>(),
@@ -98,6 +102,8 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
         "imbalance": imbalance(job),
         "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": parts(task).1.name, "of_mean": of_mean })),
         "hints": job.hints.iter().map(hint_json).collect::<Vec<_>>(),
+        "incidents": job.incidents.iter().map(incidents_json).collect::<Vec<_>>(),
+        "stale": job.stale,
         "too_few_requests": has_too_few_requests(job),
         "frozen": job.frozen,
         "pins": job.pins.len(),
@@ -127,6 +133,56 @@ pub fn hints(jobs: &[pb::JobStatus]) -> String {
         }
     }
     text
+}
+
+/// Returns the recent incidents of one kind.
+pub fn incidents_json(incidents: &pb::Incidents) -> Value {
+    json!({
+        "incident": incidents.name,
+        "what": incidents.what,
+        "advice": incidents.advice,
+        "count": incidents.count,
+        "seconds_ago": incidents.before_ms / 1_000,
+    })
+}
+
+/// Returns the recent incidents of all jobs, with advice. Empty if there are none.
+pub fn incidents(jobs: &[pb::JobStatus]) -> String {
+    let mut text = String::new();
+    for job in jobs {
+        for pb::Incidents { name, what, advice, before_ms, .. } in &job.incidents {
+            let job = job_name(job);
+            let before = age(Duration::from_millis(*before_ms));
+            text +=
+                &format!("\nincident {name}: job {job}: {what}, last {before} ago\n  {advice}\n");
+        }
+    }
+    text
+}
+
+/// Returns the warning above a status that is not the leader's. Empty for a current one.
+pub fn stale_warning(status: &pb::StatusReply) -> String {
+    if !status.stale {
+        return String::new();
+    }
+    let node = status.node;
+    let heard = match status.leader_heard_ms {
+        Some(before) => format!("last heard one {} ago", age(Duration::from_millis(before))),
+        None => "has heard none since its start".to_owned(),
+    };
+    let mut text = format!(
+        "STALE  n{node} gets no answer from a leader, and {heard}: it does not know which nodes and tasks work\n"
+    );
+    let mut specs = status.jobs.iter().filter_map(|job| job.spec.as_ref());
+    if specs.any(|spec| spec.consistency() == pb::Consistency::Exclusive) {
+        text += "  if no node leads, exclusive jobs serve no key once their leases have ended\n";
+    }
+    text + "\n"
+}
+
+/// Returns a cell that only the leader can fill.
+fn unless_stale(is_stale: bool, cell: String) -> String {
+    if is_stale { "unknown".to_owned() } else { cell }
 }
 
 fn brake_json(brake: &pb::Brake) -> Value {
@@ -209,7 +265,8 @@ pub fn alarms(jobs: &[pb::JobStatus]) -> String {
                  reassignment resumes when they return, or when their callers' requests fail for a while\n  \
                  if you know that they are gone, run: mandoline task believe-lost {name}\n\n",
                 brake.missing.len(),
-                brake.tasks,
+                // Tasks that join during a hold can go missing too.
+                brake.tasks.max(job.tasks.len() as u64),
                 seconds(brake.held_ms),
                 missing.join(", "),
             );
@@ -290,11 +347,11 @@ pub fn status_table(status: &pb::StatusReply) -> String {
         status.term,
         status.applied,
         status.last_log,
-        paused(&status.pauses) + &alarms(&status.jobs),
-        node_table(&status.nodes),
+        stale_warning(status) + &paused(&status.pauses) + &alarms(&status.jobs),
+        node_table(status),
         job_table(&status.jobs),
         task_table(&status.jobs),
-        hints(&status.jobs),
+        incidents(&status.jobs) + &hints(&status.jobs),
     )
 }
 
@@ -311,7 +368,8 @@ fn pause_ids(pauses: &[u64]) -> Vec<String> {
 }
 
 /// Returns the table of nodes.
-pub fn node_table(nodes: &[pb::NodeStatus]) -> TextTable {
+pub fn node_table(status: &pb::StatusReply) -> TextTable {
+    let nodes = &status.nodes;
     let newest = nodes.iter().map(|node| node.matched).max().unwrap_or_default();
     let mut table = TextTable::new(&["NODE", "CLIENTS", "PEERS", "ROLE", "REACHABLE", "LOG"]);
     for node in nodes {
@@ -324,16 +382,18 @@ pub fn node_table(nodes: &[pb::NodeStatus]) -> TextTable {
             "" => role.to_owned(),
             change => format!("{role}, {change}"),
         };
+        let log = match node.matched {
+            matched if matched == newest => matched.to_string(),
+            behind => format!("{behind} of {newest}"),
+        };
+        let is_stale = status.stale && node.node != status.node;
         table.row([
             format!("n{}", node.node),
             node.client_address.clone(),
             node.peer_address.clone(),
-            role,
-            yes(node.reachable),
-            match node.matched {
-                matched if matched == newest => matched.to_string(),
-                behind => format!("{behind} of {newest}"),
-            },
+            unless_stale(is_stale, role),
+            unless_stale(is_stale, yes(node.reachable)),
+            unless_stale(is_stale, log),
         ]);
     }
     table
@@ -364,7 +424,7 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             generation(job.generation),
             job.tasks.len().to_string(),
             job.slices.to_string(),
-            job.unserved.to_string(),
+            unless_stale(job.stale, job.unserved.to_string()),
             format!("{:.1}", units(total(job))),
             match imbalance(job) {
                 None => String::new(),
@@ -397,8 +457,8 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
             job_name(job).to_owned(),
             format!("s{session}"),
             info.address,
-            phase_and_problems(phase, task),
-            yes(task.connected),
+            unless_stale(job.stale, phase_and_problems(phase, task)),
+            unless_stale(job.stale, yes(task.connected)),
             task.slices.to_string(),
             format!("{:.1}", units(task.load)),
             task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
@@ -435,7 +495,7 @@ pub fn job_page(job: &pb::JobStatus) -> String {
         alarms(std::slice::from_ref(job)),
         job_table(std::slice::from_ref(job)),
         task_table([job]),
-        hints(std::slice::from_ref(job)),
+        incidents(std::slice::from_ref(job)) + &hints(std::slice::from_ref(job)),
     );
     // The status is in comments, so the output can be saved, edited and applied.
     let status = status.lines().map(|line| format!("# {line}").trim_end().to_owned() + "\n");
@@ -584,7 +644,7 @@ mod tests {
             applied: 12,
             nodes: vec![node],
             jobs: vec![job],
-            pauses: vec![],
+            ..Default::default()
         }
     }
 
@@ -696,5 +756,13 @@ b     kv   s2       127.0.0.1:9002  serving  yes             2   1.0   50.0
         assert_eq!(imbalance(&pb::JobStatus::default()), None);
         let page = job_page(&status().jobs[0]);
         assert!(page.starts_with("name: kv\nband: 2%\nchurn_budget: 100%\n"), "{page}");
+    }
+
+    #[test]
+    fn tasks_that_join_during_a_hold_count_among_all() {
+        let mut jobs = status().jobs;
+        let missing = vec![pb::Missing::default(); 2];
+        jobs[0].brake = Some(pb::Brake { held_ms: 0, tasks: 1, missing });
+        assert!(alarms(&jobs).contains("2 of 2 tasks are missing"));
     }
 }

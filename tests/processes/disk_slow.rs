@@ -45,9 +45,10 @@ async fn a_leader_whose_write_never_ends_hands_over() {
     std::fs::write(&delays[hung], "600000").unwrap();
     cluster.apply(&job(1), PATIENCE).await.unwrap();
     assert_eq!(raised(&cluster.nodes[hung].client.to_string(), "disk_slow")["node"], hung + 1);
-    let other = cluster.nodes[(hung + 1) % 3].client.to_string();
+    // The first address is that of the hung node, whose own view is stale.
+    let both = [hung, (hung + 1) % 3].map(|node| cluster.nodes[node].client.to_string()).join(",");
     until("another leader", || {
-        let status = json(&["cluster", "status", "-o", "json", "--assigners", &other]);
+        let status = json(&["cluster", "status", "-o", "json", "--assigners", &both]);
         let leads = |node: &&Value| node["leader"] == true;
         (status["nodes"].as_array()?.iter().find(leads)?["node"] != hung + 1).then_some(())
     });

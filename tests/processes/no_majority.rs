@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use rustix::process::Signal;
 
-use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, run_with, text, until};
+use crate::harness::{PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until};
 use crate::nodes::Nodes;
 
 fn proxy(nodes: &Nodes, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
@@ -66,15 +66,45 @@ fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
 }
 
 #[test]
-fn the_answer_for_an_exclusive_key_names_the_cause() {
+fn answers_and_commands_say_why_an_exclusive_job_stops() {
     let nodes = Nodes::start(3, &[]);
     let spec = "name: kv\nconsistency: exclusive\n";
     assert!(run_with(&["job", "apply", "-", "--assigners", &nodes.list], spec).status.success());
     let task = nodes.task("kv-0");
     let (_proxy, listen, _) = proxy(&nodes, &[]);
-    nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::KILL));
+    let last = local(nodes.ports[2]);
+    until("the last node to know the task", || {
+        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "").filter(|answer| answer.status == 200)
+    });
+    nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::STOP));
     let answer =
         until("the lease to end", || ask(listen, "GET", "/kv/x", "").filter(|it| it.status != 200));
     assert!(answer.status == 503 && answer.body.contains("no assigner answers"), "{answer:?}");
     assert!(task.stderr().contains("The lease has expired"), "{}", task.stderr());
+
+    let command =
+        |name| text(&run(&[name, "--timeout", "2s", "--assigners", &last.to_string()]).stdout);
+    let status = until("a status without a leader", || {
+        Some(command("status")).filter(|status| status.contains("  no leader  "))
+    });
+    assert!(status.contains("STALE  n3") && status.contains("exclusive jobs serve no"), "{status}");
+    for row in ["n1 ", "n2 ", "kv ", "kv-0 "] {
+        let row = status.lines().find(|line| line.starts_with(row)).unwrap();
+        assert!(row.contains("unknown") && !row.contains("serving"), "{status}");
+    }
+    until("a stale check", || command("check").contains("STALE  n3").then_some(()));
+
+    // The task registers again, unless the leader has given it up first.
+    nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::CONT));
+    for port in &nodes.ports[..3] {
+        let count = |name| metric(local(*port), &format!("mandoline_assigner_job_{name}"));
+        until("each node to count the incident", || {
+            (count("leases_ended")? + count("tasks_lost")? > 0).then_some(())
+        });
+    }
+    until("a current status with the incident", || {
+        let status = json(&["status", "--json", "--assigners", &nodes.list]);
+        let what = status["jobs"][0]["incidents"][0]["what"].as_str()?;
+        (status["stale"] == false && what.starts_with("kv-0 ")).then_some(())
+    });
 }

@@ -13,13 +13,15 @@ use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::alarms::access_findings::access_findings;
-use crate::alarms::job_findings::{caller_findings, job_findings, relay_findings};
+use crate::alarms::failing_tasks::{BrokenLinks, failing_tasks};
+use crate::alarms::job_findings::{caller_findings, job_findings, relay_findings, unstable_tasks};
 use crate::alarms::node_findings::{NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmWatch, Finding};
 use crate::leader_loop::LeaderHandle;
 use crate::raft::{Consensus, RaftRole};
 use crate::sessions::Sessions;
+use crate::wall_clock::wall_time;
 
 /// A hundred thousand slices take a millisecond or two.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -40,6 +42,8 @@ pub struct AlarmCollector {
     pub data: PathBuf,
     /// The documents that proxies cannot use, while this node leads.
     pub(crate) rejected_documents: RejectedDocuments,
+    /// The tasks to which callers cannot connect, while this node leads.
+    pub(crate) broken_links: BrokenLinks,
     /// Whether the node has an operators' token.
     pub has_operator_token: bool,
     /// What is known about callers.
@@ -83,7 +87,12 @@ impl AlarmCollector {
             shortest_lease: exclusive.map(|job| job.spec.lease).min(),
         }));
         findings.extend(caller_findings(self.hub.lagging_watchers()));
+        // Every node reports these, because leases mostly end while leaders come and go.
+        for job in state.jobs.keys() {
+            findings.extend(unstable_tasks(job, self.consensus.incidents(), wall_time()));
+        }
         if leads {
+            findings.extend(self.failing_tasks().await);
             findings.extend(self.rejected_documents.findings());
             let brakes = self.leader.brakes();
             let callers = self.leader.caller_totals();
@@ -91,6 +100,27 @@ impl AlarmCollector {
                 let unhealthy = unhealthy.get(name).map_or(&[][..], Vec::as_slice);
                 findings.extend(job_findings(job, brakes.get(name), callers.get(name), unhealthy));
             }
+        }
+        findings
+    }
+
+    async fn failing_tasks(&self) -> Vec<Finding> {
+        let mut links = self.broken_links.by_job();
+        let mut callers = self.leader.caller_totals();
+        let brakes = self.leader.brakes();
+        let mut findings = Vec::new();
+        for (name, job) in &self.consensus.state().jobs {
+            let unreached = links.remove(name).unwrap_or_default();
+            let avoided = callers.remove(name).unwrap_or_default().outliers;
+            if unreached.is_empty() && avoided.is_empty() {
+                continue;
+            }
+            let measured = self.leader.measurements(name.clone()).await;
+            let is_heard = |session: &_| {
+                measured.get(session).is_some_and(|task| task.connected)
+                    && brakes.get(name).is_none_or(|it| !it.hold.missing.contains_key(session))
+            };
+            findings.extend(failing_tasks(&job.assignment, &unreached, &avoided, is_heard));
         }
         findings
     }

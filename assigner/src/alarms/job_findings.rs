@@ -1,23 +1,30 @@
 //! What the leader finds about a job.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
-use mandoline_core::name::JobName;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::SessionId;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
+use crate::incidents::{IncidentKind, IncidentLog, task_list};
 use crate::leader_loop::ActiveBrake;
 use crate::raft::{MemberStatus, RaftStatus};
 
 /// The most moves that are watched. An alarm names one and the number of the others.
 const MOVES_MAX: usize = 1_000;
-/// The most tasks without a secret that an alarm names. Others are counted.
-const NAMES_MAX: usize = 3;
+/// A task is unstable after this many incidents. A rolling restart by SIGKILL causes only one for
+/// each task, and scripts wait for `check` between its steps.
+const UNSTABLE_FROM: usize = 3;
+/// The time in which those incidents count, and so the longest that the alarm outlasts its cause.
+const UNSTABLE_WITHIN: Duration = Duration::from_secs(120);
 
 /// Returns the findings about a job.
 pub(super) fn job_findings(
@@ -52,25 +59,24 @@ pub(super) fn job_findings(
     }
     if let Some(brake) = brake {
         let missing = brake.hold.missing.len();
-        let all = brake.hold.tasks;
+        // Tasks that join during a hold can go missing too.
+        let all = brake.hold.tasks.max(assignment.tasks.len());
+        let mut verdicts = brake.hold.missing.values().flatten();
+        let are_serving = verdicts.any(|(verdict, _)| *verdict == CallerVerdict::Served);
         let first = match brake.hold.is_total {
             true => {
                 "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
             }
-            false => "start them",
+            false if are_serving => {
+                "callers still reach missing tasks, so check the network from those to the assigners"
+            }
+            false => "if they run, check their network to the assigners; else start them",
         };
         let what =
             format!("{missing} of {all} tasks are missing at once, so nothing is reassigned");
         let advice =
             format!("{first}. If you know that they are gone: mandoline task believe-lost {name}");
         add(AlarmKind::TasksMissing, String::new(), what, advice);
-    }
-    for (session, callers) in callers.iter().flat_map(|callers| &callers.outliers) {
-        let task = task(session);
-        let what =
-            format!("requests to {task} fail for {callers} callers, though it sends heartbeats");
-        let advice = format!("read its log, and restart it or run: mandoline task drain {task}");
-        add(AlarmKind::TasksFailing, task, what, advice);
     }
     for task in unhealthy.iter().map(task) {
         let what =
@@ -107,13 +113,33 @@ pub(super) fn job_findings(
         let phase = transit.step;
         let what = format!("{slice} is on its way to {to}, still {phase}");
         let advice = format!(
-            "read the log of {to}. `prepare_within` in the job's spec limits the wait; a drain of {to} ends it"
+            "read the log of {to}, and check its network to the other tasks. `prepare_within` in the job's spec limits the wait"
         );
         add(AlarmKind::MoveStuck, transit.id.to_string(), what, advice);
     }
     findings.extend(homes_without_task(job));
     findings.extend(tasks_without_secret(job));
     findings
+}
+
+/// Returns a finding for each task with repeated incidents.
+pub(super) fn unstable_tasks(job: &JobName, log: &IncidentLog, now: WallTime) -> Vec<Finding> {
+    let mut tasks: BTreeMap<TaskName, Vec<IncidentKind>> = BTreeMap::new();
+    for incident in log.within(job, UNSTABLE_WITHIN, now) {
+        tasks.entry(incident.task).or_default().push(incident.kind);
+    }
+    let one = |(task, kinds): (TaskName, Vec<IncidentKind>)| {
+        let times = kinds.len();
+        let minutes = UNSTABLE_WITHIN.as_secs() / 60;
+        let latest = kinds[0].predicate();
+        let what = format!(
+            "{task} lost its session {times} times within {minutes} minutes; the last time it {latest}"
+        );
+        let about = AlarmSubject::Job(job.clone());
+        let advice = kinds[0].advice().to_owned();
+        Finding { kind: AlarmKind::TasksUnstable, about, detail: task.to_string(), what, advice }
+    };
+    tasks.into_iter().filter(|(_, kinds)| kinds.len() >= UNSTABLE_FROM).map(one).collect()
 }
 
 /// Returns a finding for each region that is the home of keys and has no task, while other regions
@@ -139,26 +165,19 @@ fn homes_without_task(job: &Job) -> Vec<Finding> {
 /// Returns the finding about the tasks of a job without a secret.
 fn tasks_without_secret(job: &Job) -> Option<Finding> {
     let tasks = job.assignment.tasks.values();
-    let mut names: Vec<&str> = tasks
+    let names: Vec<&str> = tasks
         .filter(|task| task.info.secret_digest.is_none())
         .map(|task| task.info.name.as_str())
         .collect();
     if names.is_empty() {
         return None;
     }
-    names.sort_unstable();
-    let others = match names.len().saturating_sub(NAMES_MAX) {
-        0 => String::new(),
-        others => format!(" and {others} more"),
-    };
-    let named = names[..names.len().min(NAMES_MAX)].join(", ");
+    let named = task_list(names);
     Some(Finding {
         kind: AlarmKind::TasksWithoutSecret,
         about: AlarmSubject::Job(job.spec.name.clone()),
         detail: String::new(),
-        what: format!(
-            "every caller with the cluster's token can end the sessions of {named}{others}"
-        ),
+        what: format!("every caller with the cluster's token can end the sessions of {named}"),
         advice: "update Mandoline in these tasks and restart them".to_owned(),
     })
 }
@@ -215,4 +234,27 @@ pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
         }
     };
     lagging.into_iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mandoline_core::spec::Consistency;
+
+    use super::*;
+    use crate::incidents::tests::{applied, at, kv, register};
+
+    #[test]
+    fn a_crash_loop_is_an_alarm_for_a_while_but_one_crash_of_each_task_is_none() {
+        let crashes = (1..=3).map(|nth| register("a", nth + 1, Some(nth)));
+        let (log, _) = applied(Consistency::Affinity, 100, crashes.collect());
+        let found = unstable_tasks(&kv(), &log, at(219));
+        assert!(found[0].what.starts_with("a lost its session 3 times"), "{found:?}");
+        assert_eq!(unstable_tasks(&kv(), &log, at(220)), []);
+
+        let mut rollout = vec![register("b", 1, None), register("c", 1, None)];
+        rollout.extend((1..).zip(["a", "b", "c"]).map(|(old, name)| register(name, 2, Some(old))));
+        let (log, _) = applied(Consistency::Affinity, 100, rollout);
+        assert_eq!(log.counts(&kv()).tasks_lost, 3);
+        assert_eq!(unstable_tasks(&kv(), &log, at(100)), []);
+    }
 }

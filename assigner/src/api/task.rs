@@ -23,9 +23,7 @@ use std::time::Duration;
 use futures_util::stream::{self, Empty};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::caller_reports::CheckedCallerReport;
 use mandoline_core::command::NodeId;
-use mandoline_core::name::JobName;
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::need;
@@ -36,7 +34,7 @@ use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
 use mandoline_proto::task::caller_report;
-use mandoline_server::connections::PortKind;
+use mandoline_server::connections::{ConnectionSlot, PortKind};
 use mandoline_server::guard::AccessGuard;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -44,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::alarms::failing_tasks::{BrokenLinks, LinkReport};
 use crate::api::relay::CallRoute;
 use crate::api::task::connection::SessionConnection;
 use crate::api::task::opening::OpeningMessage;
@@ -71,6 +70,8 @@ pub struct TaskService {
     context: Arc<SessionContext>,
     streams: TaskTracker,
     port: PortKind,
+    /// What the load reports of callers say about their connections.
+    pub(crate) broken_links: BrokenLinks,
 }
 
 impl TaskService {
@@ -88,7 +89,8 @@ impl TaskService {
         let read_timeout = READ_TIMEOUT;
         let context =
             SessionContext { consensus, hub, leader, sessions, guard, stop, read_timeout };
-        Self { context: Arc::new(context), streams, port: PortKind::Clients }
+        let broken_links = BrokenLinks::default();
+        Self { context: Arc::new(context), streams, port: PortKind::Clients, broken_links }
     }
 
     /// Returns the gRPC service for a port. The peers' port gets the calls that other nodes relay.
@@ -133,11 +135,9 @@ impl TaskService {
     }
 
     /// Hands a caller's load report to the leader, or names the leader.
-    async fn receive_caller_report(
-        &self,
-        job: JobName,
-        report: CheckedCallerReport,
-    ) -> Result<CallerReportReply, Status> {
+    async fn receive_caller_report(&self, offer: pb::Offer) -> Result<CallerReportReply, Status> {
+        let links = LinkReport::from(&offer);
+        let (job, report) = caller_report(offer)?;
         let SessionContext { consensus, leader, .. } = &*self.context;
         let role = consensus.role();
         if role.borrow().leader_term().is_none() {
@@ -146,6 +146,7 @@ impl TaskService {
         let state = consensus.state();
         let known = state.job(&job).map_err(|why| Status::not_found(why.to_string()))?;
         let report_every_ms = millis(known.spec.report_every);
+        self.broken_links.record(job.clone(), links);
         match leader.submit_caller_report(job, report).await {
             Some(Ok(())) => Ok(CallerReportReply::Taken(pb::Taken { report_every_ms })),
             Some(Err(error)) => Err(Status::resource_exhausted(error.to_string())),
@@ -209,13 +210,14 @@ impl Tasks for TaskService {
     async fn offer(&self, request: Request<pb::Offer>) -> Result<Response<pb::OfferReply>, Status> {
         let caller = Caller::of(request.extensions());
         let route = CallRoute::of(&self.context.consensus, self.port, &request)?;
-        let message = request.into_inner();
+        let peer = request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::peer);
+        let mut message = request.into_inner();
+        if self.port == PortKind::Clients {
+            message.caller_address = peer.map_or_else(String::new, |peer| peer.to_string());
+        }
         caller.require(Need::Call(job_name(&message.job)?.as_str()))?;
         let reply = match route {
-            CallRoute::Here { .. } => {
-                let (job, report) = caller_report(message)?;
-                self.receive_caller_report(job, report).await?
-            }
+            CallRoute::Here { .. } => self.receive_caller_report(message).await?,
             CallRoute::Relay(relay) => {
                 let offer =
                     |leader, offer| async move { TasksClient::new(leader).offer(offer).await };

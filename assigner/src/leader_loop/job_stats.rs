@@ -109,7 +109,7 @@ impl JobStats {
             }
             let avoided = |session| before.is_some_and(|b| b.outliers.contains_key(session));
             for (session, callers) in totals.outliers.iter().filter(|(s, _)| !avoided(s)) {
-                tracing::warn!(%job, %session, callers, "Callers avoid a task because their requests to it fail, though it sends heartbeats. Check its logs; restart or drain it if it does not recover");
+                tracing::warn!(%job, %session, callers, "Callers avoid a task because their requests to it fail, though it sends heartbeats. `mandoline check` says what to do");
             }
             shown.insert(job.clone(), totals.clone());
         }

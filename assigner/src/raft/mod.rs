@@ -60,6 +60,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::incidents::IncidentLog;
 pub use crate::raft::failure::NodeFailure;
 pub use crate::raft::foreign_calls::{ForeignCall, SecondCluster};
 pub use crate::raft::leader_line::LeaderLine;
@@ -111,6 +112,11 @@ impl Consensus {
     /// Returns the state as of the newest command that this node has applied.
     pub fn state(&self) -> Arc<ClusterState> {
         self.node.state.get()
+    }
+
+    /// Returns the recent incidents among the entries that this node has applied.
+    pub(crate) fn incidents(&self) -> &IncidentLog {
+        &self.node.state.incidents
     }
 
     /// Returns this node's id, once it has one.

@@ -29,11 +29,13 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 use tokio::time::timeout;
 
+use crate::incidents::{Incident, IncidentLog};
 use crate::raft::disk::{DiskWrite, PART_BYTES, RaftDisk, SNAPSHOT_FORMAT, check_snapshot};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, Types};
 use crate::raft::wire::{self, SnapshotHeader};
+use crate::wall_clock::wall_time;
 
 /// The timeout for a Raft that has ended to finish its work. A command takes milliseconds, a
 /// snapshot a second or two.
@@ -84,6 +86,7 @@ pub type ApplyListener = Box<dyn FnMut(ApplyEvent) + Send>;
 pub(crate) struct AppliedState {
     state: Arc<Mutex<Arc<ClusterState>>>,
     newest: watch::Receiver<Option<LogId>>,
+    pub(super) incidents: IncidentLog,
 }
 
 impl AppliedState {
@@ -133,8 +136,9 @@ impl StateMachine {
     /// Starts empty. openraft installs the snapshot and applies the committed entries after it.
     pub(crate) fn new(listener: ApplyListener, snapshots: SnapshotStore) -> Self {
         let (progress, newest) = watch::channel(None);
+        let incidents = IncidentLog::new(wall_time());
         Self {
-            state: AppliedState { state: Arc::default(), newest },
+            state: AppliedState { state: Arc::default(), newest, incidents },
             applied: None,
             membership: StoredMembership::default(),
             listener: Mutex::new(listener),
@@ -163,7 +167,11 @@ impl StateMachine {
             let mut state = self.state.lock();
             let version = state.flags.version;
             let documents_version = state.documents.version;
+            let incident = Incident::of(&entry, &state);
             let result = Arc::make_mut(&mut state).apply(entry);
+            if let Some(incident) = incident {
+                self.state.incidents.record(incident, &state);
+            }
             let assignment =
                 job.as_ref().and_then(|job| state.jobs.get(job).map(|job| job.assignment.clone()));
             let flags = (state.flags.version != version).then(|| Arc::clone(&state.flags));
@@ -181,7 +189,10 @@ impl StateMachine {
             (Ok(ApplyResult { delta, .. }), Some(assignment), _) => {
                 self.notify(ApplyEvent::JobChanged { index, delta: delta.clone(), assignment });
             }
-            (Ok(_), None, Some(job)) => self.notify(ApplyEvent::JobDeleted { job }),
+            (Ok(_), None, Some(job)) => {
+                self.state.incidents.retain_jobs(&self.state.get());
+                self.notify(ApplyEvent::JobDeleted { job });
+            }
             (Ok(_), None, None) | (Err(_), ..) => {}
         }
         result
@@ -269,6 +280,7 @@ impl RaftStateMachine<Types> for BorrowedStateMachine {
         let state = Arc::new(state.await.map_err(io::Error::other)??);
         self.snapshots.save(meta, snapshot).await?;
         *self.state.lock() = state.clone();
+        self.state.incidents.retain_jobs(&state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress.send_replace(self.applied);

@@ -73,7 +73,7 @@ fn no_leader(alarm: &pb::Alarm, most_run: bool) -> pb::Alarm {
             "start the missing nodes: more than half of all must run. Only if their disks are lost, restore a snapshot"
         }
     };
-    let what = "the cluster has no leader, so changes wait".to_owned();
+    let what = "the cluster has no leader, so changes wait and exclusive jobs stop".to_owned();
     pb::Alarm { what, advice: advice.to_owned(), ..alarm.clone() }
 }
 

@@ -901,6 +901,12 @@ pub struct Offer {
     /// The sockets that are open through the caller, at most 4096 counts.
     #[prost(message, repeated, tag = "9")]
     pub sockets: ::prost::alloc::vec::Vec<SocketCount>,
+    /// The sessions to which the caller gets no connection. The leader reads the first 16.
+    #[prost(uint64, repeated, tag = "10")]
+    pub unreached: ::prost::alloc::vec::Vec<u64>,
+    /// The caller's IP address. The node that the caller has reached overwrites it.
+    #[prost(string, tag = "11")]
+    pub caller_address: ::prost::alloc::string::String,
 }
 /// The leader has the load report. The next one is due after this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3561,6 +3567,29 @@ pub struct JobStatus {
     /// Empty unless the leader answers.
     #[prost(message, repeated, tag = "23")]
     pub hints: ::prost::alloc::vec::Vec<Hint>,
+    /// The leader did not answer, so this is what another node has stored. Older nodes do not say.
+    #[prost(bool, tag = "24")]
+    pub stale: bool,
+    /// At most one entry of each kind.
+    #[prost(message, repeated, tag = "25")]
+    pub incidents: ::prost::alloc::vec::Vec<Incidents>,
+}
+/// The recent incidents of one kind: sessions that ended although their tasks did not leave.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Incidents {
+    /// `task_lost` or `lease_ended`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub what: ::prost::alloc::string::String,
+    /// What to do.
+    #[prost(string, tag = "3")]
+    pub advice: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    /// The time since the latest one.
+    #[prost(uint64, tag = "5")]
+    pub before_ms: u64,
 }
 /// A sign that a job is balanced worse than it could be. It means no harm to requests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4212,7 +4241,7 @@ pub struct StatusReply {
     /// The answering node.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// 0: there is no leader.
+    /// 0: the answering node hears no leader.
     #[prost(uint64, tag = "3")]
     pub leader: u64,
     #[prost(uint64, tag = "4")]
@@ -4228,6 +4257,13 @@ pub struct StatusReply {
     /// The ids of the pauses, in order, from the answering node's state.
     #[prost(uint64, repeated, tag = "9")]
     pub pauses: ::prost::alloc::vec::Vec<u64>,
+    /// The leader did not answer, so `nodes` and `jobs` are what the answering node has stored. Older
+    /// nodes do not say.
+    #[prost(bool, tag = "10")]
+    pub stale: bool,
+    /// If the reply is stale: the time since the node heard a leader, if it has since its start.
+    #[prost(uint64, optional, tag = "11")]
+    pub leader_heard_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddMemberRequest {

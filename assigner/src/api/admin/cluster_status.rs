@@ -18,18 +18,18 @@ use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
 
 /// Returns the status of the cluster. Only the leader knows how far the other nodes are, and the
-/// latest loads. If it does not answer, the reply has what this node knows.
+/// latest loads. If it does not answer, the reply has what this node knows, and is stale.
 pub(super) async fn status(
     context: &AdminContext,
     request: Request<pb::StatusRequest>,
 ) -> Result<pb::StatusReply, Status> {
-    let mut reply = own_status(context, &Caller::of(request.extensions())).await;
-    let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, status);
-    if let Ok(Some(known)) = asked.await {
-        reply.nodes = known.nodes;
-        reply.jobs = known.jobs;
-    }
-    Ok(reply)
+    let own = own_status(context, &Caller::of(request.extensions())).await;
+    Ok(match ask_leader!(context, LEADER_STATUS_TIMEOUT, request, status).await {
+        Ok(Some(pb::StatusReply { stale: false, leader, nodes, jobs, .. })) => {
+            pb::StatusReply { stale: false, leader_heard_ms: None, leader, nodes, jobs, ..own }
+        }
+        _ => own,
+    })
 }
 
 /// Returns the status as this node knows it.
@@ -38,6 +38,8 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
     let me = status.node.map_or(0, |node| node.0);
     let leader = match &status.role {
         RaftRole::Leader { .. } => me,
+        // Raft names the last leader until another one is elected.
+        RaftRole::Follower { .. } if !context.consensus.hears_leader() => 0,
         RaftRole::Follower { leader } => leader.as_ref().map_or(0, |leader| leader.node.0),
     };
     let leads = leader == me && me != 0;
@@ -55,6 +57,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
     let flags = Arc::clone(&context.consensus.state().flags);
     let pauses = flags.pauses.values().filter(|pause| sees_pause(caller, pause));
     let pauses = pauses.map(|pause| pause.id.0).collect();
+    let leader_heard = context.consensus.leader_heard_at().filter(|_| !leads);
     pb::StatusReply {
         cluster: status.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
         node: me,
@@ -65,6 +68,8 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
         nodes: status.members.iter().map(node).collect(),
         jobs: jobs::statuses(context, caller).await,
         pauses,
+        stale: !leads,
+        leader_heard_ms: leader_heard.map(|at| millis(at.elapsed())),
     }
 }
 

@@ -14,10 +14,13 @@ use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
+use crate::raft::Consensus;
+use crate::wall_clock::wall_time;
 
 /// Returns the status of a job, with the leader's measurements if they are known, else with the
 /// stored loads.
 pub(super) fn job_status(
+    consensus: &Consensus,
     job: &Job,
     measured: &BTreeMap<SessionId, TaskMeasurement>,
     offered: &CallerTotals,
@@ -57,6 +60,8 @@ pub(super) fn job_status(
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
     pb::JobStatus {
         hints: hints.into_iter().map(hint).collect(),
+        stale: consensus.role().borrow().leader_term().is_none(),
+        incidents: consensus.incidents().summaries(&job.spec.name, wall_time()),
         deleting: job.deleting,
         spec: Some((&job.spec).into()),
         version: job.version,

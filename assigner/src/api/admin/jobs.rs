@@ -78,7 +78,8 @@ pub(super) async fn get(
     let offered = context.leader.caller_totals().remove(&name).unwrap_or_default();
     let brake = context.leader.brakes().remove(&name);
     let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
-    Ok(job_status(job, &context.leader.measurements(name).await, &offered, brake.as_ref(), hints))
+    let measured = context.leader.measurements(name).await;
+    Ok(job_status(&context.consensus, job, &measured, &offered, brake.as_ref(), hints))
 }
 
 /// Lists all jobs.
@@ -102,7 +103,14 @@ pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb:
         let offered = offered.remove(name).unwrap_or_default();
         let measured = measured.remove(name).unwrap_or_default();
         let hints = hints.remove(name).unwrap_or_default();
-        jobs.push(job_status(job, &measured, &offered, brakes.get(name), hints));
+        jobs.push(job_status(
+            &context.consensus,
+            job,
+            &measured,
+            &offered,
+            brakes.get(name),
+            hints,
+        ));
     }
     jobs
 }

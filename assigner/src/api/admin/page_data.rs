@@ -126,6 +126,7 @@ async fn own_data(
         let next = context.leader.next_round(name.clone()).await;
         let measured = context.leader.measurements(name.clone()).await;
         let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
+        let incidents = context.consensus.incidents().summaries(&name, wall_time());
         let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
         let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
         let columns = context.heat.columns_after(&name, heat_after);
@@ -154,6 +155,7 @@ async fn own_data(
         page["job"] = described.map_err(|error| refused(&error))?;
         page["job"]["heat"] = heat;
         page["job"]["callers"] = callers.into();
+        page["job"]["incidents"] = incidents.iter().map(incident).collect();
     }
     let cost = began.elapsed();
     let by_leader = context.consensus.role().borrow().leader_term().is_some();
@@ -165,11 +167,13 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     let status = context.consensus.status();
     let me = status.node;
     let leads = matches!(status.role, RaftRole::Leader { .. });
+    let leader = status.members.iter().find(|it| it.leader && context.consensus.hears_leader());
+    let leader = leader.map(|member| member.node.0);
     let node = |member: &MemberStatus| {
         json!({
             "node": member.node.0,
             "address": member.member.client,
-            "role": if member.leader { "leader" } else if member.voter { "follower" } else { "learner" },
+            "role": if leader == Some(member.node.0) { "leader" } else if member.voter { "follower" } else { "learner" },
             "answers": Some(member.node) == me || (leads && member.reachable),
         })
     };
@@ -200,7 +204,7 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     };
     json!({
         "cluster": status.cluster.map(|cluster| cluster.to_string()),
-        "leader": status.members.iter().find(|member| member.leader).map(|member| member.node.0),
+        "leader": leader,
         "at": wall_time().as_millis(),
         "nodes": status.members.iter().map(node).collect::<Value>(),
         "pauses": state.flags.pauses.values().map(pause).collect::<Value>(),
@@ -251,6 +255,10 @@ fn pause(pause: &Pause) -> Value {
 
 fn hint(hint: &Hint) -> Value {
     json!({ "name": hint.kind.to_string(), "what": hint.what, "advice": hint.advice })
+}
+
+fn incident(incidents: &pb::Incidents) -> Value {
+    json!({ "name": incidents.name, "what": incidents.what, "advice": incidents.advice })
 }
 
 /// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.

@@ -89,6 +89,7 @@ impl TestNode {
             context: Arc::new(context),
             streams: streams.clone(),
             port: PortKind::Clients,
+            broken_links: <_>::default(),
         };
         let server = tonic::transport::Server::builder()
             .add_service(SharedUpdates(TasksServer::new(service)))

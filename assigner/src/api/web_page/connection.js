@@ -20,7 +20,8 @@
  *   frozen: boolean, load: number, hold: string | null, next_moves: number | null, next_reasons?: Reasons | null,
  *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds?: Round[],
  *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[], callers?: number | null,
- *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[]}} Job
+ *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[],
+ *   incidents?: Hint[]}} Job
  * @typedef {{cluster: string | null, leader: number | null, at: number, nodes: Node[], jobs: JobLine[],
  *   pauses: Pause[], alarms: Alarm[], job?: Job}} ClusterData
  * @typedef {{node: number, data: ClusterData}} News

@@ -93,6 +93,8 @@ export class JobView {
     this.busiestByMinute = new Map();
     this.hot = new Table("The keys with the most load", ["Key", "Of the load#", "Load per second#", "Tasks"]);
     this.hotSection = section("Hot keys", { class: "wide", hidden: "" }, this.hot.element);
+    this.incidents = element("ul");
+    this.incidentSection = section("Incidents", { class: "wide", hidden: "" }, this.incidents);
     this.hints = element("ul");
     this.hintSection = section("Hints", { class: "wide", hidden: "" }, this.hints);
     this.rounds = new RoundList(name);
@@ -100,6 +102,7 @@ export class JobView {
       element("h1", {}, `Job ${name}`),
       this.facts,
       this.alarms.element,
+      this.incidentSection,
       this.hintSection,
       this.search.element,
       section(
@@ -153,18 +156,23 @@ export class JobView {
     const hot = job.hot ?? [];
     this.hotSection.hidden = hot.length === 0;
     this.hot.update(hot.map(({ key, share, load, tasks }) => [key, percent(share), number(load), tasks.join(", ")]));
-    this.#updateHints(job.hints ?? []);
+    this.#updateAdvice(this.incidentSection, this.incidents, job.incidents ?? []);
+    this.#updateAdvice(this.hintSection, this.hints, job.hints ?? []);
     this.#updateBusiest(job, this.minute);
     this.rounds.update(job.rounds ?? [], job.moves);
     this.#draw();
   }
 
-  /** @param {import("./connection.js").Hint[]} hints */
-  #updateHints(hints) {
-    this.hintSection.hidden = hints.length === 0;
-    while (this.hints.children.length > hints.length) this.hints.lastElementChild?.remove();
-    for (const [index, { name, what, advice }] of hints.entries()) {
-      const item = this.hints.children[index] ?? this.hints.appendChild(element("li"));
+  /**
+   * @param {HTMLElement} area
+   * @param {HTMLElement} list
+   * @param {import("./connection.js").Hint[]} entries
+   */
+  #updateAdvice(area, list, entries) {
+    area.hidden = entries.length === 0;
+    while (list.children.length > entries.length) list.lastElementChild?.remove();
+    for (const [index, { name, what, advice }] of entries.entries()) {
+      const item = list.children[index] ?? list.appendChild(element("li"));
       setText(item, `${name}: ${what}. What to do: ${advice}`);
     }
   }
