@@ -63,7 +63,11 @@ impl LeaderClient {
     /// Sends a caller's load report. Returns the job's interval between reports, or `None` if no
     /// leader took it.
     pub async fn report_load(&mut self, job: &JobName, report: &CallerReport) -> Option<Duration> {
-        let message = caller_report_message(job, report);
+        self.send_offer(caller_report_message(job, report)).await
+    }
+
+    /// Does the same for a report in the form of the wire.
+    pub async fn send_offer(&mut self, message: pb::Offer) -> Option<Duration> {
         let ask = |channel, request| async move {
             Ok(match TasksClient::new(channel).offer(request).await?.into_inner().reply {
                 Some(Reply::Taken(taken)) => Ok(Duration::from_millis(taken.report_every_ms)),

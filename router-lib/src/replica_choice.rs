@@ -14,9 +14,9 @@
 //! hundred requests each. An ejection lasts 30 s, and 30 s longer each time, up to five minutes. At
 //! most a third of the tasks are ejected at once, or one of two.
 //!
-//! With `report_offered`, the clerk tells the leader which tasks it avoids. The leader only shows
-//! and logs that, because the task is alive, the callers may be wrong, and the other replicas
-//! serve.
+//! With `report_offered`, the clerk tells the leader which tasks it avoids or cannot connect to.
+//! The leader only shows that, because the task is alive, the callers may be wrong, and the other
+//! replicas serve.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -68,6 +68,8 @@ pub(crate) struct TaskHealth {
     failed: AtomicU64,
     /// The end of the ejection, in nanoseconds; zero if the task was never ejected.
     out_until: AtomicU64,
+    /// Until when the clerk reports that it gets no connection, in nanoseconds.
+    unreached_until: AtomicU64,
     others: OtherCallers,
 }
 
@@ -84,6 +86,8 @@ struct OtherCallers {
 /// The least time between two comparisons of all tasks. Without it, a total outage would cause one
 /// after each request.
 const MIN_JUDGE_INTERVAL_NANOS: u64 = 50_000_000;
+/// How long the clerk reports failed connections at least: as long as a first ejection.
+const UNREACHED_FOR: Duration = Duration::from_secs(30);
 
 impl TaskHealthTable {
     pub(crate) fn new(place: Locality) -> Arc<Self> {
@@ -104,6 +108,14 @@ impl TaskHealthTable {
         known.gauges.values().map(Arc::clone).collect()
     }
 
+    /// Returns the tasks to which connections have failed lately, in a run of failures.
+    pub(crate) fn unreached(&self) -> Vec<SessionId> {
+        let now = self.clock.now().as_nanos();
+        let known = lock(&self.known);
+        let tasks = known.gauges.iter().filter(|(_, it)| now < it.unreached_until.load(Relaxed));
+        tasks.map(|(session, _)| *session).collect()
+    }
+
     fn new_gauge(self: &Arc<Self>, task: &Task) -> TaskHealth {
         TaskHealth {
             nearness: self.place.nearness(task),
@@ -117,6 +129,7 @@ impl TaskHealthTable {
             served: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             out_until: AtomicU64::new(0),
+            unreached_until: AtomicU64::new(0),
             others: OtherCallers::default(),
         }
     }
@@ -295,6 +308,19 @@ impl Call {
     pub fn finish(mut self, verdict: Verdict) {
         self.is_finished = true;
         self.gauge.record(verdict);
+    }
+
+    /// Ends a call that got no connection to its task. It counts as [`Verdict::Failed`]. After
+    /// several in a row, `mandoline check` names the link.
+    pub fn finish_unreached(mut self) {
+        self.is_finished = true;
+        let gauge = &self.gauge;
+        gauge.record(Verdict::Failed);
+        if gauge.in_a_row.load(Relaxed) >= CONSECUTIVE_FAILURES {
+            // The leader has to know the cause for as long as it hears of the ejection.
+            let until = (gauge.clock.now() + UNREACHED_FOR).as_nanos();
+            gauge.unreached_until.store(until.max(gauge.out_until.load(Relaxed)), Relaxed);
+        }
     }
 
     /// The former name of [`Self::finish`].

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use mandoline::Slicelet;
 use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
@@ -12,9 +13,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::callers::{PATIENCE, kv, program};
+use crate::callers::{Callers, PATIENCE, kv, program};
 use crate::harness::{Process, ask, free_ports, local, needed_path, run, text, until};
-use crate::processes::{self, Cluster, page};
+use crate::processes::{self, Cluster, ProxyOptions, page};
 use crate::web_page::page_data;
 
 /// Waits until an assigner has an alarm, both in its metrics and in `check`. Returns the alarm.
@@ -231,4 +232,49 @@ async fn a_hint_is_shown_everywhere_and_fails_no_check() {
     assert!(status.contains(hint) && status.contains(" 100.0  memory=0.0\n"), "{status}");
     let page = page_data(cluster.nodes[0].client, "kv").unwrap();
     assert_eq!(page["data"]["job"]["hints"][0]["name"], "metric_missing");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    // The brake would keep the last task.
+    let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new("kv".parse().unwrap()) };
+    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    let assigner = cluster.addresses()[0].to_string();
+    let command = |name| run(&[name, "--assigners", &assigner]);
+    let incident = "incident task_lost: job kv: kv-0 crashed or fell silent";
+    let is_gone = async |cluster: &Cluster| {
+        cluster.status(0).await.ok()?.jobs.pop()?.tasks.is_empty().then_some(())
+    };
+    for crashes in 0..3 {
+        let task = cluster.start_task("kv-0").unwrap();
+        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        if crashes == 1 {
+            until("a check that passes with the incident", || {
+                let check = command("check");
+                (check.status.success() && text(&check.stdout).contains(incident)).then_some(())
+            });
+        }
+        drop(task);
+        cluster.until("the task to be lost", PATIENCE, is_gone).await.unwrap();
+    }
+    assert_eq!(raised(&assigner, "tasks_unstable")["job"], "kv");
+    assert!(text(&command("status").stdout).contains(incident));
+    let page = page_data(cluster.nodes[0].client, "kv").unwrap();
+    assert_eq!(page["data"]["job"]["incidents"][0]["name"], "task_lost");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_from_a_caller_to_a_task_that_the_leader_hears_is_named() {
+    let cluster = Cluster::start(program(), 1).await.unwrap();
+    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    let assigner = cluster.addresses()[0].to_string();
+    let closed = local(free_ports(1)[0]).to_string();
+    let _task = Slicelet::builder("kv", "kv-0", &closed).assigners([&assigner]).start().unwrap();
+    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
+    let _callers = Callers::start(proxy.address, 60);
+    let alarm = raised(&assigner, "tasks_failing").to_string();
+    assert!(alarm.contains("the caller at 127.0.0.1 failed to connect to kv-0"), "{alarm}");
+    assert!(alarm.contains(&format!("the network from 127.0.0.1 to {closed}")), "{alarm}");
 }

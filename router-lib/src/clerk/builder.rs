@@ -128,7 +128,7 @@ impl Builder {
             let sources = upstream.sources.clone();
             let connector = upstream.connector.clone();
             let reporter = OfferReporter::new(job.clone(), random_seed(), sources, connector);
-            reporter.run(offered, inner.stop.clone())
+            reporter.run(offered, Arc::clone(&publisher.gauges), inner.stop.clone())
         });
         let first = upstream.sources.iter().chain(&upstream.peers).next().cloned();
         let problem = startup_problem(job.clone(), first, inner.state.clone());

@@ -22,11 +22,14 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::leader_client::LeaderClient;
+use mandoline_proto::pb;
+use mandoline_proto::task::caller_report_message;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::counters::{SliceCounters, per_second, redistribute};
 use crate::hot::HotKeyFinder;
+use crate::replica_choice::TaskHealthTable;
 use crate::snapshot::Snapshot;
 use crate::sockets::SocketTable;
 
@@ -152,7 +155,12 @@ impl OfferReporter {
     }
 
     /// Sends reports until it is stopped.
-    pub(crate) async fn run(mut self, offered: Arc<OfferCounters>, stop: CancellationToken) {
+    pub(crate) async fn run(
+        mut self,
+        offered: Arc<OfferCounters>,
+        health: Arc<TaskHealthTable>,
+        stop: CancellationToken,
+    ) {
         let mut began = Instant::now();
         let mut skipped = 0_u32;
         loop {
@@ -164,8 +172,11 @@ impl OfferReporter {
             let window = now.duration_since(began);
             began = now;
             let mut offer = offered.take(self.caller, window);
-            let is_idle =
-                offer.slices.is_empty() && offer.hot.is_empty() && offer.avoided.is_empty();
+            let unreached = health.unreached();
+            let is_idle = offer.slices.is_empty()
+                && offer.hot.is_empty()
+                && offer.avoided.is_empty()
+                && unreached.is_empty();
             // After a suspend longer than the longest window, there is nothing useful to report.
             if skipped > 0 && (is_idle || self.leader.is_refused) || window > WINDOW_MAX {
                 skipped = skipped.saturating_sub(1);
@@ -176,10 +187,12 @@ impl OfferReporter {
                 // without a report.
                 offer.window = (self.every * PERIODS_SKIPPED).min(WINDOW_MAX);
             }
+            let unreached = unreached.iter().take(AVOIDED_MAX).map(|session| session.0).collect();
+            let offer = pb::Offer { unreached, ..caller_report_message(&self.job, &offer) };
             let every = self.every;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.report(&offer) => {}
+                () = self.report(offer) => {}
             }
             // With a new interval, the window of this report does not cover the pause.
             let may_rest = is_idle && self.every == every;
@@ -188,8 +201,8 @@ impl OfferReporter {
     }
 
     /// Sends a report. If no assigner accepts it, the next period tries again with new counts.
-    async fn report(&mut self, offer: &CallerReport) {
-        if let Some(every) = self.leader.report_load(&self.job, offer).await {
+    async fn report(&mut self, offer: pb::Offer) {
+        if let Some(every) = self.leader.send_offer(offer).await {
             let is_sensible = (Duration::from_millis(10)..=WINDOW_MAX).contains(&every);
             self.every = if is_sensible { every } else { INITIAL_PERIOD };
             self.leader.set_interval(self.every);

@@ -291,7 +291,10 @@ pub(crate) async fn attempt(
         }
     }
     if let (Some(call), Some(verdict)) = (target.call.take(), judged(&answer)) {
-        call.finish(verdict);
+        match answer {
+            Err(AttemptError::Unreached(_)) => call.finish_unreached(),
+            _ => call.finish(verdict),
+        }
     }
     upstream.counters.count(match &answer {
         Ok((response, _)) if response.status().is_server_error() => TaskCounterId::Failed,

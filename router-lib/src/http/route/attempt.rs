@@ -108,7 +108,10 @@ where
             }
             Err(error) => {
                 if let Some(call) = call.filter(|_| !is_caller_error(&*error)) {
-                    call.finish(Verdict::Failed);
+                    match is_unreached(&*error) {
+                        true => call.finish_unreached(),
+                        false => call.finish(Verdict::Failed),
+                    }
                 }
                 Err(self.failed(to.address, error))
             }
