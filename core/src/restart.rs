@@ -102,7 +102,8 @@ struct Absence {
 enum AbsenceCause {
     /// The task drained, so it is probably part of a rollout.
     Drain,
-    /// The task drained after another one had joined, so it is probably not coming back.
+    /// The task drained after another one had joined, or was overtaken. It is probably not coming
+    /// back.
     Replaced,
     /// This leader saw the task end without a drain, and without a grace period.
     Loss,
@@ -203,6 +204,7 @@ impl Restarts {
             |tasks: &BTreeMap<TaskName, KnownTask>| tasks.values().map(|seen| seen.session).max();
         let before = newest(&self.known_tasks).or_else(|| newest(&tasks)).unwrap_or(SessionId(0));
         let seen = std::mem::replace(&mut self.known_tasks, tasks);
+        self.note_overtaken(now, &seen);
         self.note_arrivals(now, &seen);
         self.note_departures(now, seen, job);
         let tasks = &self.known_tasks;
@@ -210,6 +212,22 @@ impl Restarts {
             tasks.get(name).is_some_and(|seen| seen.session == *session && !seen.leaves)
         });
         self.update_rollout(now, before, !job.reserved.is_empty());
+    }
+
+    /// Stops waiting for drained tasks, once a task that left after them is back. The rollout has
+    /// gone on without them, so they were probably removed.
+    fn note_overtaken(&mut self, now: Time, before: &BTreeMap<TaskName, KnownTask>) {
+        let left = self.known_tasks.iter().filter_map(|(name, task)| match before.get(name) {
+            Some(known) => (known.session != task.session).then_some(now),
+            None => self.away.get(name).map(|away| away.since),
+        });
+        let Some(latest) = left.max() else { return };
+        for (name, away) in &mut self.away {
+            let is_overtaken = away.since < latest && !self.known_tasks.contains_key(name);
+            if is_overtaken && away.cause == AbsenceCause::Drain {
+                away.cause = AbsenceCause::Replaced;
+            }
+        }
     }
 
     /// Ends one absence for each task that has joined.

@@ -132,6 +132,19 @@ fn a_task_that_joins_while_another_drains_is_not_kept_empty_for_its_return() {
 }
 
 #[test]
+fn a_restarted_task_is_not_kept_empty_for_one_that_was_removed_before() {
+    let mut scene = Scene::new();
+    let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
+    scene.pass(60, &[], uneven);
+    scene.propose(Command::Drain { job: kv(), session: tasks[0] });
+    scene.propose(Command::EndSession { job: kv(), session: tasks[0], reason: EndReason::Left });
+    scene.pass(5, &[], uneven);
+    let back = scene.restart(2, tasks[1], 2, "");
+    scene.pass(50, &[], uneven);
+    assert!(scene.keys_of(back) > 0.1, "{}", scene.keys_of(back));
+}
+
+#[test]
 fn where_all_leave_nobody_waits() {
     let mut scene = Scene::new();
     let [one, two] = [1, 2].map(|id| scene.begin(id, id, ""));
