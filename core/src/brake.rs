@@ -8,8 +8,9 @@
 //! So the leader reassigns nothing until it knows more. The tasks may come back, their callers may
 //! report success or failure, or an operator may declare them lost.
 //!
-//! An affinity job of any size also keeps its last tasks. If all are silent, their agent or their
-//! link to the assigners may be down while they serve. Nobody else could take their keys anyway.
+//! A job of any size also keeps its last tasks, since nobody else could take their keys. If all are
+//! silent, their agent or their link to the assigners may be down. Tasks of an affinity job serve
+//! meanwhile. Exclusive owners stop with their leases, and get their keys back when they return.
 //!
 //! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But
 //! keys of tasks that really are gone stay unserved, so the shell must report a hold loudly.
@@ -35,15 +36,13 @@ pub struct BrakeLimits {
     pub share: Ratio,
     /// The time within which losses are counted together.
     pub lease: Duration,
-    /// Whether to hold while all tasks are silent, however few they are. Silent owners of an
-    /// exclusive job serve nothing.
-    pub keeps_last_tasks: bool,
+    /// The job's consistency.
+    pub consistency: Consistency,
 }
 
 impl From<&JobSpec> for BrakeLimits {
     fn from(spec: &JobSpec) -> Self {
-        let keeps_last_tasks = spec.consistency == Consistency::Affinity;
-        Self { share: spec.brake, lease: spec.lease, keeps_last_tasks }
+        Self { share: spec.brake, lease: spec.lease, consistency: spec.consistency }
     }
 }
 
@@ -108,7 +107,7 @@ impl Brake {
     pub fn judge(&mut self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         debug_assert!(count.missing.len() <= count.quiet, "missing sessions are quiet");
         debug_assert!(count.quiet <= count.tasks, "quiet sessions are among all");
-        let BrakeLimits { lease, keeps_last_tasks, .. } = self.limits;
+        let lease = self.limits.lease;
         self.lost.retain(|at| now.since(*at) < lease);
         let known = self.known_lost(now, count);
         if let Some(hold) = &mut self.hold {
@@ -118,7 +117,7 @@ impl Brake {
         // Sessions that are known to be lost say nothing about the others.
         let too_many = self.too_many(count.quiet - known.len(), count.tasks - known.len());
         let tasks = self.hold.as_ref().map_or(count.tasks + self.lost.len(), |hold| hold.tasks);
-        let are_last = keeps_last_tasks && count.quiet == count.tasks;
+        let are_last = count.quiet == count.tasks;
         let doubts = too_many && (tasks >= FROM_TASKS || are_last);
         let over = match &self.hold {
             None => doubts,
@@ -154,9 +153,11 @@ impl Brake {
     /// reported.
     pub fn hear_callers(&mut self, now: Time, verdicts: &BTreeMap<SessionId, CallerVerdict>) {
         let Some(hold) = &mut self.hold else { return };
+        // An owner without a lease fails all requests, though it lives and has its state.
+        let counts = !hold.is_total || self.limits.consistency == Consistency::Affinity;
         for (session, heard) in &mut hold.missing {
             let before = heard.take();
-            *heard = verdicts.get(session).map(|verdict| match before {
+            *heard = verdicts.get(session).filter(|_| counts).map(|verdict| match before {
                 Some((same, since)) if same == *verdict => (same, since),
                 _ => (*verdict, now),
             });
@@ -219,8 +220,11 @@ mod tests {
 
     impl Scene {
         fn new(tasks: usize) -> Self {
-            let limits =
-                BrakeLimits { share: Ratio::percent(50), lease: LEASE, keeps_last_tasks: false };
+            let limits = BrakeLimits {
+                share: Ratio::percent(50),
+                lease: LEASE,
+                consistency: Consistency::Exclusive,
+            };
             Self { brake: Brake::new(limits), tasks, believed: BTreeSet::new() }
         }
 
@@ -246,7 +250,7 @@ mod tests {
 
     #[test]
     fn an_ordinary_loss_is_believed_at_once() {
-        for (tasks, missing) in [(1, 1), (3, 1), (3, 3), (4, 2), (100, 50)] {
+        for (tasks, missing) in [(2, 1), (3, 1), (3, 2), (4, 2), (100, 50)] {
             let missing: Vec<u64> = (1..=missing).collect();
             assert_eq!(Scene::new(tasks).judge(0, &missing), set(&missing), "of {tasks}");
         }
@@ -270,7 +274,7 @@ mod tests {
         assert_eq!(scene.judge(4, &[3]), set(&[]), "the third of five");
         assert_eq!(scene.judge(5, &[3]), set(&[3]), "the first is a lease ago");
         let mut scene = Scene::new(5);
-        for session in 1..=5 {
+        for session in 1..=4 {
             let lost = scene.judge(session * 5, &[session]);
             assert_eq!(lost, set(&[session]), "each a lease after the other");
         }
@@ -355,6 +359,17 @@ mod tests {
             assert_eq!(scene.judge(9, &[1, 2, 3]), set(&[]));
             assert_eq!(scene.judge(10, &[1, 2, 3]), set(&[1]));
         }
+    }
+
+    #[test]
+    fn failing_requests_do_not_count_while_all_owners_are_silent() {
+        let mut scene = Scene::new(2);
+        for second in 0..60 {
+            assert_eq!(scene.judge(second, &[1, 2]), set(&[]));
+            scene.hear(second, &[(1, CallerVerdict::Failing), (2, CallerVerdict::Failing)]);
+        }
+        assert_eq!(scene.judge(60, &[2]), set(&[]), "the other may be about to return");
+        assert_eq!(scene.judge(65, &[2]), set(&[2]));
     }
 
     #[test]

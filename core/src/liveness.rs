@@ -277,14 +277,14 @@ impl Liveness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Ratio;
+    use crate::spec::{Consistency, Ratio};
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
     const LIMITS: BrakeLimits = BrakeLimits {
         share: Ratio::percent(50),
         lease: Duration::from_secs(5),
-        keeps_last_tasks: false,
+        consistency: Consistency::Affinity,
     };
 
     fn at(millis: u64) -> Time {
@@ -292,7 +292,9 @@ mod tests {
     }
 
     fn roster(sessions: u64) -> Liveness {
-        let mut roster = Liveness::new(Duration::from_secs(1), LIMITS);
+        // The cases with few sessions are about time alone, so they have no brake.
+        let share = if sessions < 4 { Ratio::percent(100) } else { LIMITS.share };
+        let mut roster = Liveness::new(Duration::from_secs(1), BrakeLimits { share, ..LIMITS });
         roster.sync(at(0), (1..=sessions).map(|session| (SessionId(session), None)));
         for session in 1..=sessions {
             roster.note_alive(at(0), SessionId(session));

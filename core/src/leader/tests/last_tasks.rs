@@ -1,6 +1,7 @@
-//! An affinity job keeps its last tasks while all of them are silent.
+//! A job keeps its last tasks while all of them are silent.
 
 use super::*;
+use crate::feature::Feature;
 use crate::spec::{Consistency, Ratio};
 
 /// Returns a job whose tasks have all been silent for a minute, and their sessions.
@@ -55,10 +56,28 @@ fn one_task_that_is_back_does_not_get_the_load_of_a_large_job() {
 }
 
 #[test]
-fn a_small_exclusive_job_and_a_job_without_a_brake_keep_nothing() {
-    let exclusive = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(kv()) };
-    for spec in [exclusive, JobSpec { brake: Ratio::percent(100), ..JobSpec::new(kv()) }] {
-        assert_eq!(sessions(&silent_job(spec, 3).0), []);
+fn a_job_without_a_brake_keeps_nothing() {
+    let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new(kv()) };
+    assert_eq!(sessions(&silent_job(spec, 3).0), []);
+}
+
+#[test]
+fn owners_that_return_one_by_one_have_held_their_keys_without_a_break() {
+    let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(kv()) };
+    let (mut scene, tasks) = silent_job(spec, 3);
+    scene.state.apply(Command::EnableFeature { feature: Feature::Resume }).unwrap();
+    let before = Arc::clone(&scene.state.jobs[&kv()].assignment);
+    for lapsed in &tasks {
+        let info = before.tasks[lapsed].info.clone();
+        scene.propose(Command::Register { job: kv(), info, stopped: Some(*lapsed) });
+        scene.pass(2, &tasks, even);
+    }
+    let after = &scene.state.jobs[&kv()].assignment;
+    for (slice, assigned) in before.slices.iter() {
+        let was = assigned.replicas.as_slice()[0];
+        let is = after.get(slice.first()).1.replicas.as_slice()[0];
+        assert_eq!(after.tasks[&is.session].info, before.tasks[&was.session].info);
+        assert_eq!(is.since, was.since);
     }
 }
 
