@@ -1,10 +1,10 @@
 //! The timeouts of a node: the configured ones, or longer ones if its peers are far away or disks
 //! are slow.
 //!
-//! openraft abandons a heartbeat after one heartbeat interval, and a vote after the shortest
-//! election timeout. Both must be longer than a round trip. Otherwise nodes that are far apart
-//! never elect a leader. A node answers only once its earlier entries are on disk, so a slow disk
-//! delays answers as a long way does.
+//! openraft accepts writes only while its last answered heartbeat is younger than an election
+//! timeout, and a candidate starts again after that time. So the timeout must be longer than a
+//! round trip. A node answers only once its earlier entries are on disk, so a slow disk delays
+//! answers as a long way does. Delays that come and go need no other timings: see `stalls`.
 //!
 //! | round trip | heartbeat every | a follower misses the leader after | a new leader, at the latest, after |
 //! |--:|--:|--:|--:|
@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::raft::config::Timings;
-use crate::raft::recent_times::RecentTimes;
+use crate::raft::recent_times::{RecentPeak, RecentTimes};
 
 impl Timings {
     /// Returns timings for nodes at this distance.
@@ -77,7 +77,14 @@ impl AdaptiveTimings {
 
 /// The latest response times of peers, by address.
 #[derive(Debug, Default)]
-pub(crate) struct RoundTrips(Mutex<BTreeMap<String, RecentTimes>>);
+pub(crate) struct RoundTrips(Mutex<BTreeMap<String, PeerDistance>>);
+
+#[derive(Debug, Default)]
+struct PeerDistance {
+    answers: RecentTimes,
+    /// The round trips that held for several answers in a row.
+    lasting: RecentPeak,
+}
 
 impl RoundTrips {
     pub(crate) fn knows(&self, address: &str) -> bool {
@@ -85,7 +92,12 @@ impl RoundTrips {
     }
 
     pub(crate) fn note(&self, address: &str, took: Duration) {
-        self.peers().entry(address.to_owned()).or_default().note(took);
+        let mut peers = self.peers();
+        let PeerDistance { answers, lasting } = peers.entry(address.to_owned()).or_default();
+        answers.note(took);
+        if answers.is_full() {
+            lasting.note(answers.shortest().unwrap_or(took));
+        }
     }
 
     /// Forgets all peers but these.
@@ -94,12 +106,13 @@ impl RoundTrips {
     }
 
     /// Returns the round trip to the farthest peer. A peer's round trip is the shortest of its
-    /// latest answers.
+    /// latest answers, and shrinks only after minutes.
     pub(crate) fn farthest(&self) -> Duration {
-        self.peers().values().filter_map(RecentTimes::shortest).max().unwrap_or_default()
+        let round_trip = |it: &PeerDistance| Some(it.answers.shortest()?.max(it.lasting.longest()));
+        self.peers().values().filter_map(round_trip).max().unwrap_or_default()
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<String, RecentTimes>> {
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerDistance>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -107,6 +120,7 @@ impl RoundTrips {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::recent_times::PEAK_COUNTS_FOR;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -146,6 +160,17 @@ mod tests {
         let slow = near.adapted_to(ms(600)).unwrap();
         assert!(!slow.hinder_leader(ms(1), ms(600)), "the disks are still slow");
         assert!(slow.hinder_leader(ms(1), ms(0)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_far_peer_is_near_again_only_after_minutes() {
+        let peers = RoundTrips::default();
+        for took in [300, 400, 500, 400, 300, 2] {
+            peers.note("peer", ms(took));
+        }
+        assert_eq!(peers.farthest(), ms(300));
+        tokio::time::advance(PEAK_COUNTS_FOR).await;
+        assert_eq!(peers.farthest(), ms(2));
     }
 
     #[test]

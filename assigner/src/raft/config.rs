@@ -46,14 +46,14 @@ pub enum Bootstrap {
     Refuse,
 }
 
-/// The timeouts of a node. They grow by themselves if peers are far away.
+/// The timeouts of a node. They grow by themselves if peers are far away, or stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// The interval between the heartbeats of a leader.
     pub heartbeat: Duration,
     /// The shortest wait of a follower before it stands for election.
     pub election_min: Duration,
-    /// The longest such wait. A leader without answers from a quorum steps down after the same
+    /// The longest such wait. A leader without answers from a quorum steps down after twice this
     /// time.
     pub election_max: Duration,
     /// The timeout for a proposal. After it, the result is unknown.

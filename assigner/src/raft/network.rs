@@ -46,6 +46,7 @@ use tonic::{Code, Status};
 use crate::raft::disk::PART_BYTES;
 use crate::raft::peer::{PeerDialer, rejection_kind};
 use crate::raft::peer_reports::PeerReports;
+use crate::raft::stalls::Stalls;
 use crate::raft::state_machine::snapshot_header;
 use crate::raft::types::{ClusterMember, RaftSnapshot, Types, Vote};
 use crate::raft::wire;
@@ -68,11 +69,17 @@ pub(crate) struct PeerNetwork {
     me: NodeId,
     dialer: Arc<PeerDialer>,
     peer_reports: Arc<PeerReports>,
+    stalls: Arc<Stalls>,
 }
 
 impl PeerNetwork {
-    pub(crate) fn new(me: NodeId, dialer: Arc<PeerDialer>, peer_reports: Arc<PeerReports>) -> Self {
-        Self { me, dialer, peer_reports }
+    pub(crate) fn new(
+        me: NodeId,
+        dialer: Arc<PeerDialer>,
+        peer_reports: Arc<PeerReports>,
+        stalls: Arc<Stalls>,
+    ) -> Self {
+        Self { me, dialer, peer_reports, stalls }
     }
 }
 
@@ -88,6 +95,7 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
             last_address: Mutex::default(),
             dialer: self.dialer.clone(),
             peer_reports: self.peer_reports.clone(),
+            stalls: self.stalls.clone(),
         }
     }
 }
@@ -105,6 +113,7 @@ pub(crate) struct PeerLink {
     last_address: Mutex<String>,
     dialer: Arc<PeerDialer>,
     peer_reports: Arc<PeerReports>,
+    stalls: Arc<Stalls>,
 }
 
 impl PeerLink {
@@ -179,7 +188,8 @@ impl PeerLink {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
         let request = self.dialer.request(Some(self.target), wire::pb_vote_request(&rpc, pre));
-        let reply = self.call(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
+        let within = option.soft_ttl().max(self.stalls.patience());
+        let reply = self.call(RPCTypes::Vote, within, client.vote(request)).await?;
         wire::vote_reply(reply).map_err(|error| self.malformed(error))
     }
 
@@ -198,7 +208,7 @@ impl PeerLink {
         // The peer may have begun one write before the request arrives, and the next one has the
         // entries.
         let writes = 2 * self.peer_reports.longest_write(self.target);
-        let within = option.soft_ttl().max(REPLY_TIMEOUT_MIN) + writes;
+        let within = option.soft_ttl().max(REPLY_TIMEOUT_MIN).max(self.stalls.patience()) + writes;
         let first: Bytes = wire::pb_append(&first).encode_to_vec().into();
         // The response headers may come only after the first request, if that fills the line.
         let head_within = within + extra_timeout(first.len());
@@ -398,7 +408,8 @@ mod tests {
         let member = ClusterMember { client: peer.clone(), peer };
         let address_book = AddressBook::new(&Bootstrap::Refuse);
         let dialer = PeerDialer::new(PeerTransport::plain(), OwnIdentity::default(), address_book);
-        let mut network = PeerNetwork::new(NodeId(1), Arc::new(dialer), Arc::default());
+        let mut network =
+            PeerNetwork::new(NodeId(1), Arc::new(dialer), Arc::default(), Arc::default());
         let link = network.new_client(2, &member).await;
 
         let vote = Vote::new_committed(1, 1);

@@ -23,7 +23,7 @@ use mandoline_server::access_file::AccessFile;
 use mandoline_server::connections::ConnectionSlot;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -33,6 +33,7 @@ use crate::raft::foreign_calls::ForeignCall;
 use crate::raft::membership_change::{caught_up, lock_membership};
 use crate::raft::node::{IdentityError, RaftNode};
 use crate::raft::peer::{self, ANSWER_TIMEOUT, PeerRejection, check_protocol};
+use crate::raft::pre_vote::stands_by_leader;
 use crate::raft::runner::Raft;
 use crate::raft::state_machine::check_received_snapshot;
 use crate::raft::types::{RaftSnapshot, Types};
@@ -288,7 +289,7 @@ impl Peer for PeerService {
             reply.membership = Some(wire::pb_membership(metrics.membership_config.membership()));
             reply.lacks_quorum = metrics.state.is_leader()
                 && metrics.last_quorum_acked.is_some_and(|at| {
-                    openraft::Instant::elapsed(&*at) > self.0.raft.quorum_timeout()
+                    openraft::Instant::elapsed(&*at) > self.0.raft.step_down_timeout()
                 });
             let leader = metrics.current_leader;
             let member =
@@ -428,6 +429,9 @@ impl Peer for PeerService {
             Ok(result) => {
                 if result.is_ok() && !leader.is_some_and(|it| node.peer_reports.lacks_quorum(it)) {
                     node.leader_heard.send_replace(Some(Instant::now()));
+                    if let Some(leader) = leader {
+                        node.raft.stalls.note_contact(leader, node.raft.timings().heartbeat);
+                    }
                 }
                 Ok(wire::pb_append_reply(&result))
             }
@@ -449,9 +453,15 @@ impl Peer for PeerService {
         let raft = self.admit_when_verified(&request, Sender::AnyMember).await?;
         let request = request.into_inner();
         let pre = request.pre;
-        let own = raft.metrics().borrow_watched().vote;
-        let request = wire::vote_request(request, own)?;
-        let reply = if pre { raft.pre_vote(request).await } else { raft.vote(request).await };
+        let own = raft.metrics().borrow_watched().clone();
+        let request = wire::vote_request(request, own.vote)?;
+        let reply = if !pre {
+            raft.vote(request).await
+        } else if stands_by_leader(&self.0, &own).await {
+            Ok(VoteResponse::new(own.vote, None, false))
+        } else {
+            raft.pre_vote(request).await
+        };
         Ok(Response::new(wire::pb_vote_reply(&reply.map_err(stopped)?)))
     }
 

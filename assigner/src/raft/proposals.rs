@@ -7,11 +7,11 @@ use mandoline_core::feature::Feature;
 use mandoline_core::origin::{EntryOrigin, Operator};
 use mandoline_core::state::{ApplyResult, CommandError};
 use mandoline_proto::pb;
-use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::vote::RaftLeaderId;
+use openraft::{LinearizerOption, ReadPolicy};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -79,8 +79,8 @@ impl Consensus {
         check_size(&entry)?;
         let timings = self.node.raft.timings();
         let deadline = Instant::now() + timings.proposal_timeout;
-        // Within two elections, a leader is found or certainly missing.
-        let patience = (Instant::now() + 2 * timings.election_max).min(deadline);
+        // After this time, a leader is found or certainly missing.
+        let patience = (Instant::now() + self.node.raft.step_down_timeout()).min(deadline);
         loop {
             let raft = self.node.raft.current().filter(|raft| !self.is_unnamed(raft));
             let forward = match raft {
@@ -139,20 +139,22 @@ impl Consensus {
         }
     }
 
-    /// Returns true if slow disks delay [`Self::confirm_leadership`] for longer than callers
-    /// usually wait.
+    /// Returns true if slow disks or stalls delay [`Self::confirm_leadership`] for longer than
+    /// callers usually wait.
     pub fn confirms_slowly(&self) -> bool {
-        !self.node.raft.slow_write_time().is_zero()
+        let raft = &self.node.raft;
+        !raft.slow_write_time().is_zero()
+            || raft.stalls.patience() > 2 * raft.timings().election_max
     }
 
     /// Confirms with a quorum that this node leads, as of this call. The state is then no older
     /// than the call.
     pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
-        let confirmed = timeout(
-            self.node.raft.timings().proposal_timeout,
-            raft.ensure_linearizable(ReadPolicy::ReadIndex),
-        );
+        let read = LinearizerOption::from(ReadPolicy::ReadIndex)
+            .with_wait_timeout(self.node.raft.step_down_timeout());
+        let confirmed =
+            timeout(self.node.raft.timings().proposal_timeout, raft.ensure_linearizable(read));
         match confirmed.await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Ok(_)) => Ok(()),

@@ -9,6 +9,8 @@ use tokio::time::Instant;
 const KEPT: usize = 5;
 /// A single slow one counts for this time.
 const OUTLIER_COUNTS_FOR: Duration = Duration::from_secs(10);
+/// Trouble comes in waves, so timeouts that have grown shrink only after this time.
+pub(crate) const PEAK_COUNTS_FOR: Duration = Duration::from_secs(120);
 
 /// The latest durations, each with its end.
 #[derive(Clone, Debug, Default)]
@@ -28,11 +30,34 @@ impl RecentTimes {
         self.0.iter().map(|(_, took)| *took).min()
     }
 
+    /// Returns true if there are enough durations to tell a lasting delay from a single one.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.len() == KEPT
+    }
+
     /// Returns the longest duration of the last seconds. If there was none, returns the shortest
     /// one.
     pub(crate) fn longest(&self) -> Option<Duration> {
         let lately = self.0.iter().filter(|(ended, _)| ended.elapsed() < OUTLIER_COUNTS_FOR);
         lately.map(|(_, took)| *took).max().max(self.shortest())
+    }
+}
+
+/// The longest duration of the last minutes, and the shorter ones that will take its place.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RecentPeak(Vec<(Instant, Duration)>);
+
+impl RecentPeak {
+    /// Adds a duration that has just ended.
+    pub(crate) fn note(&mut self, took: Duration) {
+        self.0.retain(|(ended, other)| *other > took && ended.elapsed() < PEAK_COUNTS_FOR);
+        self.0.push((Instant::now(), took));
+    }
+
+    /// Returns the longest duration, or zero.
+    pub(crate) fn longest(&self) -> Duration {
+        let first = self.0.iter().find(|(ended, _)| ended.elapsed() < PEAK_COUNTS_FOR);
+        first.map_or(Duration::ZERO, |(_, took)| *took)
     }
 }
 

@@ -116,7 +116,7 @@ pub(crate) async fn publish_role(
     ending.run_until_cancelled(watching).await;
     // The new leader is still worth knowing for redirected callers, and the last change may have
     // come with the end.
-    let quorum_within = node.raft.quorum_timeout();
+    let quorum_within = node.raft.step_down_timeout();
     let last =
         node.raft.current().map(|raft| role_of(&raft.metrics().borrow_watched(), quorum_within));
     role.send_replace(match last {
@@ -131,8 +131,10 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
     let mut metrics = raft.metrics();
     let mut learned = None;
     let mut led_since = None;
+    let mut last_answer = None;
     let mut sends_heartbeats = true;
     loop {
+        node.raft.stalls.note_awake(heartbeat);
         let now = metrics.borrow_watched().clone();
         if let Err(fatal) = &now.running_state {
             return fatal.to_string();
@@ -144,20 +146,25 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
                 .address_book()
                 .learn(members.map(|(id, member)| (*id, member.peer.as_str())));
         }
-        let quorum_timeout = node.raft.quorum_timeout();
+        if now.last_quorum_acked.is_some() && now.last_quorum_acked != last_answer {
+            last_answer = now.last_quorum_acked;
+            node.raft.stalls.note_contact(NodeId(now.id), heartbeat);
+        }
+        let step_down_timeout = node.raft.step_down_timeout();
         if now.state.is_leader() {
             let began = *led_since.get_or_insert_with(Instant::now);
             let answered = now.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
             let unanswered = answered.unwrap_or_else(|| began.elapsed());
+            let deposed_for = unanswered.checked_sub(step_down_timeout);
             // Setting the switch wakes Raft, whose metrics wake this loop. So set only changes.
-            if sends_heartbeats != may_send_heartbeats(unanswered, quorum_timeout) {
+            if sends_heartbeats != may_send_heartbeats(deposed_for, node.raft.quorum_timeout()) {
                 sends_heartbeats = !sends_heartbeats;
                 raft.runtime_config().heartbeat(sends_heartbeats);
             }
         } else {
             led_since = None;
         }
-        let is = role_of(&now, quorum_timeout);
+        let is = role_of(&now, step_down_timeout);
         if is.leader_term().is_some() {
             node.leader_heard.send_replace(Some(Instant::now()));
         }
@@ -174,14 +181,14 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
     }
 }
 
-/// Returns true if a leader may send heartbeats, though a quorum has been `unanswered` for this
-/// time.
+/// Returns true if a leader may send heartbeats. `deposed_for` is the time since it has stepped
+/// down for lack of a quorum.
 ///
 /// It is silent for three timeouts: longer than the lease of its followers and an election timeout,
 /// with time for the election itself. Then it tries for as long, since the others may have been
 /// away.
-fn may_send_heartbeats(unanswered: Duration, quorum_timeout: Duration) -> bool {
-    let Some(lost) = unanswered.checked_sub(quorum_timeout) else { return true };
+fn may_send_heartbeats(deposed_for: Option<Duration>, quorum_timeout: Duration) -> bool {
+    let Some(lost) = deposed_for else { return true };
     (lost.as_nanos() / (3 * quorum_timeout).as_nanos()) % 2 == 1
 }
 
@@ -191,8 +198,9 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_quorum_is_silent_now_and_then() {
+        let timeout = Duration::from_millis(100);
         let heard =
-            |ms: u64| may_send_heartbeats(Duration::from_millis(ms), Duration::from_millis(100));
+            |ms| may_send_heartbeats(Duration::from_millis(ms).checked_sub(timeout), timeout);
         let expected = [
             (0, true),
             (99, true),

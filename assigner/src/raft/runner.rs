@@ -18,6 +18,7 @@ use crate::raft::log::RaftLog;
 use crate::raft::network::PeerNetwork;
 use crate::raft::peer::PeerDialer;
 use crate::raft::peer_reports::PeerReports;
+use crate::raft::stalls::Stalls;
 use crate::raft::state_machine::{BorrowedStateMachine, StateMachineLender};
 use crate::raft::types::Types;
 
@@ -31,6 +32,7 @@ pub(crate) struct RaftRunner {
     /// What the Raft before knew when it ended.
     last_metrics: Mutex<Option<RaftMetrics<Types>>>,
     timings: Mutex<AdaptiveTimings>,
+    pub(crate) stalls: Arc<Stalls>,
     snapshots: SnapshotSchedule,
     log: RaftLog,
     dialer: Arc<PeerDialer>,
@@ -57,6 +59,7 @@ impl RaftRunner {
             current: watch::Sender::new(None),
             last_metrics: Mutex::new(None),
             timings: Mutex::new(AdaptiveTimings::new(timings)),
+            stalls: Arc::default(),
             snapshots,
             log,
             dialer,
@@ -85,7 +88,12 @@ impl RaftRunner {
         let config = Arc::new(openraft_config(timings, self.snapshots).map_err(RunnerError)?);
         let machine = machine.lend().await;
         let machine = machine.ok_or_else(|| RunnerError("it has not ended".to_owned()))?;
-        let network = PeerNetwork::new(id, self.dialer.clone(), self.peer_reports.clone());
+        let network = PeerNetwork::new(
+            id,
+            self.dialer.clone(),
+            self.peer_reports.clone(),
+            self.stalls.clone(),
+        );
         let raft = Raft::new(id.0, config, network, self.log.clone(), machine).await;
         let raft = raft.map_err(|fatal| RunnerError(fatal.to_string()))?;
         self.current.send_replace(Some(raft));
@@ -142,10 +150,16 @@ impl RaftRunner {
         self.dialer.round_trips().farthest() + if_slow(write)
     }
 
-    /// Returns the time without answers from a majority after which a leader does not lead any
-    /// more.
+    /// Returns the longest usual time between two contacts of a leader and its majority.
     pub(crate) fn quorum_timeout(&self) -> Duration {
-        self.timings().for_round_trip(self.slow_write_time()).election_max
+        let steady = self.timings().for_round_trip(self.slow_write_time()).election_max;
+        steady.max(self.stalls.patience())
+    }
+
+    /// Returns the time without answers from a majority after which a leader does not lead any
+    /// more. Before that its tasks would find no other leader, so it keeps their sessions.
+    pub(crate) fn step_down_timeout(&self) -> Duration {
+        self.quorum_timeout() + self.timings().election_max
     }
 
     /// Returns how long a majority may need for a write at the moment, or zero if its disks are
@@ -162,7 +176,8 @@ impl RaftRunner {
         let raft = self.current();
         if raft.is_some_and(|raft| raft.metrics().borrow_watched().current_leader.is_some()) {
             let round_trip = self.dialer.round_trips().farthest();
-            return timings.hinder_leader(round_trip, self.slow_write_time());
+            return !self.stalls.are_ongoing()
+                && timings.hinder_leader(round_trip, self.slow_write_time());
         }
         timings.adapted_to(self.answer_time()).is_some()
     }

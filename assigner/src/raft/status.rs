@@ -104,7 +104,10 @@ impl Consensus {
         status.members = member_statuses(&metrics, |member| {
             // A member answers after up to two writes, and the latest answer may be a third one
             // old.
-            self.node.raft.timings().election_max + 3 * self.node.peer_reports.longest_write(member)
+            let raft = &self.node.raft;
+            raft.timings().election_max
+                + raft.stalls.patience()
+                + 3 * self.node.peer_reports.longest_write(member)
         });
         for member in &mut status.members {
             member.report = self.node.peer_reports.get(member.node);

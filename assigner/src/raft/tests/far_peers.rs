@@ -9,7 +9,7 @@ use super::kit::{Cluster, PATIENCE, apply, until};
 use super::relay::Network;
 use crate::raft::config::{SnapshotSchedule, Timings};
 
-async fn apart(count: usize, delay: Duration) -> Cluster {
+pub(super) async fn apart(count: usize, delay: Duration) -> Cluster {
     apart_with(count, delay, Timings::default()).await
 }
 

@@ -11,6 +11,7 @@ mod single_node;
 mod cluster;
 mod members;
 mod far_peers;
+mod stalls;
 mod returning_nodes;
 mod slow_disks;
 mod malformed;

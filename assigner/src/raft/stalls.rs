@@ -1,0 +1,185 @@
+//! Measures short stalls, so that a node can wait them out.
+//!
+//! On a crowded machine a process stands still again and again. An election cures nothing then: the
+//! next leader stalls too, and all tasks must find it before their leases end. So a node remembers
+//! how late its own timer was, and how late its contacts were. A *contact* is a message from the
+//! leader, or at the leader an answer from a quorum.
+//!
+//! The result is the node's *patience*, which is zero on a calm machine. It applies at once, without
+//! a restart of Raft:
+//!
+//! * A leader keeps its role and its sessions for that much longer (`role`).
+//! * A voter supports no election for that long after a contact (`pre_vote`).
+//! * Calls to peers wait that long for an answer (`network`).
+//!
+//! Safety does not depend on patience, because each lease needs a fresh answer from a quorum.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mandoline_core::command::NodeId;
+use tokio::time::Instant;
+
+use crate::raft::recent_times::RecentPeak;
+
+/// The stalls that a node has seen.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls(Mutex<Observations>);
+
+#[derive(Debug, Default)]
+struct Observations {
+    /// When this process should run next, at the latest.
+    wake_due: Option<Instant>,
+    /// The latest contact, and its leader.
+    contact: Option<(NodeId, Instant)>,
+    delays: RecentPeak,
+    last_stall: Option<Instant>,
+    last_prompt_contact: Option<Instant>,
+}
+
+impl Stalls {
+    /// Records that this process runs, and that it should run again within a heartbeat.
+    pub(crate) fn note_awake(&self, heartbeat: Duration) {
+        let mut seen = self.observations();
+        if let Some(due) = seen.wake_due.replace(Instant::now() + heartbeat) {
+            seen.note_delay(due.elapsed());
+        }
+    }
+
+    /// Records a contact. The time between two leaders is an election, and no stall.
+    pub(crate) fn note_contact(&self, leader: NodeId, heartbeat: Duration) {
+        let mut seen = self.observations();
+        let before = seen.contact.replace((leader, Instant::now()));
+        let Some((_, at)) = before.filter(|(earlier, _)| *earlier == leader) else { return };
+        match (at + heartbeat).elapsed() {
+            delay if delay < STALL_MIN => seen.last_prompt_contact = Some(Instant::now()),
+            delay => seen.note_delay(delay),
+        }
+    }
+
+    /// Returns how long a silence may last and still be a stall.
+    pub(crate) fn patience(&self) -> Duration {
+        let seen = self.observations();
+        // After a stall, a call may ask before the timer has run.
+        let overdue = seen.wake_due.map(|due| due.elapsed()).filter(|delay| is_stall(*delay));
+        let longest = seen.delays.longest().max(overdue.unwrap_or_default());
+        (longest * STALLS_IN_A_ROW).min(PATIENCE_MAX)
+    }
+
+    /// Returns true if stalls can explain why a leader is silent.
+    pub(crate) fn excuse(&self, leader: NodeId) -> bool {
+        let contact = self.observations().contact;
+        contact.is_some_and(|(heard, at)| heard == leader && at.elapsed() < self.patience())
+    }
+
+    /// Returns true if delays come and go at present. Slow answers are no sign of distance then.
+    pub(crate) fn are_ongoing(&self) -> bool {
+        let seen = self.observations();
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < ONGOING_FOR);
+        is_recent(seen.last_stall) && is_recent(seen.last_prompt_contact)
+    }
+
+    /// Records a stall that has not happened.
+    #[cfg(test)]
+    pub(crate) fn pretend(&self, stall: Duration) {
+        self.observations().note_delay(stall);
+    }
+
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Observations {
+    fn note_delay(&mut self, delay: Duration) {
+        if is_stall(delay) {
+            self.delays.note(delay);
+            self.last_stall = Some(Instant::now());
+        }
+    }
+}
+
+/// A delay that no patience covers is an outage. It must not slow the next election down.
+fn is_stall(delay: Duration) -> bool {
+    (STALL_MIN..PATIENCE_MAX).contains(&delay)
+}
+
+/// The usual timeouts cover shorter delays, even several in a row.
+const STALL_MIN: Duration = Duration::from_millis(150);
+/// A heartbeat can wait at both of its ends, and the next stall may be longer than the last one.
+const STALLS_IN_A_ROW: u32 = 3;
+/// Half of the default lease. If the leader's host is dead, the rest is needed for an election.
+const PATIENCE_MAX: Duration = Duration::from_millis(2_500);
+/// Even a process that mostly stands still has a prompt contact within this time.
+const ONGOING_FOR: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::raft::recent_times::PEAK_COUNTS_FOR;
+
+    const HEARTBEAT: Duration = ms(100);
+    const LEADER: NodeId = NodeId(1);
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Returns the stalls of a node whose contacts were this many milliseconds apart.
+    async fn after(gaps: &[u64]) -> Stalls {
+        let stalls = Stalls::default();
+        for gap in [0].iter().chain(gaps) {
+            advance(ms(*gap)).await;
+            stalls.note_contact(LEADER, HEARTBEAT);
+        }
+        stalls
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn patience_follows_the_slowest_contact() {
+        for (what, gaps, patience, are_ongoing) in [
+            ("calm", [100, 200, 100], 0, false),
+            ("stalls", [500, 100, 300], 1_200, true),
+            ("long stalls", [100, 2_000, 100], 2_500, true),
+            ("an outage", [100, 9_000, 100], 0, false),
+            ("a distance", [400, 400, 400], 900, false),
+        ] {
+            let stalls = after(&gaps).await;
+            assert_eq!(stalls.patience(), ms(patience), "{what}");
+            assert_eq!(stalls.are_ongoing(), are_ongoing, "{what}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn patience_shrinks_only_after_minutes() {
+        let stalls = after(&[800, 60_000, 300]).await;
+        for patience in [2_100, 600, 0] {
+            assert_eq!(stalls.patience(), ms(patience));
+            advance(PEAK_COUNTS_FOR / 2).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_election_is_no_stall() {
+        let stalls = after(&[100]).await;
+        advance(ms(1_000)).await;
+        assert!(!stalls.excuse(LEADER));
+        stalls.note_contact(NodeId(2), HEARTBEAT);
+        assert_eq!(stalls.patience(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_has_stalled_itself_excuses_its_leader_for_a_while() {
+        let stalls = after(&[100]).await;
+        stalls.note_awake(HEARTBEAT);
+        advance(ms(800)).await;
+        assert!(stalls.excuse(LEADER) && !stalls.excuse(NodeId(2)));
+        for waited in (800..3_000).step_by(100) {
+            stalls.note_awake(HEARTBEAT);
+            assert_eq!(stalls.excuse(LEADER), waited < 2_100);
+            advance(HEARTBEAT).await;
+        }
+    }
+}

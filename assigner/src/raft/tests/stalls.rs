@@ -1,0 +1,50 @@
+//! A cluster that has seen stalls waits for a silent leader, but not for ever.
+
+use std::time::Duration;
+
+use super::far_peers::apart;
+use super::kit::{Cluster, apply, until};
+use crate::raft::config::Timings;
+
+/// Returns three nodes that have seen a stall of a second, and their leader.
+async fn after_a_stall() -> (Cluster, usize) {
+    let cluster = apart(3, Duration::ZERO).await;
+    let rafts = || cluster.running().map(|(_, node)| &node.consensus.node.raft);
+    rafts().for_each(|raft| raft.stalls.pretend(Duration::from_secs(1)));
+    cluster.propose(apply("a")).await;
+    until("all nodes to have contact", || rafts().all(|raft| raft.stalls.are_ongoing())).await;
+    let led = cluster.leader().await;
+    (cluster, led)
+}
+
+fn set_reachable(cluster: &Cluster, node: usize, is_reachable: bool) {
+    let network = cluster.network.as_ref().unwrap();
+    for other in [(node + 1) % 3, (node + 2) % 3] {
+        network.set_open(&cluster.places, node, other, is_reachable);
+        network.set_open(&cluster.places, other, node, is_reachable);
+    }
+}
+
+#[tokio::test]
+async fn a_leader_keeps_its_role_through_a_silence_and_confirms_it_only_afterwards() {
+    let (cluster, led) = after_a_stall().await;
+    let leader = cluster.node(led).consensus.clone();
+    let mut role = leader.role();
+    role.mark_unchanged();
+    set_reachable(&cluster, led, false);
+    let confirmed = tokio::spawn(async move { leader.confirm_leadership().await });
+    // A calm cluster has another leader after two of these timeouts.
+    tokio::time::sleep(Timings::default().election_max * 5 / 2).await;
+    assert!(!confirmed.is_finished());
+    set_reachable(&cluster, led, true);
+    confirmed.await.unwrap().unwrap();
+    assert!(!role.has_changed().unwrap());
+}
+
+#[tokio::test]
+async fn a_leader_that_stays_silent_is_replaced() {
+    let (cluster, led) = after_a_stall().await;
+    set_reachable(&cluster, led, false);
+    let other_leads = || cluster.running().any(|(at, node)| at != led && node.leads());
+    until("another leader", || other_leads() && !cluster.node(led).leads()).await;
+}
