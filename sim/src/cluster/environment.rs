@@ -36,6 +36,8 @@ pub(crate) enum ClusterEvent {
     InProcess { place: usize, life: u32, own: ProcessEvent },
     /// A fault begins.
     Fault(FaultKind),
+    /// A process pauses, if it runs.
+    Pause { place: usize, length: Duration },
     /// A process starts again, or goes on after a pause, unless this life of it has ended since.
     Resume { place: usize, life: u32 },
     /// A fault ends.

@@ -82,6 +82,8 @@ named_enum! {
         Restore = "restores",
         /// Other links break in place of those before.
         Links = "link_changes",
+        /// All assigners stand still again and again, each time for less than a second.
+        ShortStalls = "short_stalls",
     }
 }
 
@@ -141,7 +143,7 @@ impl ClusterSetup {
     pub fn draw(scenario: FaultScenario, length: Duration, prng: &mut SplitMix64) -> Self {
         use FaultKind::{
             AssignerCrash, Break, Drain, Links, Loss, OneWay, Partition, Pause, Rate, Restore,
-            Shift, Slow, Stall, TaskCrash,
+            Shift, ShortStalls, Slow, Stall, TaskCrash,
         };
         let secs = |kinds: &[(FaultKind, u64)]| -> Vec<(FaultKind, Duration)> {
             kinds.iter().map(|(kind, secs)| (*kind, Duration::from_secs(*secs))).collect()
@@ -154,7 +156,7 @@ impl ClusterSetup {
                 &[(Partition, 25), (OneWay, 25), (Loss, 60), (Slow, 60), (Break, 15)]
             }
             FaultScenario::Links => &[(Links, 90), (TaskCrash, 150), (AssignerCrash, 400)],
-            FaultScenario::Pauses => &[(Pause, 12)],
+            FaultScenario::Pauses => &[(Pause, 12), (ShortStalls, 90)],
             FaultScenario::Drift => &[(Pause, 20), (Partition, 40), (TaskCrash, 60), (Rate, 60)],
             FaultScenario::Restore => &[(Restore, 300), (TaskCrash, 120), (Partition, 120)],
             FaultScenario::Mixed => &[
@@ -168,6 +170,7 @@ impl ClusterSetup {
                 (Break, 30),
                 (Rate, 60),
                 (Stall, 90),
+                (ShortStalls, 240),
             ],
         }));
         // Each seed gets its own mix of faults.

@@ -72,6 +72,20 @@ impl FaultSchedule {
         length.min(self.until.since(ground.now))
     }
 
+    /// Lets the assigners stand still for four fifths of a while, as on a crowded machine.
+    pub(crate) fn stall_assigners(&self, ground: &mut Environment) {
+        let lasts = self.lasts(Duration::from_secs(15), ground);
+        for place in 0..self.setup.assigners {
+            let mut at = Duration::ZERO;
+            while at < lasts {
+                let length =
+                    Duration::from_millis(ground.prng.random_range(1..800)).min(lasts - at);
+                ground.schedule(at, ClusterEvent::Pause { place, length });
+                at += length + Duration::from_millis(ground.prng.random_range(1..200));
+            }
+        }
+    }
+
     /// Begins a fault of the network, the disk or a clock.
     pub(crate) fn begin(&mut self, kind: FaultKind, ground: &mut Environment) {
         let usual = match kind {

@@ -230,6 +230,7 @@ impl SimulatedCluster {
                 return self.faults.end(kind, &mut self.environment);
             }
             ClusterEvent::InspectService => return self.inspect_service(),
+            ClusterEvent::Pause { place, length } => return self.pause_process(place, length),
             ClusterEvent::Resume { place, life } => return self.resume_process(place, life),
             ClusterEvent::Inspect => return self.inspect(),
         };
@@ -299,11 +300,10 @@ impl SimulatedCluster {
             FaultKind::Pause => {
                 if let Some(place) = faults.pick(0..ground.machines.len(), ground) {
                     let length = faults.pause(ground);
-                    ground.record_at(place, None, || format!("pauses for {length:?}"));
-                    ground.machines[place].health = ProcessHealth::Paused;
-                    ground.resume_after(length, place);
+                    self.pause_process(place, length);
                 }
             }
+            FaultKind::ShortStalls => faults.stall_assigners(ground),
             FaultKind::Break => {
                 let place = ground.prng.random_range(0..ground.machines.len() as u64) as usize;
                 let streams = ground.network.streams_of(place);
@@ -393,6 +393,15 @@ impl SimulatedCluster {
         ground.machines[place].kill();
         let later = Duration::from_millis(100 + ground.prng.random_range(0..3_000));
         ground.resume_after(later, place);
+    }
+
+    fn pause_process(&mut self, place: usize, length: Duration) {
+        let ground = &mut self.environment;
+        if ground.machines[place].health == ProcessHealth::Up {
+            ground.record_at(place, None, || format!("pauses for {length:?}"));
+            ground.machines[place].health = ProcessHealth::Paused;
+            ground.resume_after(length, place);
+        }
     }
 
     fn resume_process(&mut self, place: usize, life: u32) {
