@@ -7,6 +7,7 @@
 mod checker;
 mod database;
 mod clients;
+mod stalls;
 
 use std::path::Path;
 use std::process::Command;
@@ -22,6 +23,7 @@ use crate::gate::child_of;
 use crate::harness::{Process, mandoline, needed_path, until};
 use crate::history::clients::Clients;
 use crate::history::database::Database;
+use crate::history::stalls::stall;
 use crate::hosted_cluster::{CALLERS, HostedCluster};
 use crate::hosts::port_of;
 
@@ -43,8 +45,10 @@ enum Counters {
 }
 
 /// A fault, with its hosts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 enum Fault {
+    /// All nodes stand still for moments.
+    Stalls,
     Kill(usize),
     Pause(usize),
     KillServer(usize),
@@ -86,9 +90,14 @@ impl Scene {
                 Fault::KillServer(host) => self.signal_server(*host, Signal::KILL),
                 Fault::PauseServer(host) => self.signal_server(*host, Signal::STOP),
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
+                Fault::Stalls => {}
             }
         }
-        sleep(lasts);
+        if faults.contains(&Fault::Stalls) {
+            stall(self.cluster.nodes.iter().flatten(), lasts);
+        } else {
+            sleep(lasts);
+        }
         for fault in faults.iter().rev() {
             match *fault {
                 Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
@@ -102,6 +111,7 @@ impl Scene {
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
                 Fault::Cut(ref these, ref those) => self.cluster.hosts.mend(these, those),
+                Fault::Stalls => {}
             }
         }
         self.cluster.until_whole();
@@ -167,12 +177,12 @@ fn start_task(
     cluster.hosts.within(host, || Process::spawn(task))
 }
 
-/// Draws faults for one node, one task and the network. Each may have none.
+/// Draws faults for the nodes, one task and the network. Each may have none.
 fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> {
     let node = if prng.random() { leader } else { NODES[prng.random_range(0..NODES.len())] };
     let task = TASKS[prng.random_range(0..TASKS.len())];
     let (these, those) = ALL.iter().partition(|_| prng.random());
-    let of_node = [Fault::Kill(node), Fault::Pause(node), Fault::LoseDisk(node)];
+    let of_node = [Fault::Kill(node), Fault::Pause(node), Fault::LoseDisk(node), Fault::Stalls];
     let mut of_task = vec![Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
     if counters == Counters::Gated {
         of_task.extend([
