@@ -65,7 +65,7 @@ impl Scene {
 }
 
 /// Starts a command line in which each `PORT` stands for a free address.
-fn start_on_free_ports(mut line: String) -> (Process, Vec<SocketAddr>) {
+pub(crate) fn start_on_free_ports(mut line: String) -> (Process, Vec<SocketAddr>) {
     let ports = Vec::from_iter(free_ports(line.matches("PORT").count()).into_iter().map(local));
     for port in &ports {
         line = line.replacen("PORT", &port.to_string(), 1);
