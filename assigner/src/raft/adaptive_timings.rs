@@ -18,6 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::raft::config::Timings;
 use crate::raft::recent_times::{RecentPeak, RecentTimes};
 
@@ -79,25 +81,13 @@ impl AdaptiveTimings {
 #[derive(Debug, Default)]
 pub(crate) struct RoundTrips(Mutex<BTreeMap<String, PeerDistance>>);
 
-#[derive(Debug, Default)]
-struct PeerDistance {
-    answers: RecentTimes,
-    /// The round trips that held for several answers in a row.
-    lasting: RecentPeak,
-}
-
 impl RoundTrips {
     pub(crate) fn knows(&self, address: &str) -> bool {
         self.peers().contains_key(address)
     }
 
     pub(crate) fn note(&self, address: &str, took: Duration) {
-        let mut peers = self.peers();
-        let PeerDistance { answers, lasting } = peers.entry(address.to_owned()).or_default();
-        answers.note(took);
-        if answers.is_full() {
-            lasting.note(answers.shortest().unwrap_or(took));
-        }
+        self.peers().entry(address.to_owned()).or_default().note(took);
     }
 
     /// Forgets all peers but these.
@@ -105,17 +95,48 @@ impl RoundTrips {
         self.peers().retain(|address, _| addresses.contains(&address.as_str()));
     }
 
-    /// Returns the round trip to the farthest peer. A peer's round trip is the shortest of its
-    /// latest answers, and shrinks only after minutes.
+    /// Returns the round trip to the farthest peer. It shrinks only after minutes.
     pub(crate) fn farthest(&self) -> Duration {
-        let round_trip = |it: &PeerDistance| Some(it.answers.shortest()?.max(it.lasting.longest()));
-        self.peers().values().filter_map(round_trip).max().unwrap_or_default()
+        let round_trip = |peer: &PeerDistance| peer.round_trip.max(peer.lasting.longest());
+        self.peers().values().map(round_trip).max().unwrap_or_default()
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerDistance>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+/// The round trip to a peer: the shortest of its latest answers.
+#[derive(Debug, Default)]
+struct PeerDistance {
+    answers: RecentTimes,
+    last_prompt_answer: Option<Instant>,
+    round_trip: Duration,
+    /// The round trips that were measured with enough answers.
+    lasting: RecentPeak,
+}
+
+impl PeerDistance {
+    fn note(&mut self, took: Duration) {
+        self.answers.note(took);
+        if took < PROMPT {
+            self.last_prompt_answer = Some(Instant::now());
+        }
+        let shortest = self.answers.shortest().unwrap_or(took);
+        if !self.answers.is_full() {
+            self.round_trip = shortest;
+            return;
+        }
+        let only_stalls = self.last_prompt_answer.is_some_and(|at| at.elapsed() < PROMPT_EVERY);
+        self.round_trip = if only_stalls { shortest.min(self.round_trip) } else { shortest };
+        self.lasting.note(self.round_trip);
+    }
+}
+
+/// The default timings work up to this round trip.
+const PROMPT: Duration = Duration::from_millis(250);
+/// Even a process that mostly stands still gives a prompt answer within this time.
+const PROMPT_EVERY: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -171,6 +192,18 @@ mod tests {
         assert_eq!(peers.farthest(), ms(300));
         tokio::time::advance(PEAK_COUNTS_FOR).await;
         assert_eq!(peers.farthest(), ms(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_near_peer_is_far_only_once_it_has_stopped_answering_promptly() {
+        let peers = RoundTrips::default();
+        for took in [2, 700, 400, 200, 900, 600, 600, 600, 600, 600] {
+            peers.note("peer", ms(took));
+        }
+        assert_eq!(peers.farthest(), ms(2));
+        tokio::time::advance(PROMPT_EVERY).await;
+        peers.note("peer", ms(600));
+        assert_eq!(peers.farthest(), ms(600));
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl Consensus {
     /// Returns true if this node follows a leader, and has heard it within this many timeouts of a
     /// quorum.
     fn follows(&self, leader: NodeId, timeouts: u32) -> bool {
-        let within = timeouts * self.node.raft.quorum_timeout();
+        let within = self.node.raft.silence_limit(timeouts);
         matches!(&*self.role.borrow(), RaftRole::Follower { leader: Some(it) } if it.node == leader)
             && self.leader_heard_at().is_some_and(|at| at.elapsed() < within)
     }

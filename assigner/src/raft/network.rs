@@ -129,6 +129,10 @@ impl PeerLink {
         self.last_address.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn reply_timeout(&self, option: &RPCOption) -> Duration {
+        option.soft_ttl().max(REPLY_TIMEOUT_MIN).max(self.stalls.patience())
+    }
+
     /// Makes one call, within its timeout.
     async fn call<T>(
         &self,
@@ -188,7 +192,7 @@ impl PeerLink {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
         let request = self.dialer.request(Some(self.target), wire::pb_vote_request(&rpc, pre));
-        let within = option.soft_ttl().max(self.stalls.patience());
+        let within = self.reply_timeout(&option);
         let reply = self.call(RPCTypes::Vote, within, client.vote(request)).await?;
         wire::vote_reply(reply).map_err(|error| self.malformed(error))
     }
@@ -208,7 +212,7 @@ impl PeerLink {
         // The peer may have begun one write before the request arrives, and the next one has the
         // entries.
         let writes = 2 * self.peer_reports.longest_write(self.target);
-        let within = option.soft_ttl().max(REPLY_TIMEOUT_MIN).max(self.stalls.patience()) + writes;
+        let within = self.reply_timeout(&option) + writes;
         let first: Bytes = wire::pb_append(&first).encode_to_vec().into();
         // The response headers may come only after the first request, if that fills the line.
         let head_within = within + extra_timeout(first.len());

@@ -1,6 +1,7 @@
 //! Proposals: commands for the log, and the proof that this node still leads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mandoline_core::command::{Command, LogEntry};
 use mandoline_core::feature::Feature;
@@ -24,6 +25,8 @@ use crate::wall_clock::wall_time;
 
 /// The largest encoded command. A plan that touches a million slices weighs half of it.
 pub const COMMAND_BYTES_MAX: usize = 64 << 20;
+/// With the default heartbeat, a task looks for another leader if a grant takes longer.
+const SLOW_CONFIRMATION: Duration = Duration::from_secs(1);
 
 /// A reason why a command was not applied, or may not have been.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -143,8 +146,7 @@ impl Consensus {
     /// callers usually wait.
     pub fn confirms_slowly(&self) -> bool {
         let raft = &self.node.raft;
-        !raft.slow_write_time().is_zero()
-            || raft.stalls.patience() > 2 * raft.timings().election_max
+        !raft.slow_write_time().is_zero() || raft.stalls.patience() > SLOW_CONFIRMATION
     }
 
     /// Confirms with a quorum that this node leads, as of this call. The state is then no older

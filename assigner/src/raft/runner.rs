@@ -152,8 +152,14 @@ impl RaftRunner {
 
     /// Returns the longest usual time between two contacts of a leader and its majority.
     pub(crate) fn quorum_timeout(&self) -> Duration {
+        self.silence_limit(1)
+    }
+
+    /// Returns the time of this many missed contacts. Patience covers several stalls already, so it
+    /// counts only once.
+    pub(crate) fn silence_limit(&self, timeouts: u32) -> Duration {
         let steady = self.timings().for_round_trip(self.slow_write_time()).election_max;
-        steady.max(self.stalls.patience())
+        (timeouts * steady).max(self.stalls.patience())
     }
 
     /// Returns the time without answers from a majority after which a leader does not lead any
@@ -176,8 +182,7 @@ impl RaftRunner {
         let raft = self.current();
         if raft.is_some_and(|raft| raft.metrics().borrow_watched().current_leader.is_some()) {
             let round_trip = self.dialer.round_trips().farthest();
-            return !self.stalls.are_ongoing()
-                && timings.hinder_leader(round_trip, self.slow_write_time());
+            return timings.hinder_leader(round_trip, self.slow_write_time());
         }
         timings.adapted_to(self.answer_time()).is_some()
     }

@@ -5,8 +5,8 @@
 //! how late its own timer was, and how late its contacts were. A *contact* is a message from the
 //! leader, or at the leader an answer from a quorum.
 //!
-//! The result is the node's *patience*, which is zero on a calm machine. It applies at once, without
-//! a restart of Raft:
+//! The result is the node's *patience*, which is zero on a calm machine. It applies at once,
+//! without a restart of Raft:
 //!
 //! * A leader keeps its role and its sessions for that much longer (`role`).
 //! * A voter supports no election for that long after a contact (`pre_vote`).
@@ -33,8 +33,6 @@ struct Observations {
     /// The latest contact, and its leader.
     contact: Option<(NodeId, Instant)>,
     delays: RecentPeak,
-    last_stall: Option<Instant>,
-    last_prompt_contact: Option<Instant>,
 }
 
 impl Stalls {
@@ -50,10 +48,8 @@ impl Stalls {
     pub(crate) fn note_contact(&self, leader: NodeId, heartbeat: Duration) {
         let mut seen = self.observations();
         let before = seen.contact.replace((leader, Instant::now()));
-        let Some((_, at)) = before.filter(|(earlier, _)| *earlier == leader) else { return };
-        match (at + heartbeat).elapsed() {
-            delay if delay < STALL_MIN => seen.last_prompt_contact = Some(Instant::now()),
-            delay => seen.note_delay(delay),
+        if let Some((_, at)) = before.filter(|(earlier, _)| *earlier == leader) {
+            seen.note_delay((at + heartbeat).elapsed());
         }
     }
 
@@ -72,13 +68,6 @@ impl Stalls {
         contact.is_some_and(|(heard, at)| heard == leader && at.elapsed() < self.patience())
     }
 
-    /// Returns true if delays come and go at present. Slow answers are no sign of distance then.
-    pub(crate) fn are_ongoing(&self) -> bool {
-        let seen = self.observations();
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < ONGOING_FOR);
-        is_recent(seen.last_stall) && is_recent(seen.last_prompt_contact)
-    }
-
     /// Records a stall that has not happened.
     #[cfg(test)]
     pub(crate) fn pretend(&self, stall: Duration) {
@@ -94,7 +83,6 @@ impl Observations {
     fn note_delay(&mut self, delay: Duration) {
         if is_stall(delay) {
             self.delays.note(delay);
-            self.last_stall = Some(Instant::now());
         }
     }
 }
@@ -110,8 +98,6 @@ const STALL_MIN: Duration = Duration::from_millis(150);
 const STALLS_IN_A_ROW: u32 = 3;
 /// Half of the default lease. If the leader's host is dead, the rest is needed for an election.
 const PATIENCE_MAX: Duration = Duration::from_millis(2_500);
-/// Even a process that mostly stands still has a prompt contact within this time.
-const ONGOING_FOR: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -139,16 +125,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn patience_follows_the_slowest_contact() {
-        for (what, gaps, patience, are_ongoing) in [
-            ("calm", [100, 200, 100], 0, false),
-            ("stalls", [500, 100, 300], 1_200, true),
-            ("long stalls", [100, 2_000, 100], 2_500, true),
-            ("an outage", [100, 9_000, 100], 0, false),
-            ("a distance", [400, 400, 400], 900, false),
+        for (what, gaps, patience) in [
+            ("calm", [100, 200, 100], 0),
+            ("stalls", [500, 100, 300], 1_200),
+            ("long stalls", [100, 2_000, 100], 2_500),
+            ("an outage", [100, 9_000, 100], 0),
+            ("a distance", [400, 400, 400], 900),
         ] {
             let stalls = after(&gaps).await;
             assert_eq!(stalls.patience(), ms(patience), "{what}");
-            assert_eq!(stalls.are_ongoing(), are_ongoing, "{what}");
         }
     }
 

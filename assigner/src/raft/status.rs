@@ -68,7 +68,7 @@ impl Consensus {
     /// Returns true if this node leads, or has heard from a leader lately. A node that the leader
     /// cannot reach still learns from the others who leads.
     pub fn hears_leader(&self) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < 4 * self.node.raft.quorum_timeout();
+        let is_recent = |at: Instant| at.elapsed() < self.node.raft.silence_limit(4);
         self.role.borrow().leader_term().is_some() || self.leader_heard_at().is_some_and(is_recent)
     }
 

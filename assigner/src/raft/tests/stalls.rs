@@ -3,16 +3,25 @@
 use std::time::Duration;
 
 use super::far_peers::apart;
-use super::kit::{Cluster, apply, until};
+use super::kit::{Cluster, apply, until, version};
 use crate::raft::config::Timings;
 
 /// Returns three nodes that have seen a stall of a second, and their leader.
 async fn after_a_stall() -> (Cluster, usize) {
     let cluster = apart(3, Duration::ZERO).await;
-    let rafts = || cluster.running().map(|(_, node)| &node.consensus.node.raft);
-    rafts().for_each(|raft| raft.stalls.pretend(Duration::from_secs(1)));
-    cluster.propose(apply("a")).await;
-    until("all nodes to have contact", || rafts().all(|raft| raft.stalls.are_ongoing())).await;
+    for (at, running) in cluster.running() {
+        let node = &running.consensus.node;
+        node.raft.stalls.pretend(Duration::from_secs(1));
+        let knows = |step: usize| {
+            node.dialer.round_trips().knows(&cluster.places[(at + step) % 3].member.peer)
+        };
+        // The first answers may be slow, and other timings cost the lead.
+        let is_near = || node.dialer.round_trips().farthest() < Timings::default().heartbeat;
+        let is_settled = || knows(1) && knows(2) && is_near() && !node.raft.needs_other_timings();
+        until("the node to find its peers near", is_settled).await;
+    }
+    let newest = version(&cluster.propose(apply("a")).await);
+    cluster.all_have("a", newest).await;
     let led = cluster.leader().await;
     (cluster, led)
 }
