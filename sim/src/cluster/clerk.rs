@@ -6,7 +6,7 @@ use std::time::Duration;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::name::JobName;
 use mandoline_core::time::Time;
-use mandoline_core::watch::{StreamId as Ask, WatchAction, WatchEvent, Watcher};
+use mandoline_core::watch::{self, StreamId as Ask, WatchAction, WatchEvent, Watcher};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
@@ -21,7 +21,7 @@ use crate::cluster::task;
 /// The mean time between two requests of a clerk.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
 /// The silence before a ping and the timeout for its answer, as in the real connection.
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = watch::PING_AFTER.saturating_add(watch::PING_TIMEOUT);
 
 /// A simulated clerk.
 #[derive(Debug)]
