@@ -8,6 +8,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::region::REGION;
+use mandoline_core::spill::exemption::{is_exempt, keeps_quarantine};
 use mandoline_core::spill::mix;
 use mandoline_core::task::{SessionId, Task, TaskPhase};
 use mandoline_core::time::Time;
@@ -261,7 +262,7 @@ impl LlmRouter {
 
 /// Returns the servers in a key's own order, which is the same for all routers. Its owners come
 /// first, then the others of their region that take new work. The order is that of
-/// [`mandoline_core::spill`].
+/// [`mandoline_core::spill`]. A pinned or quarantined key has only its owners.
 pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
     let owners = &assignment.slices.get(key).1.replicas;
     let is_owner = |task: &Task| owners.of(task.session).is_some();
@@ -270,9 +271,13 @@ pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
         Reverse((is_owner(task), mix(key.0 ^ SliceKey::of(task.info.name.as_str().as_bytes()).0)))
     });
     let region = order.first().and_then(|task| task.info.labels.get(REGION));
-    order.retain(|task| {
-        is_owner(task) || task.phase == TaskPhase::Serving && task.info.labels.get(REGION) == region
-    });
+    let may_spill = !order.iter().any(|task| is_owner(task) && is_exempt(task, key));
+    let takes_spill = |task: &Task| {
+        task.phase == TaskPhase::Serving
+            && task.info.labels.get(REGION) == region
+            && !keeps_quarantine(task)
+    };
+    order.retain(|task| is_owner(task) || may_spill && takes_spill(task));
     order
 }
 

@@ -20,7 +20,7 @@ pub fn is_exempt(owner: &Task, key: SliceKey) -> bool {
 }
 
 /// Returns true if a task serves keys in quarantine.
-pub(super) fn keeps_quarantine(task: &Task) -> bool {
+pub fn keeps_quarantine(task: &Task) -> bool {
     task.info.labels.get(NO_SPILL).is_some_and(|value| value == QUARANTINE)
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::Ratio;
+use mandoline_core::spill::exemption::{NO_SPILL, QUARANTINE};
 use mandoline_core::task::TaskInfo;
 
 use super::*;
@@ -315,4 +316,15 @@ fn cached_tokens_cost_little_and_an_answer_costs_much() {
     assert_eq!(cost(10_000, None, 0), 10_000.0);
     assert_eq!(cost(10_000, Some(10_000), 1_000), 5_000.0);
     assert_eq!(cost(10_000, Some(99_999), 0), 1_000.0);
+}
+
+#[test]
+fn no_session_leaves_a_quarantine_or_enters_one() {
+    for (keeper, expected) in [(OWNER, vec![1]), (SessionId(2), vec![1, 3, 4])] {
+        let mut assignment = Job::shared().assignment;
+        let keeper = Arc::make_mut(assignment.tasks.get_mut(&keeper).unwrap());
+        keeper.info.labels.insert(NO_SPILL.into(), QUARANTINE.into());
+        let servers = key_order(&assignment, SliceKey(7)).into_iter().map(|task| task.session.0);
+        assert_eq!(BTreeSet::from_iter(servers), BTreeSet::from_iter(expected));
+    }
 }
