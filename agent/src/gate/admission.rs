@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Response, StatusCode, header};
+use mandoline::http::headers::SPILL;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
@@ -183,9 +184,10 @@ impl AdmissionRules {
         let request = registration.requests.token();
         // The cost is counted with the answer.
         let guard = slicelet.acquire_at(key, 0.0).map_err(Rejection::from).inspect_err(|why| {
-            // A caller has no better place for a key without an owner.
-let has_other_owner = matches!(why, Rejection::NotOwner { owner: Some(_), .. });
-if has_other_owner && slicelet.note_misrouted(caller) {
+            // A caller has no better place for a key without an owner, and it spills on purpose.
+            let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(_), .. })
+                && !head.headers.contains_key(SPILL);
+            if is_misrouted && slicelet.note_misrouted(caller) {
                 warn!(
                     %caller,
                     key = %self.key,
