@@ -136,7 +136,7 @@ public final class Clerk implements AutoCloseable {
         private List<String> sources = List.of();
         private Supplier<String> token;
         private SSLContext tls;
-        /** A source sends a comment every 4 s, so two in a row are missing by then. */
+        /** A source sends a comment at least every 4 s, so two are missing by then. */
         private Duration silence = Duration.ofSeconds(10);
 
         private Builder(String job) {

@@ -11,7 +11,7 @@ local json = require("cjson")
 local Assignment = require("mandoline.assignment")
 local Sample = require("mandoline.sample")
 
--- A source sends a comment after 4 s of silence. The protocol calls a connection dead after 10 s.
+-- A source sends a comment after at most 4 s of silence, so two are missing after this time.
 local TIMEOUT = 10
 local MIN_BACKOFF, MAX_BACKOFF = 0.1, 5
 local REPORT_EVERY = 1
