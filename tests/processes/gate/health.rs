@@ -5,7 +5,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::gate::scene::{Scene, Task};
 use crate::gate::server::{HEALTH, HookMode};
 use crate::gate::{EXCLUSIVE, child_of, header, story};
-use crate::harness::until;
+use crate::harness::{free_ports, local, until};
 
 fn start(scene: &Scene, name: &'static str) -> Task {
     let mut task = scene.start_gate(name, HookMode::Works, &["--health", HEALTH]);
@@ -45,6 +45,20 @@ fn a_check_that_flaps_does_not_flood_the_log() {
         task.server.until_checked(2);
     }
     assert!((1..5).contains(&task.agent.stderr().matches("with 503").count()));
+}
+
+#[test]
+fn a_server_that_exits_at_once_ends_its_agent_and_never_joins_the_job() {
+    let scene = Scene::start(EXCLUSIVE);
+    let before = scene.run("job list -o json");
+    let gate = local(free_ports(1)[0]).to_string();
+    for _ in 0..3 {
+        let args = ["--gate", &gate, "--key", "path:0", "--", "sh", "-c", "exit 3"];
+        let mut agent = scene.process("agent", &args);
+        agent.event("Server has ended", &[("status", "3")]);
+        assert_eq!(agent.ended(), Some(3));
+    }
+    assert_eq!(scene.run("job list -o json"), before);
 }
 
 #[test]
