@@ -32,7 +32,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// Opens connections. The default is plain text without a token, for loopback.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Connector {
     tls: Option<TlsSource>,
     token: Option<JoinToken>,
@@ -49,19 +49,6 @@ type SharedConnections = BTreeMap<(u32, Address), Weak<ConnectionState>>;
 
 /// Returns the TLS configuration for the next connection.
 type TlsSource = Arc<dyn Fn() -> ClientTlsConfig + Send + Sync>;
-
-impl Default for Connector {
-    fn default() -> Self {
-        Self {
-            tls: None,
-            token: None,
-            node: None,
-            keepalive: None,
-            shared: Default::default(),
-            refusals: Default::default(),
-        }
-    }
-}
 
 /// The join token has a character that HTTP headers do not allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
