@@ -77,9 +77,10 @@ fn answers_and_commands_say_why_an_exclusive_job_stops() {
         ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "").filter(|answer| answer.status == 200)
     });
     nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::STOP));
-    let answer =
-        until("the lease to end", || ask(listen, "GET", "/kv/x", "").filter(|it| it.status != 200));
-    assert!(answer.status == 503 && answer.body.contains("no assigner answers"), "{answer:?}");
+    let answer = until("an answer with the cause", || {
+        ask(listen, "GET", "/kv/x", "").filter(|it| it.body.contains("no assigner answers"))
+    });
+    assert_eq!(answer.status, 503);
     assert!(task.stderr().contains("The lease has expired"), "{}", task.stderr());
 
     let command =
