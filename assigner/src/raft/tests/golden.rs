@@ -161,6 +161,16 @@ fn snapshots_are_written_and_read_as_ever() {
     let spec = JobSpec { return_slices: true, ..JobSpec::new(job("c")) };
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     check_snapshot(&state, "snapshot-return-slices");
+    for feature in [Feature::CancelledMoves, Feature::SpillExemptions] {
+        state.apply(Command::EnableFeature { feature }).unwrap();
+    }
+    let spec =
+        JobSpec { spill: Some(Spill { cap: Ratio::percent(115) }), ..JobSpec::new(job("a")) };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    state
+        .apply(Command::Pin { job: job("a"), slice: Slice::FULL, task: "t".parse().unwrap() })
+        .unwrap();
+    check_snapshot(&state, "snapshot-no-spill");
 }
 
 /// Makes each kind of record: specs, a session, a change, a move, and a deleted job.
