@@ -14,7 +14,6 @@ use crate::command::Command;
 use crate::leader::RETRY_AFTER;
 use crate::lease::Margin;
 use crate::liveness::Liveness;
-use crate::spec::{Consistency, JobSpec};
 use crate::state::Job;
 use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
@@ -22,9 +21,6 @@ use crate::time::Time;
 /// How long a held task may take to attach after its address has registered for another job. One
 /// process may serve both, and each of its sessions comes back by itself.
 const YIELD_AFTER: Duration = Duration::from_secs(3);
-
-/// An election begins only after the old leader has been silent for longer than this.
-const ELECTION_MIN: Duration = Duration::from_millis(500);
 
 /// The evidence for and against the loss of each session.
 #[derive(Clone, Debug)]
@@ -43,10 +39,10 @@ pub(super) struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// Starts to watch a job. Every session counts as silent since [`silence_start`].
+    /// Starts to watch a job. Every session counts as just heard from.
     pub(super) fn new(now: Time, job: &Job, margin: Margin) -> Self {
         let mut liveness = Liveness::new(job.spec.heartbeat, BrakeLimits::from(&job.spec));
-        liveness.sync(silence_start(now, &job.spec), leases(&job.assignment, margin));
+        liveness.sync(now, leases(&job.assignment, margin));
         Self {
             liveness,
             contested: BTreeSet::new(),
@@ -134,18 +130,6 @@ impl FailureDetector {
     }
 }
 
-/// Returns since when a new leader counts the silence of sessions.
-///
-/// In an affinity job the election counts, because requests for a task on the old leader's host
-/// wait for both. It counts for at most half a heartbeat, so a living task has two rounds of
-/// attempts left. A lease counts from now, because the old leader may just have renewed it.
-fn silence_start(now: Time, spec: &JobSpec) -> Time {
-    if spec.consistency == Consistency::Exclusive || spec.heartbeat < ELECTION_MIN * 2 {
-        return now;
-    }
-    Time::ZERO + now.since(Time::ZERO + ELECTION_MIN)
-}
-
 /// Returns the sessions with their leases by the leader's clock. A session keeps the lease it
 /// registered with, even if the spec changes.
 fn leases(
@@ -154,32 +138,4 @@ fn leases(
 ) -> impl Iterator<Item = (SessionId, Option<Duration>)> {
     let lease = move |task: &Task| task.lease.map(|lease| margin.leader_lease(lease));
     assignment.tasks.values().map(move |task| (task.session, lease(task)))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::generation::Generation;
-    use crate::task::TaskInfo;
-
-    #[test]
-    fn the_election_counts_as_silence_but_shortens_no_lease_and_no_quick_heartbeat() {
-        for (consistency, heartbeat_ms, lost_after_ms) in [
-            (Consistency::Affinity, 1_000, 2_500),
-            (Consistency::Affinity, 200, 600),
-            (Consistency::Exclusive, 1_000, 5_050),
-        ] {
-            let heartbeat = Duration::from_millis(heartbeat_ms);
-            let spec = JobSpec { consistency, heartbeat, ..JobSpec::new("kv".parse().unwrap()) };
-            let info = TaskInfo::new("a".parse().unwrap(), 1, "h:1".parse().unwrap());
-            let task = Task { lease: spec.owner_lease(), ..Task::new(SessionId(1), info) };
-            let mut job = Job::new(spec, Generation::ZERO);
-            Arc::make_mut(&mut job.assignment).tasks.insert(task.session, Arc::new(task));
-            let now = Time::from_millis(60_000);
-            let detector = FailureDetector::new(now, &job, Margin::STANDARD);
-            assert_eq!(detector.deadline(), Some(now + Duration::from_millis(lost_after_ms)));
-        }
-    }
 }
