@@ -4,12 +4,13 @@
 //! then gain nothing, and lose state. So an unhealthy task keeps its slices until another task
 //! proves that the trouble is not shared. That takes two things:
 //!
-//! 1. The other task has passed a check that began after the unhealthy task reported its first
-//!    failure. So it is not merely the last one to notice.
+//! 1. The other task has passed a check that began after the task was reported as unhealthy. So it
+//!    is not merely the last one to notice.
 //! 2. The unhealthy task has failed a check that began while the other one was well. So it is not
 //!    merely the last one to recover.
 //!
-//! A task without checks, such as one that links the library, counts as well.
+//! A task without checks, such as one that links the library, counts as well once it has been
+//! connected for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,10 +47,18 @@ pub(crate) struct HealthTable(BTreeMap<SessionId, TaskHealth>);
 #[derive(Clone, Copy, Debug)]
 struct TaskHealth {
     health: Health,
-    /// When the latest check began.
-    checked: Time,
-    /// From when a passing task counts as well, or when any other reported its first failure.
+    /// When the latest check began, unless the task has reported none.
+    checked: Option<Time>,
+    /// From when the task counts as being in this state.
     since: Time,
+}
+
+impl TaskHealth {
+    /// Returns true if the task was well at some time in this period, and still is.
+    fn was_well(&self, from: Time, until: Time) -> bool {
+        let has_passed = self.checked.map_or(from < until, |checked| from < checked);
+        self.health == Health::Passing && self.since < until && has_passed
+    }
 }
 
 /// What the health of tasks means for a plan.
@@ -62,16 +71,24 @@ pub(crate) struct HealthVerdict {
 }
 
 impl HealthTable {
+    /// Records that a task has connected. Its first report may still be on its way.
+    pub(crate) fn note_connected(&mut self, now: Time, session: SessionId) {
+        let since = now + RECOVERY_SPREAD;
+        let unchecked = TaskHealth { health: Health::Passing, checked: None, since };
+        self.0.entry(session).or_insert(unchecked);
+    }
+
     /// Records a report.
     pub(crate) fn note(&mut self, now: Time, session: SessionId, report: HealthReport) {
         let HealthReport { health, age } = report;
-        let passes = health == Health::Passing;
-        let since = match self.0.get(&session) {
-            Some(before) if (before.health == Health::Passing) == passes => before.since,
-            _ if passes => now + RECOVERY_SPREAD,
+        let since = match self.0.get(&session).filter(|before| before.checked.is_some()) {
+            Some(before) if before.health == health => before.since,
+            // A busy server fails a check now and then, and must still relieve a dead one.
+            Some(before) if before.health == Health::Doubtful => now,
+            _ if health == Health::Passing => now + RECOVERY_SPREAD,
             _ => now,
         };
-        let checked = Time::ZERO + now.since(Time::ZERO + age);
+        let checked = Some(Time::ZERO + now.since(Time::ZERO + age));
         self.0.insert(session, TaskHealth { health, checked, since });
     }
 
@@ -100,18 +117,16 @@ impl HealthTable {
         let evicted: BTreeSet<SessionId> = evicted.collect();
         let all_stay = HealthVerdict { evicted: BTreeSet::new(), avoided: unhealthy };
 
-        // All unhealthy tasks were failing from the one time to the other.
+        // All unhealthy tasks were unhealthy from the one time to the other.
         let from = evicted.iter().map(|session| self.0[session].since).max();
-        let until = evicted.iter().map(|session| self.0[session].checked).min();
+        let until = evicted.iter().filter_map(|session| self.0[session].checked).min();
         let (Some(from), Some(until)) = (from, until) else { return all_stay };
-        let was_well =
-            |it: &TaskHealth| it.health == Health::Passing && it.checked > from && it.since < until;
         let needs_keepers =
             assignment.serving_tasks().all(|it| is_keeper(it) || evicted.contains(&it.session));
         let takers =
             connected().filter(|task| needs_keepers || !is_keeper(task)).map(|task| task.session);
-        // Right after an election, a task without a report may just be about to send one.
-        let is_well = |session: &SessionId| self.0.get(session).map_or(from < until, was_well);
+        let is_well =
+            |task: &SessionId| self.0.get(task).is_some_and(|it| it.was_well(from, until));
         let takers: BTreeSet<SessionId> = takers.filter(is_well).collect();
         if takers.is_empty() {
             return all_stay;
@@ -121,6 +136,6 @@ impl HealthTable {
     }
 }
 
-/// How long a task passes its checks before it counts as well. Servers reconnect to their database
-/// one by one, and the first must not get the slices of all others. It may have a new session then.
+/// How long a new or recovered task waits before it counts as well. Servers reconnect to their
+/// database one by one, and the first must not get the slices of all others.
 const RECOVERY_SPREAD: Duration = Duration::from_secs(5);

@@ -103,7 +103,13 @@ impl Leader {
         out: &mut Vec<LeaderAction>,
     ) {
         match event {
-            LeaderEvent::Connected { job, session } | LeaderEvent::Heartbeat { job, session } => {
+            LeaderEvent::Connected { job, session } => {
+                self.with_job(&job, |lead| {
+                    lead.failures.liveness.note_alive(now, session);
+                    lead.health.note_connected(now, session);
+                });
+            }
+            LeaderEvent::Heartbeat { job, session } => {
                 self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));
             }
             LeaderEvent::Disconnected { job, session } => {

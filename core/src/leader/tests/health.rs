@@ -44,9 +44,9 @@ fn check(lines: &[&str], expected: &str) {
 
 #[test]
 fn an_unhealthy_task_loses_its_keys_to_all_healthy_ones() {
-    check(&[".??", "...", "..."], "===");
-    check(&[".??x", "....", "...."], "0++");
-    check(&[".??x", ".??x", "...."], "00+");
+    check(&[".???", "....", "...."], "===");
+    check(&[".??xx", ".....", "....."], "0++");
+    check(&[".??xx", ".??xx", "....."], "00+");
 }
 
 #[test]
@@ -57,11 +57,11 @@ fn if_all_are_unhealthy_all_stay() {
 }
 
 #[test]
-fn only_a_check_that_began_after_the_first_failure_counts() {
-    check(&[".??x", "..??"], "==");
-    check(&[".??x", ".   "], "==");
-    check(&[".??x", ".  s"], "==");
-    check(&[".??x", ".   ", "...?", "...."], "0==+");
+fn only_a_check_that_began_after_the_report_counts() {
+    check(&[".??xx", "...??"], "==");
+    check(&[".??xx", "...  "], "==");
+    check(&[".??xx", ".   s"], "==");
+    check(&[".??xx", ".    ", "....?", "....."], "0==+");
 }
 
 #[test]
@@ -72,19 +72,37 @@ fn the_first_task_to_recover_takes_keys_only_if_the_others_stay_unhealthy() {
 }
 
 #[test]
-fn a_task_whose_check_flaps_neither_loses_keys_nor_takes_any() {
-    check(&[".??xxxxxxxxx", "?.?.?.?.?.?."], "==");
+fn a_task_whose_check_flaps_keeps_its_keys_and_relieves_a_dead_one() {
+    check(&["............", "?.?.?.??.?.?"], "==");
+    check(&[".??xxx", "?..?.."], "0+");
 }
 
 #[test]
 fn a_task_without_checks_counts_as_healthy() {
-    check(&[".??x", "    "], "0+");
+    check(&[".??xx", "     "], "0+");
     check(&[" x", "  "], "==");
 }
 
 #[test]
+fn a_task_that_has_just_connected_may_be_about_to_report_a_failure() {
+    let (mut scene, sessions) = job(JobSpec::new(kv()), 1);
+    let keys_after = |scene: &mut Scene, seconds| {
+        for _ in 0..seconds {
+            let report = HealthReport { health: Health::Unhealthy, age: Duration::ZERO };
+            scene.happen(LeaderEvent::HealthChecked { job: kv(), session: sessions[0], report });
+            scene.pass(1, &[], even);
+        }
+        scene.keys_of(sessions[0])
+    };
+    keys_after(&mut scene, 10);
+    scene.register(2);
+    assert_eq!(keys_after(&mut scene, 4), 1.0);
+    assert_eq!(keys_after(&mut scene, 4), 0.0);
+}
+
+#[test]
 fn a_task_that_recovers_in_its_session_gets_its_keys_back() {
-    check(&[".??x.", ".....", "....."], "===");
+    check(&[".??xx.", "......", "......"], "===");
 }
 
 #[test]
