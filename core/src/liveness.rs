@@ -115,6 +115,10 @@ impl Liveness {
     /// Records a connection, a heartbeat or another message. If a message arrives after the
     /// connection broke, it came over a newer one.
     pub fn note_alive(&mut self, now: Time, session: SessionId) {
+        if self.ends_shared_silence(now, session) {
+            // The other owners are about to return too, and their state is worth another lease.
+            self.excuse_silence(now);
+        }
         if let Some(life) = self.sessions.get_mut(&session)
             && life.connection != ConnectionState::Lost
         {
@@ -248,6 +252,19 @@ impl Liveness {
             }
             ConnectionState::Lost => false,
         }
+    }
+
+    /// Returns true if all owners fell silent together, and this one is the first to return. After
+    /// a whole lease of silence, the brake waits for the others instead.
+    fn ends_shared_silence(&self, now: Time, session: SessionId) -> bool {
+        let quiet_after = self.heartbeat * QUIET_HALVES / 2;
+        let Some(first) = self.sessions.get(&session) else { return false };
+        let has_lease = first.lease.is_some_and(|lease| now < first.last_heard + lease);
+        let is_silent = |life: &SessionHealth| now.since(life.last_heard) > quiet_after;
+        let fell_silent_too = |life: &SessionHealth| {
+            is_silent(life) && first.last_heard.since(life.last_heard) <= quiet_after
+        };
+        has_lease && is_silent(first) && self.sessions.values().all(fell_silent_too)
     }
 
     fn lost_at(&self, life: &SessionHealth) -> Option<Time> {

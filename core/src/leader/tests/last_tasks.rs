@@ -6,6 +6,12 @@ use crate::spec::{Consistency, Ratio};
 
 /// Returns a job whose tasks have all been silent for a minute, and their sessions.
 fn silent_job(spec: JobSpec, tasks: u64) -> (Scene, Vec<SessionId>) {
+    let (mut scene, tasks) = running_job(spec, tasks);
+    scene.pass(60, &tasks, even);
+    (scene, tasks)
+}
+
+fn running_job(spec: JobSpec, tasks: u64) -> (Scene, Vec<SessionId>) {
     let mut scene = Scene::new();
     // A job cannot change its consistency.
     scene.state = ClusterState::default();
@@ -13,7 +19,6 @@ fn silent_job(spec: JobSpec, tasks: u64) -> (Scene, Vec<SessionId>) {
     scene.propose(Command::ApplyJob { spec, if_version: None });
     let tasks: Vec<SessionId> = (1..=tasks).map(|id| scene.register(id)).collect();
     scene.pass(20, &[], even);
-    scene.pass(60, &tasks, even);
     (scene, tasks)
 }
 
@@ -79,6 +84,17 @@ fn owners_that_return_one_by_one_have_held_their_keys_without_a_break() {
         assert_eq!(after.tasks[&is.session].info, before.tasks[&was.session].info);
         assert_eq!(is.since, was.since);
     }
+}
+
+#[test]
+fn the_first_owner_to_return_from_a_short_silence_gives_the_others_another_lease() {
+    let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(kv()) };
+    let (mut scene, tasks) = running_job(spec, 3);
+    scene.pass(3, &tasks, even);
+    scene.pass(4, &tasks[1..], even);
+    assert_eq!(sessions(&scene), tasks);
+    scene.pass(3, &tasks[2..], even);
+    assert_eq!(sessions(&scene), tasks[..2]);
 }
 
 #[test]
