@@ -21,11 +21,13 @@ impl ClusterState {
         command: Command,
         origin: Option<EntryOrigin>,
     ) -> Applied {
-        // Other commands that affect the labels have a delta, which names the job.
+        // Other commands that affect the labels have a delta, which names the job. Stored loads
+        // bring the labels to a balanced job whose pins are older than the feature.
         let named = match &command {
             Command::Pin { job, .. }
             | Command::Unpin { job, .. }
-            | Command::EndQuarantine { job, .. } => Some(job.clone()),
+            | Command::EndQuarantine { job, .. }
+            | Command::StoreLoads { job, .. } => Some(job.clone()),
             _ => None,
         };
         let mut result = self.apply_command(command, origin)?;

@@ -109,3 +109,17 @@ fn a_label_needs_the_feature_and_room() {
     let mut state = spilling(TaskInfo { labels, ..info("a", 1, 1) });
     assert_eq!(state.apply(pin(7)).unwrap().delta, None);
 }
+
+#[test]
+fn a_pin_from_before_an_update_is_labelled_when_the_loads_are_stored() {
+    let mut state = spilling(info("a", 1, 1));
+    state.features.remove(&Feature::SpillExemptions);
+    state.apply(pin(7)).unwrap();
+    state.apply(Command::EnableFeature { feature: Feature::SpillExemptions }).unwrap();
+    assert_eq!(exempt_keys(&state), [0; 0]);
+    let assignment = &state.jobs[&kv()].assignment;
+    let loads = assignment.slices.iter().map(|_| Load::from_milli(1_000)).collect();
+    let store = Command::StoreLoads { job: kv(), base: assignment.generation, loads };
+    assert_eq!(state.apply(store).unwrap().delta.unwrap().tasks.len(), 1);
+    assert_eq!(exempt_keys(&state), [7]);
+}
