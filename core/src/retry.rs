@@ -78,6 +78,12 @@ impl RetryPolicy {
         })
     }
 
+    /// Records a break that the caller has answered with a new connection to the same task. It
+    /// counts once, because a dying task may still accept that connection, and break it too.
+    pub fn note_break(&mut self, task: SessionId) {
+        self.broken_at.get_or_insert(task);
+    }
+
     /// Records that one of a key's `owners` was not reached. Returns true if the request goes to
     /// the key's [second choice](crate::spill::second_choice): once, after a try for each owner.
     ///

@@ -63,6 +63,7 @@ impl OwnerSearch<'_> {
             chosen_by: target.generation,
             is_spilled: target.is_spilled,
             has_body: body.is_whole(),
+            has_broken: request.has_broken.get(),
             is_idempotent,
             has_owner: request.has_owner(),
             is_cut_off: owners.is_cut_off() || matches!(error, AttemptError::NoLease(_)),

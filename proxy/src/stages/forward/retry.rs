@@ -88,6 +88,8 @@ pub(crate) struct Tried {
     pub(crate) is_spilled: bool,
     /// Whether the body can be sent from its beginning.
     pub(crate) has_body: bool,
+    /// Whether the request has broken a connection, in this try or before.
+    pub(crate) has_broken: bool,
     /// Whether twice is as good as once.
     pub(crate) is_idempotent: bool,
     /// Whether each key has an owner. Servers of a pool own none.
@@ -182,6 +184,9 @@ impl Retries {
             }
         };
         let Some(wait) = self.policy.next(failure, tried.chosen_by) else { return Next::GiveUp };
+        if tried.has_broken {
+            self.policy.note_break(tried.task);
+        }
         if !tried.has_body || self.tries == TRIES_MAX {
             return Next::GiveUp;
         }
@@ -291,6 +296,7 @@ mod tests {
             chosen_by: generation(chosen_by),
             is_spilled: false,
             has_body: true,
+            has_broken: false,
             is_idempotent: true,
             has_owner: true,
             is_cut_off: false,
@@ -320,6 +326,14 @@ mod tests {
 
     const fn await_consent(after: u64) -> Next {
         Next::AwaitConsent { after: Duration::from_millis(after) }
+    }
+
+    #[test]
+    fn a_break_counts_although_a_new_connection_brought_a_refusal() {
+        let mut retries = Retries::default();
+        let refused = Tried { has_broken: true, ..tried(misdirected(2), 1) };
+        assert_eq!(retries.next(&refused), Next::AwaitNews(Some(generation(2))));
+        assert_eq!(retries.next(&tried(Failure::Broken, 2)), Next::GiveUp);
     }
 
     #[test]
