@@ -101,6 +101,9 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 			if len(brokenAt) == breaksMax || !t.mayRetry(request, err) {
 				return nil, failure
 			}
+			if errors.Is(err, errBrokeOff) {
+				t.CloseIdleConnections() // They may all be dead, and the next break is the last.
+			}
 		}
 		if errors.Is(failure, errLost) {
 			search = newSearch(t.Clerk, key, timeout) // A task had accepted the request, so the time starts anew.

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -204,6 +205,29 @@ func TestAFatalRequestDoesNotRunOnEveryIdleConnection(t *testing.T) {
 	defer server.Close()
 	transport := &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}
 	defer transport.CloseIdleConnections()
+	openIdleConnections(transport)
+	_, err := transport.RoundTrip(newRequest("GET", nil))
+	equal(t, err != nil, true)
+	// One more write may race with the cancellation. The second attempt has a new connection.
+	equal(t, runs.Load() <= breaksMax+2, true)
+}
+
+func TestDeadIdleConnectionsDoNotUseUpTheAttempts(t *testing.T) {
+	var dead sync.Map
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if _, isDead := dead.LoadOrStore(r.RemoteAddr, true); isDead {
+			panic(http.ErrAbortHandler)
+		}
+		fmt.Fprint(w, "body")
+	}))
+	defer server.Close()
+	transport := &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}
+	defer transport.CloseIdleConnections()
+	openIdleConnections(transport)
+	discard(must(transport.RoundTrip(newRequest("GET", nil))))
+}
+
+func openIdleConnections(transport *Transport) {
 	var unread []*http.Response // Each holds a connection.
 	for range 20 {
 		unread = append(unread, must(transport.RoundTrip(newRequest("POST", nil))))
@@ -211,10 +235,6 @@ func TestAFatalRequestDoesNotRunOnEveryIdleConnection(t *testing.T) {
 	for _, response := range unread {
 		discard(response)
 	}
-	_, err := transport.RoundTrip(newRequest("GET", nil))
-	equal(t, errors.Is(err, errBrokeOff), true)
-	// In each attempt, one more write may race with the cancellation.
-	equal(t, runs.Load() <= breaksMax*(breaksMax+1), true)
 }
 
 func TestARetryGoesToAnotherReplica(t *testing.T) {
