@@ -25,6 +25,7 @@ use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
 use mandoline_core::command::NodeId;
 use mandoline_distributor::hub::Hub;
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::need;
 use mandoline_proto::flags::millis;
@@ -86,9 +87,16 @@ impl TaskService {
         streams: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let read_timeout = READ_TIMEOUT;
-        let context =
-            SessionContext { consensus, hub, leader, sessions, guard, stop, read_timeout };
+        let context = SessionContext {
+            consensus,
+            hub,
+            leader,
+            sessions,
+            guard,
+            stop,
+            read_timeout: READ_TIMEOUT,
+            old_agent_log: LogThrottle::default(),
+        };
         let broken_links = BrokenLinks::default();
         Self { context: Arc::new(context), streams, port: PortKind::Clients, broken_links }
     }

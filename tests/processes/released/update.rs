@@ -257,6 +257,12 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         }
         restart_task(&mut cluster, &mut tasks[step % TASKS], by).await;
     }
+    if kind != TaskKind::Library {
+        until("the leader to name an old agent", || {
+            let mut nodes = cluster.nodes.iter().flat_map(|node| &node.process);
+            nodes.any(|node| node.log().contains("update that agent")).then_some(())
+        });
+    }
     fail_health_checks(&cluster, &tasks[..2]).await;
     operate(new, &cluster, "config set a.yaml Cargo.toml");
     for program in [old, new] {

@@ -32,6 +32,8 @@ use crate::sessions::{Grant, SessionAttachment};
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_millis(200);
 /// The most replies in the queue. A task that asks faster than it reads is disconnected.
 const REPLY_QUEUE_MAX: usize = 64;
+/// An agent reports a health check as soon as it has attached, so long before this heartbeat.
+const HEALTH_DUE_BY_HEARTBEAT: u32 = 3;
 
 type SessionReplySender = mpsc::Sender<Result<pb::SessionReply, Status>>;
 type PendingProposal = Pin<Box<dyn Future<Output = Result<ApplyResult, ProposeError>> + Send>>;
@@ -53,6 +55,8 @@ pub(super) struct SessionConnection {
     draining: Option<PendingProposal>,
     /// Cancelled when the task has to learn the callers of its job again.
     callers_replaced: CancellationToken,
+    /// The heartbeats of an agent that has reported no health check yet.
+    unchecked_heartbeats: Option<u32>,
     ending: Option<DisconnectReason>,
 }
 
@@ -85,10 +89,11 @@ impl SessionConnection {
         known: Option<Generation>,
         relay: Option<NodeId>,
     ) -> Result<Self, Reply> {
+        let settings = context.find(&identity).await?;
         let attached = pb::Attached {
             leader: context.consensus.node_id().map_or(0, |leader| leader.0),
             relay: relay.map_or(0, |relay| relay.0),
-            ..context.find(&identity).await?.attached(identity.session)
+            ..settings.attached(identity.session)
         };
         let subscription = context
             .hub
@@ -108,6 +113,7 @@ impl SessionConnection {
             read_deadline,
             draining: None,
             callers_replaced: CancellationToken::new(),
+            unchecked_heartbeats: settings.looks_like_agent().then_some(0),
             ending: None,
         })
     }
@@ -185,6 +191,7 @@ impl SessionConnection {
         let SessionIdentity { job, session, .. } = self.identity.clone();
         match message.request {
             Some(SessionMessage::Heartbeat(heartbeat)) => {
+                self.warn_of_old_agent();
                 let request = heartbeat.request;
                 if self.last_attached.lease_ms > 0 {
                     // An owner's grant waits until a quorum has confirmed that this node leads. If
@@ -240,6 +247,7 @@ impl SessionConnection {
             },
             Some(SessionMessage::Health(report)) => match report.try_into() {
                 Ok(report) => {
+                    self.unchecked_heartbeats = None;
                     let event = LeaderEvent::HealthChecked { job, session, report };
                     self.context.leader.tell(event).await;
                 }
@@ -264,6 +272,18 @@ impl SessionConnection {
             None => {
                 self.warn(&WireError::new("request", "is unknown to this version of the assigner"));
             }
+        }
+    }
+
+    /// Counts a heartbeat, and warns once if the agent's first health check is overdue.
+    fn warn_of_old_agent(&mut self) {
+        let overdue = self.unchecked_heartbeats.take_if(|count| {
+            *count += 1;
+            *count == HEALTH_DUE_BY_HEARTBEAT
+        });
+        if overdue.is_some() && self.context.old_agent_log.is_due(Instant::now()) {
+            let SessionIdentity { job, session, .. } = &self.identity;
+            tracing::warn!(%job, %session, "Task reports neither health checks nor crashes, so it counts as healthy; if an agent runs it, update that agent");
         }
     }
 

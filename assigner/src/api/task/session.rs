@@ -9,10 +9,12 @@ use mandoline_core::command::Command;
 use mandoline_core::internal_jobs::internal_spec;
 use mandoline_core::leader::LeaderEvent;
 use mandoline_core::name::JobName;
+use mandoline_core::sockets::asks_to_close;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::state::{ApplyResult, CommandError, CommandReply};
 use mandoline_core::task::{Address, SecretDigest, SessionId, Task, TaskInfo};
 use mandoline_distributor::hub::Hub;
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
@@ -58,6 +60,11 @@ impl SessionSettings {
             ..pb::Attached::default()
         }
     }
+
+    /// Returns true if the task has the label that agents of all versions set by default.
+    pub(super) fn looks_like_agent(&self) -> bool {
+        asks_to_close(&self.task)
+    }
 }
 
 /// The parts of this node that sessions need.
@@ -72,6 +79,7 @@ pub(super) struct SessionContext {
     pub(super) stop: CancellationToken,
     /// The timeout for a task to read a waiting reply.
     pub(super) read_timeout: Duration,
+    pub(super) old_agent_log: LogThrottle,
 }
 
 impl SessionContext {

@@ -84,6 +84,7 @@ impl TestNode {
             guard: AccessGuard::new(access),
             stop: stop.clone(),
             read_timeout,
+            old_agent_log: <_>::default(),
         };
         let service = TaskService {
             context: Arc::new(context),
