@@ -117,7 +117,8 @@ impl TopPage {
         };
         let (title, mut rows): (String, Vec<TopRow>) = match job {
             Some(job) => {
-                (format!("job {}", job_name(job)), job.tasks.iter().map(task_row).collect())
+                let rows = job.tasks.iter().map(|task| task_row(job, task));
+                (format!("job {}", job_name(job)), rows.collect())
             }
             None => {
                 let row = |job: &pb::JobStatus| TopRow {
@@ -125,6 +126,7 @@ impl TopPage {
                     load: job.tasks.iter().map(|task| task.load).sum(),
                     slices: job.slices,
                     state: match job.unserved {
+                        _ if job.stale => "unknown".to_owned(),
                         0 => String::new(),
                         unserved => format!("{unserved} without a task"),
                     },
@@ -164,9 +166,10 @@ impl TopPage {
     }
 }
 
-fn task_row(task: &pb::TaskStatus) -> TopRow {
+fn task_row(job: &pb::JobStatus, task: &pb::TaskStatus) -> TopRow {
     let known = task.task.clone().unwrap_or_default();
     let state = match (task.connected, known.phase()) {
+        _ if job.stale => "unknown".to_owned(),
         (false, _) => "not connected".to_owned(),
         (true, pb::Phase::Draining) => "draining".to_owned(),
         (true, _) if task.avoided_by > 0 => format!("fails for {} callers", task.avoided_by),
@@ -210,6 +213,15 @@ mod tests {
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{width}: {lines:?}");
         }
         assert_eq!(page.lines(40, 5).last().unwrap(), "and 2 more");
+    }
+
+    #[test]
+    fn a_stale_view_calls_no_task_disconnected() {
+        let mut status = status();
+        status.jobs[0].stale = true;
+        status.jobs[0].tasks[0].connected = false;
+        let page = TopPage::new(&status, None).unwrap();
+        assert!(page.rows.iter().all(|row| row.state == "unknown"));
     }
 
     #[test]

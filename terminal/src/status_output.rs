@@ -318,6 +318,7 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "key_share": task.key_share,
         "load": units(task.load),
         "metrics": metrics(job, task).collect::<Value>(),
+        "stale": job.stale,
         "connected": task.connected,
         "suspect": task.suspect,
         "avoided_by": task.avoided_by,
