@@ -171,6 +171,10 @@ fn snapshots_are_written_and_read_as_ever() {
         .apply(Command::Pin { job: job("a"), slice: Slice::FULL, task: "t".parse().unwrap() })
         .unwrap();
     check_snapshot(&state, "snapshot-no-spill");
+    let mut info = TaskInfo::new("gate".parse().unwrap(), 1, "gate:1".parse().unwrap());
+    info.labels.insert("mandoline-key-texts".into(), "private".into());
+    state.apply(Command::Register { job: job("c"), info, stopped: None }).unwrap();
+    check_snapshot(&state, "snapshot-key-texts");
 }
 
 /// Makes each kind of record: specs, a session, a change, a move, and a deleted job.
