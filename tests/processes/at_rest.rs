@@ -108,7 +108,9 @@ fn all_processes_sleep_with_a_leader_without_a_majority_and_without_assigners() 
 #[test]
 fn each_port_without_descriptors_says_so_sleeps_and_recovers() {
     let scene = Scene::start();
-    for (process, ports) in &scene.others {
+    let others = scene.others.iter().map(|(process, ports)| (process, ports.as_slice()));
+    let assigner_port = [local(scene.nodes.ports[0])];
+    for (process, ports) in others.chain([(&scene.nodes.nodes[0], &assigner_port[..])]) {
         for port in ports {
             let warnings = || process.stderr().matches("Cannot accept connections").count();
             let before = warnings();

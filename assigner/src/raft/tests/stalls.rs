@@ -1,10 +1,15 @@
 //! A cluster that has seen stalls waits for a silent leader, but not for ever.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_core::command::NodeId;
+use tokio::time::timeout;
+
 use super::far_peers::apart;
-use super::kit::{Cluster, apply, until, version};
+use super::kit::{Cluster, PATIENCE, apply, until, version};
 use crate::raft::config::Timings;
+use crate::raft::pre_vote::stands_by_leader;
 
 /// Returns three nodes that have seen a stall of a second, and their leader.
 async fn after_a_stall() -> (Cluster, usize) {
@@ -56,4 +61,23 @@ async fn a_leader_that_stays_silent_is_replaced() {
     set_reachable(&cluster, led, false);
     let other_leads = || cluster.running().any(|(at, node)| at != led && node.leads());
     until("another leader", || other_leads() && !cluster.node(led).leads()).await;
+}
+
+#[tokio::test]
+async fn voters_do_not_wait_for_a_leader_whose_process_has_ended() {
+    let mut cluster = Cluster::start_without_elections(3).await;
+    let led = cluster.leader().await;
+    let newest = version(&cluster.propose(apply("a")).await);
+    cluster.all_have("a", newest).await;
+    let voter = Arc::clone(&cluster.node((led + 1) % 3).consensus.node);
+    let metrics = voter.raft.metrics().unwrap();
+    let leader = NodeId(metrics.current_leader.unwrap());
+    let stands_by = async || {
+        voter.raft.stalls.pretend(Duration::from_secs(1));
+        voter.raft.stalls.note_contact(leader, Timings::default().heartbeat);
+        stands_by_leader(&voter, &metrics).await
+    };
+    assert!(stands_by().await);
+    cluster.kill(led);
+    timeout(PATIENCE, async { while stands_by().await {} }).await.unwrap();
 }
