@@ -5,5 +5,3 @@ replicas: {min: 1, max: all}
 # Shorter than the defaults, so that the balancer acts while you watch.
 report_every: 1s
 balance_every: 1s
-# Longer than the default, so that a busy machine loses no task.
-heartbeat: 5s

@@ -37,9 +37,8 @@ fn ask_all(cluster: &HostedCluster, proxies: &[SocketAddr], method: &str, status
 fn tasks_that_reach_three_followers_of_five_nodes_keep_their_keys() {
     const TASKS: usize = 6;
     let cluster = HostedCluster::start(5, 1);
-    // A task has one heartbeat to find a relay, and a busy machine needs some time for that.
-    cluster.apply("name: near\nheartbeat: 2s\n");
-    cluster.apply("name: sole\nheartbeat: 2s\nconsistency: exclusive\nlease: 10s\n");
+    cluster.apply("name: near\n");
+    cluster.apply("name: sole\nconsistency: exclusive\n");
     let places = [("near", 9000), ("near", 9001), ("sole", 9002), ("sole", 9003)];
     let tasks = places.map(|(job, port)| cluster.task(TASKS, job, port));
     let before = sessions(&cluster, 4);

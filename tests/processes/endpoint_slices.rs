@@ -9,7 +9,6 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_proto::pb;
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
@@ -89,9 +88,7 @@ impl Kubernetes {
 async fn the_pods_of_a_service_are_tasks() {
     let kubernetes = Kubernetes::start();
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    // The next agent has one heartbeat to take over, and this machine may be busy.
-    let job = pb::JobSpec { heartbeat_ms: 4_000, ..kv() };
-    cluster.apply(&job, PATIENCE).await.unwrap();
+    cluster.apply(&kv(), PATIENCE).await.unwrap();
     let server = Plain::start("any", ANY).await;
     let health = format!("http://{}/livez", server.listed().trim_start_matches("any="));
 

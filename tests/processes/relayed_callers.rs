@@ -87,6 +87,7 @@ impl Pair {
             "--assigners",
             &addresses[2],
         ];
+        // The scripted task sends no heartbeats.
         let applied = run_with(&args, "{name: kv, heartbeat: 10s, lease: 60s}");
         assert!(applied.status.success(), "{}", text(&applied.stderr));
         Self { _nodes: nodes, addresses, dir }

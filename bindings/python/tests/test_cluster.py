@@ -174,7 +174,7 @@ class Tasks(Cases):
 
 class Exclusive(Cases):
     def test_a_key_is_owned_by_one_and_its_token_grows(self) -> None:
-        self.cluster.make_job("own", "consistency: exclusive\nheartbeat: 1s\nlease: 10s\n")
+        self.cluster.make_job("own", "consistency: exclusive\n")
         a, b = self.pair("own")
         key = self.key_of(a)
         with a.acquire(key) as guard:
