@@ -236,12 +236,16 @@ impl Routing {
 }
 
 /// A layer for any HTTP client: it sends each request to its key's owner. Give it requests with
-/// only a path.
+/// only a path. The client should use TCP keep-alive, because a dead idle connection counts as a
+/// break.
 ///
 /// ```no_run
+/// use std::time::Duration;
+///
 /// use http::Request;
 /// use http_body_util::Empty;
 /// use hyper_util::client::legacy::Client;
+/// use hyper_util::client::legacy::connect::HttpConnector;
 /// use hyper_util::rt::TokioExecutor;
 /// use mandoline::Clerk;
 /// use mandoline::http::key::KeyFrom;
@@ -249,7 +253,9 @@ impl Routing {
 /// use tower::{Layer, ServiceExt};
 ///
 /// # async fn f(clerk: Clerk) -> Result<(), Box<dyn std::error::Error>> {
-/// let client = Client::builder(TokioExecutor::new()).build_http();
+/// let mut connector = HttpConnector::new();
+/// connector.set_keepalive(Some(Duration::from_secs(10)));
+/// let client = Client::builder(TokioExecutor::new()).build(connector);
 /// let client = RouteLayer::new(clerk, KeyFrom::path(1)).layer(client);
 /// let request = Request::get("/kv/apple").body(Empty::<bytes::Bytes>::new())?;
 /// let answer = client.oneshot(request).await?;
