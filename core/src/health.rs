@@ -49,15 +49,17 @@ struct TaskHealth {
     health: Health,
     /// When the latest check began, unless the task has reported none.
     checked: Option<Time>,
-    /// From when the task counts as being in this state.
+    /// When this state began.
     since: Time,
+    /// When the wait of a new or recovered task ends.
+    trusted_from: Time,
 }
 
 impl TaskHealth {
-    /// Returns true if the task was well at some time in this period, and still is.
+    /// Returns true if the task was well before `until`, and has passed a check after `from`.
     fn was_well(&self, from: Time, until: Time) -> bool {
-        let has_passed = self.checked.map_or(from < until, |checked| from < checked);
-        self.health == Health::Passing && self.since < until && has_passed
+        let is_current = self.checked.is_none_or(|checked| from < checked);
+        self.health == Health::Passing && self.since.max(self.trusted_from) < until && is_current
     }
 }
 
@@ -73,23 +75,24 @@ pub(crate) struct HealthVerdict {
 impl HealthTable {
     /// Records that a task has connected. Its first report may still be on its way.
     pub(crate) fn note_connected(&mut self, now: Time, session: SessionId) {
-        let since = now + RECOVERY_SPREAD;
-        let unchecked = TaskHealth { health: Health::Passing, checked: None, since };
+        let trusted_from = now + RECOVERY_SPREAD;
+        let unchecked =
+            TaskHealth { health: Health::Passing, checked: None, since: now, trusted_from };
         self.0.entry(session).or_insert(unchecked);
     }
 
     /// Records a report.
     pub(crate) fn note(&mut self, now: Time, session: SessionId, report: HealthReport) {
         let HealthReport { health, age } = report;
-        let since = match self.0.get(&session).filter(|before| before.checked.is_some()) {
-            Some(before) if before.health == health => before.since,
-            // A busy server fails a check now and then, and must still relieve a dead one.
-            Some(before) if before.health == Health::Doubtful => now,
-            _ if health == Health::Passing => now + RECOVERY_SPREAD,
-            _ => now,
-        };
+        let before = self.0.get(&session).filter(|before| before.checked.is_some());
+        let since = before.filter(|it| it.health == health).map_or(now, |it| it.since);
+        // A doubt starts no wait: a busy server fails a check now and then, and must still relieve
+        // a dead one.
+        let trusted_from = before
+            .filter(|it| it.health != Health::Unhealthy)
+            .map_or(now + RECOVERY_SPREAD, |it| it.trusted_from);
         let checked = Some(Time::ZERO + now.since(Time::ZERO + age));
-        self.0.insert(session, TaskHealth { health, checked, since });
+        self.0.insert(session, TaskHealth { health, checked, since, trusted_from });
     }
 
     /// Forgets the sessions that have ended.

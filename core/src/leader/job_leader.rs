@@ -37,6 +37,9 @@ type Actions = Vec<LeaderAction>;
 /// The time from the report of an unhealthy task to its judgement. That reads all tasks, so the
 /// reports of a large job are judged together.
 const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
+/// The time until an unhealthy task is judged again: the default interval of the other tasks'
+/// checks. Its own next report may be late, if its server hangs.
+const JUDGE_HEALTH_EVERY: Duration = Duration::from_secs(1);
 
 /// The leader's soft state for one job.
 #[derive(Clone, Debug)]
@@ -44,7 +47,7 @@ pub(super) struct JobLeader {
     margin: Margin,
     pub(super) failures: FailureDetector,
     pub(super) health: HealthTable,
-    /// When to judge the unhealthy tasks, if one has reported since the last time.
+    /// When to judge the unhealthy tasks, while there are any.
     next_eviction: Option<Time>,
     crashes: CrashTracker,
     /// Tasks that crashed and are about to get their slices back.
@@ -196,7 +199,8 @@ impl JobLeader {
             }
             Health::Doubtful => {}
             Health::Unhealthy => {
-                self.next_eviction.get_or_insert(now + JUDGE_HEALTH_AFTER);
+                let soon = now + JUDGE_HEALTH_AFTER;
+                self.next_eviction = Some(self.next_eviction.map_or(soon, |at| at.min(soon)));
             }
         }
     }
@@ -313,6 +317,7 @@ impl JobLeader {
 
     /// Asks for a plan if healthy tasks can take the slices of unhealthy ones.
     fn evict_unhealthy(&mut self, now: Time, job: &Job, out: &mut Actions) {
+        self.next_eviction = self.health.unhealthy().next().map(|_| now + JUDGE_HEALTH_EVERY);
         if !self.judge_health(job).evicted.is_empty() {
             self.plan(now, job, false, out);
         }

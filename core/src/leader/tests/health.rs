@@ -50,6 +50,11 @@ fn an_unhealthy_task_loses_its_keys_to_all_healthy_ones() {
 }
 
 #[test]
+fn keys_do_not_wait_for_another_check_of_a_server_that_hangs() {
+    check(&[".??x  ", "......"], "0+");
+}
+
+#[test]
 fn if_all_are_unhealthy_all_stay() {
     check(&[".??xxxxxxxxxxxx"], "=");
     check(&[".??xxxxxxxxxxxx"; 2], "==");
@@ -67,7 +72,8 @@ fn only_a_check_that_began_after_the_report_counts() {
 #[test]
 fn the_first_task_to_recover_takes_keys_only_if_the_others_stay_unhealthy() {
     check(&[".??xxxxx", ".??x...."], "==");
-    check(&[" xxxx", "  ..."], "==");
+    check(&["   xx", "  ..."], "==");
+    check(&[".??xxx?...", ".??xxxxxxx"], "==");
     check(&[".??xxxxxxxx", ".??x......."], "0+");
 }
 
@@ -79,8 +85,7 @@ fn a_task_whose_check_flaps_keeps_its_keys_and_relieves_a_dead_one() {
 
 #[test]
 fn a_task_without_checks_counts_as_healthy() {
-    check(&[".??xx", "     "], "0+");
-    check(&[" x", "  "], "==");
+    check(&[".??x", "    "], "0+");
 }
 
 #[test]
