@@ -262,7 +262,7 @@ impl Liveness {
         let has_lease = first.lease.is_some_and(|lease| now < first.last_heard + lease);
         let is_silent = |life: &SessionHealth| now.since(life.last_heard) > quiet_after;
         let fell_silent_too = |life: &SessionHealth| {
-            is_silent(life) && first.last_heard.since(life.last_heard) <= quiet_after
+            is_silent(life) && first.last_heard.since(life.last_alive) <= quiet_after
         };
         has_lease && is_silent(first) && self.sessions.values().all(fell_silent_too)
     }

@@ -98,6 +98,17 @@ fn the_first_owner_to_return_from_a_short_silence_gives_the_others_another_lease
 }
 
 #[test]
+fn an_owner_that_is_often_late_does_not_keep_a_dead_one() {
+    let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(kv()) };
+    let (mut scene, tasks) = running_job(spec, 2);
+    for _ in 0..10 {
+        scene.pass(2, &tasks, even);
+        scene.happen(LeaderEvent::Heartbeat { job: kv(), session: tasks[0] });
+    }
+    assert_eq!(sessions(&scene), tasks[..1]);
+}
+
+#[test]
 fn a_held_task_goes_when_it_is_drained() {
     let (mut scene, tasks) = silent_job(JobSpec::new(kv()), 2);
     scene.propose(Command::Drain { job: kv(), session: tasks[0] });
