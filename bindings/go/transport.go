@@ -101,8 +101,9 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 			if len(brokenAt) == breaksMax || !t.mayRetry(request, err) {
 				return nil, failure
 			}
-			if errors.Is(err, errBrokeOff) {
-				t.CloseIdleConnections() // They may all be dead, and the next break is the last.
+			// Two idle connections broke, so all may be dead. A wrapped error means that none is left.
+			if err == errBrokeOff {
+				t.CloseIdleConnections()
 			}
 		}
 		if errors.Is(failure, errLost) {
