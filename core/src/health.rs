@@ -4,12 +4,12 @@
 //! then gain nothing, and lose state. So an unhealthy task keeps its slices until another task
 //! proves that the trouble is not shared. That takes two things:
 //!
-//! 1. The other task has passed a check that began after the task was reported as unhealthy. So it
-//!    is not merely the last one to notice.
-//! 2. The unhealthy task has failed a check that began while the other one was well. So it is not
-//!    merely the last one to recover.
+//! 1. The other task has passed a check that began after the first report of `Unhealthy`. So it is
+//!    not merely the last one to notice.
+//! 2. The unhealthy task has failed a check that began while the other one was healthy. So it is
+//!    not merely the last one to recover.
 //!
-//! A task without checks, such as one that links the library, counts as well once it has been
+//! A task without checks, such as one that links the library, counts as healthy once it has been
 //! connected for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,8 +56,8 @@ struct TaskHealth {
 }
 
 impl TaskHealth {
-    /// Returns true if the task was well before `until`, and has passed a check after `from`.
-    fn was_well(&self, from: Time, until: Time) -> bool {
+    /// Returns true if the task was healthy before `until`, and has passed a check after `from`.
+    fn was_healthy(&self, from: Time, until: Time) -> bool {
         let is_current = self.checked.is_none_or(|checked| from < checked);
         self.health == Health::Passing && self.since.max(self.trusted_from) < until && is_current
     }
@@ -86,8 +86,8 @@ impl HealthTable {
         let HealthReport { health, age } = report;
         let before = self.0.get(&session).filter(|before| before.checked.is_some());
         let since = before.filter(|it| it.health == health).map_or(now, |it| it.since);
-        // A doubt starts no wait: a busy server fails a check now and then, and must still relieve
-        // a dead one.
+        // A few failed checks do not restart the wait. A busy server fails one now and then, and
+        // must still take the slices of a dead one.
         let trusted_from = before
             .filter(|it| it.health != Health::Unhealthy)
             .map_or(now + RECOVERY_SPREAD, |it| it.trusted_from);
@@ -120,7 +120,7 @@ impl HealthTable {
         let evicted: BTreeSet<SessionId> = evicted.collect();
         let all_stay = HealthVerdict { evicted: BTreeSet::new(), avoided: unhealthy };
 
-        // All unhealthy tasks were unhealthy from the one time to the other.
+        // The period in which all of these tasks were unhealthy.
         let from = evicted.iter().map(|session| self.0[session].since).max();
         let until = evicted.iter().filter_map(|session| self.0[session].checked).min();
         let (Some(from), Some(until)) = (from, until) else { return all_stay };
@@ -128,9 +128,9 @@ impl HealthTable {
             assignment.serving_tasks().all(|it| is_keeper(it) || evicted.contains(&it.session));
         let takers =
             connected().filter(|task| needs_keepers || !is_keeper(task)).map(|task| task.session);
-        let is_well =
-            |task: &SessionId| self.0.get(task).is_some_and(|it| it.was_well(from, until));
-        let takers: BTreeSet<SessionId> = takers.filter(is_well).collect();
+        let is_healthy =
+            |task: &SessionId| self.0.get(task).is_some_and(|it| it.was_healthy(from, until));
+        let takers: BTreeSet<SessionId> = takers.filter(is_healthy).collect();
         if takers.is_empty() {
             return all_stay;
         }
@@ -139,6 +139,6 @@ impl HealthTable {
     }
 }
 
-/// How long a new or recovered task waits before it counts as well. Servers reconnect to their
-/// database one by one, and the first must not get the slices of all others.
+/// How long a new or recovered task waits before it counts as healthy. Servers reconnect to
+/// their database one by one, and the first must not get the slices of all others.
 const RECOVERY_SPREAD: Duration = Duration::from_secs(5);

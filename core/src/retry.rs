@@ -78,8 +78,8 @@ impl RetryPolicy {
         })
     }
 
-    /// Records a break that the caller has answered with a new connection to the same task. It
-    /// counts once, because a dying task may still accept that connection, and break it too.
+    /// Records a break after which the caller has opened a new connection to the same task. If
+    /// that one breaks too, both count as one break, because a dying task may still accept it.
     pub fn note_break(&mut self, task: SessionId) {
         self.broken_at.get_or_insert(task);
     }
