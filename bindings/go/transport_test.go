@@ -195,39 +195,36 @@ func TestATaskThatBreaksOffAndIsThenLostCountsOnce(t *testing.T) {
 
 func TestAFatalRequestDoesNotRunOnEveryIdleConnection(t *testing.T) {
 	var runs atomic.Int32
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Method == "GET" {
-			runs.Add(1)
-			panic(http.ErrAbortHandler)
-		}
-		fmt.Fprint(w, "body")
-	}))
-	defer server.Close()
-	transport := &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}
-	defer transport.CloseIdleConnections()
-	openIdleConnections(transport)
+	transport := withIdleConnections(t, func(r *http.Request) bool {
+		return r.Method == "GET" && runs.Add(1) > 0
+	})
 	_, err := transport.RoundTrip(newRequest("GET", nil))
-	equal(t, err != nil, true)
+	equal(t, errors.Is(err, io.EOF), true)
 	// One more write may race with the cancellation. The second attempt has a new connection.
 	equal(t, runs.Load() <= breaksMax+2, true)
 }
 
 func TestDeadIdleConnectionsDoNotUseUpTheAttempts(t *testing.T) {
 	var dead sync.Map
+	transport := withIdleConnections(t, func(r *http.Request) bool {
+		_, isDead := dead.LoadOrStore(r.RemoteAddr, true)
+		return isDead
+	})
+	discard(must(transport.RoundTrip(newRequest("GET", nil))))
+}
+
+// withIdleConnections returns a transport with idle connections to a server that breaks some
+// requests off.
+func withIdleConnections(t *testing.T, breaks func(*http.Request) bool) *Transport {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if _, isDead := dead.LoadOrStore(r.RemoteAddr, true); isDead {
+		if breaks(r) {
 			panic(http.ErrAbortHandler)
 		}
 		fmt.Fprint(w, "body")
 	}))
-	defer server.Close()
+	t.Cleanup(server.Close)
 	transport := &Transport{Clerk: clerkFor(server), Key: KeyFromPath(0), Timeout: time.Hour}
-	defer transport.CloseIdleConnections()
-	openIdleConnections(transport)
-	discard(must(transport.RoundTrip(newRequest("GET", nil))))
-}
-
-func openIdleConnections(transport *Transport) {
+	t.Cleanup(transport.CloseIdleConnections)
 	var unread []*http.Response // Each holds a connection.
 	for range 20 {
 		unread = append(unread, must(transport.RoundTrip(newRequest("POST", nil))))
@@ -235,6 +232,7 @@ func openIdleConnections(transport *Transport) {
 	for _, response := range unread {
 		discard(response)
 	}
+	return transport
 }
 
 func TestARetryGoesToAnotherReplica(t *testing.T) {
