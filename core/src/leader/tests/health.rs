@@ -51,7 +51,8 @@ fn an_unhealthy_task_loses_its_keys_to_all_healthy_ones() {
 
 #[test]
 fn keys_do_not_wait_for_another_check_of_a_server_that_hangs() {
-    check(&[".??x  ", "......"], "0+");
+    // The report comes just after a round, which would move the keys too.
+    check(&["....??x  ", "........."], "0+");
 }
 
 #[test]
