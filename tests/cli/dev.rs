@@ -1,11 +1,12 @@
 //! `mandoline dev`: a whole cluster in one process.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{Process, ask, json, run, text};
+use crate::harness::{Process, ask, json, mandoline, run, text};
 use crate::processes::free_ports_in_a_row;
 
 #[test]
@@ -28,6 +29,20 @@ fn dev_prints_what_works_and_stops_on_ctrl_c() {
     dev.signal(Signal::INT);
     assert_eq!(dev.ended(), Some(0), "{}", dev.stderr());
     assert!(dev.stdout().contains("stopped in"), "{}", dev.stdout());
+}
+
+#[test]
+fn dev_starts_on_a_busy_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = "#include <unistd.h>\nint fdatasync(int file) { return usleep(200000); }\n";
+    std::fs::write(dir.path().join("slow.c"), source).unwrap();
+    let mut compiler = Command::new("cc");
+    compiler.args(["-shared", "-fPIC", "-o", "slow.so", "slow.c"]).current_dir(&dir);
+    assert!(compiler.status().unwrap().success());
+
+    let mut dev = mandoline(&["dev", "--port-base", "0", "--tasks", "1", "--for", "1s"]);
+    let output = dev.env("LD_PRELOAD", dir.path().join("slow.so")).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
 #[test]

@@ -15,7 +15,7 @@ CHAT = """-H 'x-session-id: ann' --json '{"messages": [{"role": "user", "content
 
 def start_dev(reader: Reader, command: str = "mandoline dev") -> None:
     reader.run(f"{command.strip().partition('#')[0]} >../dev &")
-    reader.wait_until("grep -qs 'is ready' ../dev")
+    reader.run("until grep -qs 'is ready' ../dev; do kill -0 $!; sleep .2; done")
 
 
 def expect_greeting(output: str) -> None:

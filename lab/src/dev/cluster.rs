@@ -50,15 +50,12 @@ impl DevCluster {
         let nodes = nodes::start(args.assigners, args.port_base, data.path()).await?;
         let newest = NewestAssignment::follow(&job, nodes.iter().map(|node| &node.hub));
         let assigners: Vec<Address> = nodes.iter().map(|node| node.seat.client.clone()).collect();
+        // Nodes refuse calls until they have founded their cluster, and a busy disk delays that.
+        wait_for(nodes::wait_for_leader(&nodes), "the assigners have no leader yet").await?;
         apply_job(&spec, &assigners).await?;
 
         let tasks = DevTasks::start(&job, &assigners, args.tasks)?;
-        let served = timeout(START_WITHIN, newest.served_by(tasks.addresses().len()));
-        served.await.map_err(|_| {
-            UserError::new("some slices have no task yet")
-                .because(format!("gave up after {} s", START_WITHIN.as_secs()))
-                .try_this("run it again with MANDOLINE_LOG=info to see why")
-        })?;
+        wait_for(newest.served_by(tasks.addresses().len()), "some slices have no task yet").await?;
         let proxy = DevProxy::start(listen, &job, &assigners, &newest, START_WITHIN).await?;
         Ok(Self { job, nodes, newest, tasks, proxy, data })
     }
@@ -141,6 +138,15 @@ impl DevCluster {
         drop(timeout(LEAVE_WITHIN, self.newest.without_tasks()).await);
         nodes::stop(self.nodes).await;
     }
+}
+
+/// Waits for a step of the start. Fails with `problem` if the step takes too long.
+async fn wait_for(step: impl Future<Output = ()>, problem: &str) -> Result<(), UserError> {
+    timeout(START_WITHIN, step).await.map_err(|_| {
+        UserError::new(problem)
+            .because(format!("gave up after {} s", START_WITHIN.as_secs()))
+            .try_this("run it again with MANDOLINE_LOG=info to see why")
+    })
 }
 
 /// Creates or updates the job, unless it has this spec already.

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use mandoline_assigner::assigner::{Assigner, Listeners};
 use mandoline_assigner::config::{AssignerConfig, StartMode};
@@ -161,7 +162,7 @@ fn spawn(
         };
         runtime.block_on(run);
         // Connections that are still open must not hold the thread.
-        runtime.shutdown_timeout(std::time::Duration::from_millis(200));
+        runtime.shutdown_timeout(Duration::from_millis(200));
     };
     let thread = std::thread::Builder::new()
         .name(format!("assigner-{}", index + 1))
@@ -173,6 +174,19 @@ fn spawn(
         Ok(DevNode { seat, hub, consensus, stop, thread, ended })
     })
 }
+
+/// Waits until the cluster is founded and has a leader.
+pub(crate) async fn wait_for_leader(nodes: &[DevNode]) {
+    let leads = |DevNode { consensus, .. }: &DevNode| {
+        consensus.role().borrow().leader_term().is_some() && consensus.state().cluster.is_some()
+    };
+    while !nodes.iter().any(leads) {
+        tokio::time::sleep(CHECK_LEADER_EVERY).await;
+    }
+}
+
+/// Short beside a start, which takes half a second.
+const CHECK_LEADER_EVERY: Duration = Duration::from_millis(10);
 
 /// Stops all nodes at the same time.
 pub(crate) async fn stop(nodes: Vec<DevNode>) {
