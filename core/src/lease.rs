@@ -273,6 +273,11 @@ impl LeaseHolder {
         self.session
     }
 
+    /// Returns true if there is a session, and it is in an exclusive job.
+    pub const fn has_lease(&self) -> bool {
+        self.lease.is_some()
+    }
+
     /// Returns the number of the last renewal.
     pub const fn last_request(&self) -> u64 {
         self.last_request

@@ -68,6 +68,7 @@ pub mod pause_tracker;
 pub mod returning_tasks;
 mod former_slices;
 pub mod leader;
+pub mod session;
 pub mod outlook;
 pub mod what_if;
 pub mod saved_plan;

@@ -42,6 +42,7 @@ mod field;
 pub mod assignment;
 pub mod task_secret;
 pub mod task;
+pub mod session;
 pub mod transfer;
 pub mod job;
 pub mod update;

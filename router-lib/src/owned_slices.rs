@@ -11,6 +11,7 @@ use mandoline_core::assignment::{Assignment, Replica};
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::HeldSlice;
 use mandoline_core::report::Size;
+use mandoline_core::session::AfterSession;
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
@@ -21,9 +22,7 @@ use crate::owned_slices::holdings::Holdings;
 use crate::owned_slices::key_ranges::{difference, intersection};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::misrouting::Misrouting;
-use crate::owned_slices::pending_holdings::{
-    AfterSession, Announcement, PendingHoldings, StagedAction,
-};
+use crate::owned_slices::pending_holdings::{Announcement, PendingHoldings, StagedAction};
 use crate::owned_slices::view::{OwnershipView, slice_changes};
 use crate::sockets::SocketTable;
 use crate::sync::lock;

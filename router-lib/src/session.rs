@@ -1,405 +1,335 @@
-//! A task's session with the leader, from the registration to the end.
+//! A task's session with the leader: the loop around [`TaskSession`], which makes all decisions.
 //!
-//! The session has one loop on a thread of its own, so a busy application cannot end it. It finds
-//! the leader, registers once, and attaches the same session again after each broken connection. It
-//! sends heartbeats and reports, and receives assignments. While no assigner answers, the task
-//! continues with its last assignment.
-//!
-//! The task registers a new session only after the leader has ended the old one or the lease has
-//! run out. It drops all its slices first.
+//! The loop has a thread of its own, so a busy application cannot end the session.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use mandoline_access::job_callers::job_callers;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::dialer::{Dialer, hang_up_after};
 use mandoline_core::health::HealthReport;
-use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder};
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::lease::{LeaseAction, Margin};
+use mandoline_core::session::{
+    DrainStage, LeaderMessage, NewStream, OpeningRequest, SessionAction, SessionEvent,
+    SessionSettings, StreamEvent, TaskMessage, TaskSession, TaskSessionConfig,
+};
+use mandoline_core::task::Address;
 use mandoline_core::time::Time;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
-use tokio::time::{Instant, timeout};
+use mandoline_proto::session::{leader_message, opening_message};
+use tokio::time::{Instant, sleep};
 
 use crate::owned_slices::load_report::ReportPeriod;
-use crate::owned_slices::pending_holdings::AfterSession;
-use crate::session::assignment_feed::AssignmentFeed;
 use crate::session::cluster_check::ClusterCheck;
-use crate::session::hand_off_steps::HandOffSteps;
-use crate::session::heartbeat::{HeartbeatTimer, Heartbeats};
-use crate::session::installer::{InstallTask, Installer};
-use crate::session::leader_link::{HandOffNotice, LeaderConnection, LeaderLink, LinkEvent};
-use crate::session::lease::Lease;
-use crate::session::registration::Registration;
+use crate::session::fallback_watch::FallbackWatch;
+use crate::session::leader_link::{LeaderLink, LinkEvent, dial};
+use crate::session::ownership::Ownership;
+use crate::session::runtime_probe::RuntimeProbe;
+use crate::session::session_log::SessionLog;
 
 mod state;
-pub(crate) mod heartbeat;
+mod runtime_probe;
 mod cluster_check;
 pub(crate) mod leader_link;
-mod lease;
-mod registration;
 pub(crate) mod transfer_driver;
 pub(crate) mod installer;
 pub(crate) mod hand_off_steps;
 mod config;
 mod fallback_watch;
-mod assignment_feed;
-mod attach;
+mod ownership;
+mod session_log;
+
+pub use mandoline_core::session::SessionProblem;
 
 pub(crate) use crate::session::config::{SessionConfig, TaskControl};
-pub use crate::session::state::{SessionProblem, State};
-
-/// The timeout for the last message.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+pub use crate::session::state::State;
 
 /// A task's session with the leader.
 pub(crate) struct Session {
-    setup: SessionConfig,
-    dialer: Dialer<Address>,
-    clusters: ClusterCheck,
+    config: SessionConfig,
+    protocol: TaskSession,
     link: LeaderLink,
-    registration: Registration,
-    lease: Lease,
-    feed: AssignmentFeed,
-    steps: HandOffSteps,
-    install: Installer,
-    heartbeat_timer: HeartbeatTimer,
-    /// The heartbeats of the current connection to the leader.
-    heartbeats: Heartbeats,
+    clusters: ClusterCheck,
+    /// The watch of other sources, while the leader sends no updates.
+    fallback: Option<FallbackWatch>,
+    ownership: Ownership,
+    probe: Option<RuntimeProbe>,
     reports: ReportPeriod,
-    drain: DrainState,
-    /// The latest warning that an assigner refuses this process.
-    refusal_warned_at: Option<Instant>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DrainState {
-    No,
-    Asked,
-    Done,
-    /// No other task can take the slices.
-    NoTaker,
+    log: SessionLog,
 }
 
 impl Session {
-    pub(crate) fn new(mut setup: SessionConfig) -> Self {
-        let now = Instant::now();
-        let steps = HandOffSteps::new(setup.calls.clone(), setup.transfers.clone());
+    pub(crate) fn new(mut config: SessionConfig) -> Self {
+        let protocol = TaskSession::new(TaskSessionConfig {
+            job: config.job.clone(),
+            info: config.info.clone(),
+            assigners: config.assigners.clone(),
+            cached: config.cached.take(),
+            after_lapse: config.after_lapse,
+            margin: Margin::STANDARD,
+        });
         Self {
-            dialer: Dialer::new(setup.assigners.clone(), setup.info.incarnation),
+            protocol,
+            link: LeaderLink::default(),
             clusters: ClusterCheck::default(),
-            link: LeaderLink::wait(Duration::ZERO),
-            registration: Registration::of_restarted(&setup.info, setup.cached.take()),
-            lease: Lease::new(setup.clock.clone()),
-            feed: AssignmentFeed::new(Arc::clone(&setup.start)),
-            install: Installer::new(setup.transfers.clone()),
-            steps,
-            heartbeat_timer: HeartbeatTimer::new(setup.probe.clone(), now),
-            heartbeats: Heartbeats::new(0, now),
-            reports: ReportPeriod::begin(&setup.owned, now),
-            drain: DrainState::No,
-            refusal_warned_at: None,
-            setup,
+            fallback: None,
+            ownership: Ownership::new(&config),
+            probe: config.probe.clone().map(RuntimeProbe::new),
+            reports: ReportPeriod::begin(&config.owned, Instant::now()),
+            log: SessionLog::new(config.job.clone(), config.info.name.clone()),
+            config,
         }
     }
 
     /// Runs until it is stopped, or until it is drained and empty.
     pub(crate) async fn run(mut self) {
-        let mut health = self.setup.control.health.subscribe();
+        let control = Arc::clone(&self.config.control);
+        let owned = Arc::clone(&self.config.owned);
+        let mut health = control.health.subscribe();
+        self.drive(TaskSession::tick);
         while !self.may_end() {
+            // The session's clock counts suspend and timers do not, so no check of the lease relies
+            // on this timer.
+            let until_due = self.protocol.deadline().since(self.config.clock.now());
+            let is_draining = matches!(self.protocol.drain_stage(), DrainStage::Asked { .. });
+            let from_others = OptionFuture::from(self.fallback.as_mut().map(FallbackWatch::next));
             tokio::select! {
                 biased;
-                () = self.setup.control.stop.cancelled() => break,
-                Some(()) = self.lease.expired() => self.drive_lease(|holder, now, out| holder.tick(now, out)),
-                () = self.setup.owned.drained.notified() => self.steps.release_drained(&self.setup.owned),
-                done = self.steps.next() => self.handle(done),
-                () = self.setup.control.drain.notified() => self.drain(),
-                () = self.setup.control.hurry.notified(), if self.drain == DrainState::Asked => self.ask_to_drain(),
-                Some(()) = self.install.done() => self.installed(),
-                () = self.heartbeat_timer.due() => self.beat(),
-                () = self.reports.ended() => self.report(),
+                () = control.stop.cancelled() => break,
+                () = sleep(until_due) => self.drive(TaskSession::tick),
+                () = owned.drained.notified() => self.ownership.steps.release_drained(&owned),
+                done = self.ownership.steps.next() => self.handle(done),
+                () = control.drain.notified() => self.drain(),
+                () = control.hurry.notified(), if is_draining => self.drain(),
+                Some(()) = self.ownership.installer.done() => self.installed(),
+                () = self.reports.ended() => self.report_load(),
                 Ok(()) = health.changed() => self.report_health(),
-                event = self.link.next() => match event {
-                    LinkEvent::PauseOver => self.dial(),
-                    LinkEvent::Checked(clusters) => self.checked(clusters),
-                    LinkEvent::Dialed(assigner, attached) => self.dialed(assigner, attached),
-                    LinkEvent::Reply(reply) => self.reply(reply),
-                    LinkEvent::Broke(problem) => self.broke(problem),
-                },
-                Some(next) = self.feed.next_from_others() => self.take_assignment(next, None),
+                event = self.link.next() => self.handle_link_event(event),
+                Some(Some(next)) = from_others => self.handle(SessionEvent::AssignedByOthers(next)),
             }
         }
         self.leave().await;
     }
 
     fn may_end(&self) -> bool {
-        if !self.is_drained() {
-            return false;
+        let SessionConfig { control, owned, .. } = &self.config;
+        let is_drained = match self.protocol.drain_stage() {
+            DrainStage::Serving | DrainStage::Asked { .. } => false,
+            DrainStage::Done => self.ownership.installer.is_idle() && owned.view().owned() == 0,
+            DrainStage::NoTaker => true,
+        };
+        if is_drained {
+            control.drained.cancel();
         }
-        self.setup.control.drained.cancel();
-        !self.setup.control.outlasts_drain.load(Ordering::Relaxed)
+        is_drained && !control.outlasts_drain.load(Ordering::Relaxed)
     }
 
-    fn is_drained(&self) -> bool {
-        match self.drain {
-            DrainState::No | DrainState::Asked => false,
-            DrainState::Done => self.install.is_idle() && self.setup.owned.view().owned() == 0,
-            DrainState::NoTaker => true,
+    async fn leave(mut self) {
+        let control = Arc::clone(&self.config.control);
+        if self.protocol.drain_stage() == DrainStage::NoTaker {
+            control.unclaimed_slices.store(self.config.owned.view().owned(), Ordering::Relaxed);
         }
+        // Drop the slices first, so that no other task serves them at the same time.
+        self.drive(|protocol, _, out| protocol.stop(out));
+        self.ownership.finish().await;
+        if let Some(connection) = self.link.connection {
+            connection.leave(control.has_crashed.load(Ordering::Relaxed)).await;
+        }
+        self.config.state.send_replace(State::Stopped);
     }
 
-    // --- While attached.
+    // --- Events.
 
-    fn send(&mut self, request: Request) {
-        let LeaderLink::Attached(connection) = &self.link else { return };
-        let request = pb::SessionRequest { request: Some(request) };
-        if let Err(error) = connection.requests.try_send(request) {
-            self.broke(format!("a message could not be sent: {error}"));
-        }
+    fn handle(&mut self, event: SessionEvent) {
+        self.drive(|protocol, now, out| protocol.handle(now, event, out));
     }
 
-    /// Without a connection the notice is dropped. The lease holder repeats it after the next
-    /// attach.
-    fn notify(&mut self, notice: HandOffNotice) {
-        if let LeaderLink::Attached(connection) = &mut self.link {
-            connection.notify(notice);
-        }
+    fn drain(&mut self) {
+        let hurry = self.config.control.is_hurried.load(Ordering::Relaxed);
+        let has_slices = self.config.owned.view().owned() > 0;
+        self.handle(SessionEvent::Drain { hurry, has_slices });
     }
 
-    fn beat(&mut self) {
-        let now = Instant::now();
-        let is_hung = self.heartbeat_timer.restart(now);
-        let LeaderLink::Attached(connection) = &self.link else { return };
-        if is_hung {
-            if self.heartbeats.pause(now) {
-                tracing::error!("The application's runtime hangs: no heartbeats until it recovers");
-            }
-            self.detach(SessionProblem::Hung);
-            return;
-        }
-        let leader = connection.leader.clone();
-        if self.heartbeats.are_unanswered(now, hang_up_after(self.heartbeat_timer.interval)) {
-            tracing::warn!(%leader, "The leader does not answer heartbeats; asking another assigner");
-            self.dialer.silent(&leader);
-            self.detach(SessionProblem::Silent(leader));
-            return self.redial();
-        }
-        self.look_for_other_way(now);
-        self.heartbeats.next(now);
-        if let Some(session) = self.registration.session() {
-            // The runtime works again.
-            self.setup.state.send_if_modified(|state| {
-                let back = matches!(state, State::Alone { why: SessionProblem::Hung, .. });
-                if back {
-                    *state = State::Attached { session, leader };
-                }
-                back
-            });
-        }
-        self.drive_lease(|holder, now, out| holder.heartbeat(now, out));
+    fn installed(&mut self) {
+        self.ownership.installer.next(&self.config.owned);
+        self.ownership.update_outgoing(self.protocol.known());
+        self.wake_waiters();
     }
 
-    fn report(&mut self) {
+    fn report_load(&mut self) {
         // Close the period even if no leader hears the report. A period that spans an outage would
         // blur the next figures.
-        let report = self.reports.close(&self.setup.owned, Instant::now());
-        let own = self.registration.session();
-        if let Some(report) = report.filter(|report| Some(report.session) == own) {
-            self.send(Request::Report((&report).into()));
+        let report = self.reports.close(&self.config.owned, Instant::now());
+        if let Some(report) = report.filter(|report| Some(report.session) == self.protocol.id()) {
+            let request = pb::SessionRequest { request: Some(Request::Report((&report).into())) };
+            self.link.send_request(request);
         }
     }
 
     fn report_health(&mut self) {
-        let control = &self.setup.control;
+        let control = &self.config.control;
         let Some((health, began)) = *control.health.borrow() else { return };
         if !control.leader_ignores_health.load(Ordering::Relaxed) {
-            let report = HealthReport { health, age: began.elapsed() };
-            self.send(Request::Health((&report).into()));
+            self.link.send(TaskMessage::Health(HealthReport { health, age: began.elapsed() }));
         }
     }
 
-    fn reply(&mut self, reply: Option<Reply>) {
-        let LeaderLink::Attached(connection) = &self.link else { return };
-        let own = self.registration.session();
+    fn handle_link_event(&mut self, event: LinkEvent) {
+        match event {
+            LinkEvent::Checked(clusters, new) => {
+                clusters.warn_of_new_conflict(&self.clusters);
+                self.clusters = clusters;
+                self.open(new);
+            }
+            LinkEvent::Opened(connection, first) => {
+                let stream = connection.stream;
+                let assigner = connection.assigner.clone();
+                let event = match first.and_then(leader_message) {
+                    Some(message) => StreamEvent::Message(message),
+                    None => StreamEvent::Broke("its first reply was unexpected".to_owned()),
+                };
+                if matches!(event, StreamEvent::Message(LeaderMessage::Attached(_))) {
+                    self.link.connection = Some(*connection);
+                }
+                self.handle(SessionEvent::Stream(stream, assigner, event));
+            }
+            LinkEvent::Reply(stream, assigner, reply) => {
+                if let Some(event) = reply.and_then(|reply| self.read_reply(reply)) {
+                    self.handle(SessionEvent::Stream(stream, assigner, event));
+                }
+            }
+            LinkEvent::Failed(stream, assigner, event) => {
+                if let StreamEvent::Denied(why) = &event {
+                    self.log.denied(&assigner, why);
+                }
+                self.handle(SessionEvent::Stream(stream, assigner, event));
+            }
+        }
+    }
+
+    /// Returns the event in a reply, or handles a reply that is of no concern to the protocol.
+    fn read_reply(&mut self, reply: Reply) -> Option<StreamEvent> {
         match reply {
-            Some(Reply::Grant(grant)) => {
-                self.heartbeats.granted(grant.request, Instant::now());
-                if let (Some(session), Some(generation)) = (own, grant.generation) {
-                    let request = grant.request;
-                    let generation = generation.into();
-                    self.handle(LeaseEvent::Granted { session, request, generation });
+            Reply::Update(part) => return self.link.read_update(&part),
+            Reply::Warning(warning) => tracing::warn!(warning, "The leader refused a message"),
+            Reply::Callers(callers) => {
+                self.config.port_guard.set_callers(job_callers(callers, &self.config.job));
+            }
+            reply => return leader_message(reply).map(StreamEvent::Message),
+        }
+        None
+    }
+
+    // --- Actions.
+
+    /// Calls the protocol, and carries out its actions.
+    fn drive(&mut self, call: impl FnOnce(&mut TaskSession, Time, &mut Vec<SessionAction>)) {
+        let timeout = self.protocol.heartbeat() / 2;
+        self.protocol.set_hung(self.probe.as_ref().is_some_and(|probe| probe.is_hung(timeout)));
+        let mut actions = Vec::new();
+        call(&mut self.protocol, self.config.clock.now(), &mut actions);
+        actions.into_iter().for_each(|action| self.perform(action));
+        if self.ownership.take_failed_extension() {
+            self.handle(SessionEvent::LeaseFoundExpired);
+        }
+        self.ownership.steps.release_drained(&self.config.owned);
+    }
+
+    fn perform(&mut self, action: SessionAction) {
+        let known = self.protocol.known();
+        match action {
+            SessionAction::Open(new) => self.open(new),
+            SessionAction::Send(message) => self.link.send(message),
+            SessionAction::Close(stream) => self.link.close(stream),
+            SessionAction::ProbeApplication => self.probe.iter_mut().for_each(RuntimeProbe::send),
+            SessionAction::Attached(assigner, settings) => self.attached(assigner, &settings),
+            SessionAction::SettingsChanged(settings) => {
+                self.reports.set_interval(settings.report_every, Instant::now());
+            }
+            SessionAction::Detached(why) => self.detached(why),
+            SessionAction::Recovered(leader, session) => {
+                self.config.state.send_replace(State::Attached { session, leader });
+            }
+            SessionAction::StandIn => {
+                self.log.stands_in();
+                self.config.control.serves_for_predecessor.store(true, Ordering::Relaxed);
+            }
+            SessionAction::WatchOthers => {
+                self.fallback =
+                    self.fallback.take().or_else(|| FallbackWatch::begin(&self.config, known));
+            }
+            SessionAction::BeginLease(session) => {
+                self.ownership.begin_lease(session, self.config.clock.clone(), known);
+            }
+            SessionAction::Publish(next, delta) => {
+                self.config.hub.publish(next, delta.as_deref());
+                // Removes ended hand-offs before the application releases their state.
+                self.ownership.update_outgoing(known);
+            }
+            SessionAction::Install(session, next) => self.ownership.install(session, next),
+            SessionAction::Lease(action) => {
+                let changes_view = matches!(action, LeaseAction::Hold(_));
+                self.ownership.perform(action, &self.protocol);
+                if changes_view {
+                    self.wake_waiters();
                 }
             }
-            Some(Reply::Update(bytes)) => self.update(&bytes),
-            Some(Reply::Redirect(redirect)) => {
-                let asked = connection.leader.clone();
-                self.detach(SessionProblem::NoLeader(asked.clone()));
-                self.not_leader(asked, &redirect);
-            }
-            Some(Reply::Refused(refused)) => self.refused(connection.leader.clone(), refused),
-            Some(Reply::Drained(pb::Drained { alone })) if self.drain == DrainState::Asked => {
-                self.drain = if alone { DrainState::NoTaker } else { DrainState::Done };
-            }
-            Some(Reply::Warning(warning)) => {
-                tracing::warn!(warning, "The leader refused a message");
-            }
-            Some(Reply::Callers(callers)) => {
-                self.setup.port_guard.set_callers(job_callers(callers, &self.setup.job));
-            }
-            Some(Reply::Attached(attached)) if Some(SessionId(attached.session)) == own => {
-                self.keep_pace(&attached);
-            }
-            Some(Reply::Drained(_) | Reply::Attached(_)) | None => {
-                tracing::debug!("Unexpected reply from the leader");
+            SessionAction::DropSlices(last, after) => {
+                self.fallback = None;
+                self.ownership.drop_slices(last, known, after);
             }
         }
     }
 
-    // --- Leases and holdings.
-
-    fn handle(&mut self, event: LeaseEvent) {
-        self.drive_lease(|holder, now, out| holder.handle(now, event, out));
-    }
-
-    /// Calls the lease holder, and carries out its actions.
-    fn drive_lease(&mut self, ask: impl FnOnce(&mut LeaseHolder, Time, &mut Vec<LeaseAction>)) {
-        for action in self.lease.decide(ask) {
-            match action {
-                LeaseAction::Renew(request) => {
-                    self.send(Request::Heartbeat(pb::Heartbeat { request }));
-                }
-                LeaseAction::Extend(until) => {
-                    if !self.lease.extend(until)
-                        && let Some(session) = self.registration.session()
-                    {
-                        self.handle(LeaseEvent::Ended);
-                        return self.lapsed(session);
-                    }
-                }
-                LeaseAction::Hold(held) => {
-                    if self.lease.may_hold() {
-                        self.setup.owned.hold(Arc::clone(&self.feed.known), held);
-                        self.install.announce(&self.setup.owned);
-                        self.view_changed();
-                    }
-                }
-                LeaseAction::Prepare(coming) => {
-                    if let Some(me) = self.registration.session() {
-                        self.steps.prepare(me, coming, &self.feed.known);
-                    }
-                }
-                LeaseAction::Fetch(id) => self.steps.transfer(|state| state.start_last_pass(id)),
-                LeaseAction::Discard(id) => self.steps.transfer(|state| state.discard(id)),
-                LeaseAction::Arrived(id) => {
-                    self.steps.transfer(|state| state.arrived(id));
-                    self.setup.owned.arrived(id, &self.feed.known);
-                }
-                LeaseAction::Release(going) => self.steps.release_when_drained(going),
-                LeaseAction::Resume(id) => {
-                    let (slice, _) = self.feed.known.get(id.first);
-                    self.steps.resume(id, slice);
-                }
-                LeaseAction::Ready(id) => self.notify(HandOffNotice::Ready(id)),
-                LeaseAction::Acknowledge(id) => self.notify(HandOffNotice::Acknowledge(id)),
-                LeaseAction::LeaseExpired(session) => return self.lapsed(session),
+    /// Opens a stream. Before a registration, asks the assigners for their clusters.
+    fn open(&mut self, mut new: NewStream) {
+        let SessionConfig { transport, assigners, secret, .. } = &self.config;
+        let stream = new.stream;
+        if let OpeningRequest::Register { has_two_clusters, .. } = &mut new.opening.request {
+            if assigners.len() > 1
+                && self.clusters.is_due()
+                && let Some(connector) = transport.connector()
+            {
+                let check = self.clusters.clone().run(connector.clone(), assigners.clone());
+                let checked = check.map(|clusters| LinkEvent::Checked(clusters, new));
+                self.link.attempt = Some((stream, Box::pin(checked)));
+                return;
             }
+            *has_two_clusters = self.clusters.conflict().is_some();
         }
-        self.steps.release_drained(&self.setup.owned);
+        let first = opening_message(&new.opening, secret);
+        self.link.attempt = Some((stream, dial(transport.clone(), new, first)));
     }
 
-    // --- Assignments.
-
-    fn update(&mut self, message: &Bytes) {
-        match self.feed.read(message) {
-            Ok(Some((next, delta))) => self.take_assignment(next, delta.as_ref()),
-            Ok(None) => {}
-            Err(error) => {
-                let known = self.feed.known.generation;
-                tracing::info!(%error, %known, "Asking for the full assignment");
-                self.send(Request::Resync(pb::Resync {}));
-            }
-        }
+    fn attached(&mut self, leader: Address, settings: &SessionSettings) {
+        let SessionConfig { control, started, state, .. } = &self.config;
+        self.log.attached(&leader, settings);
+        self.fallback = None;
+        self.reports.set_interval(settings.report_every, Instant::now());
+        started.cancel();
+        state.send_replace(State::Attached { session: settings.session, leader });
+        control.serves_for_predecessor.store(false, Ordering::Relaxed);
+        control.leader_ignores_health.store(!settings.takes_health, Ordering::Relaxed);
+        self.report_health();
     }
 
-    /// Takes a new assignment, with the delta that led to it, if any.
-    fn take_assignment(&mut self, next: Arc<Assignment>, delta: Option<&Delta>) {
-        if !self.feed.advance(&next) {
-            return;
-        }
-        self.setup.hub.publish(Arc::clone(&next), delta);
-        // Removes ended hand-offs before the application releases their state. `view_changed` adds
-        // the new ones.
-        self.steps.update_outgoing(&self.setup.owned, &next);
-        self.handle(LeaseEvent::Assigned(Arc::clone(&next)));
-        if !self.lease.exists() {
-            let task = InstallTask::Install(self.registration.served_session(), next);
-            self.install.begin(&self.setup.owned, task);
-        }
+    /// Shows a problem to the application, with the start of the outage.
+    fn detached(&self, why: SessionProblem) {
+        self.log.detached(&why, self.protocol.drain_stage() == DrainStage::Serving);
+        self.config.state.send_modify(|state| {
+            let since = match state {
+                State::Alone { since, .. } => *since,
+                State::Attached { .. } | State::Stopped => Instant::now(),
+            };
+            *state = State::Alone { since, why };
+        });
     }
 
-    fn installed(&mut self) {
-        self.install.next(&self.setup.owned);
-        self.view_changed();
-    }
-
-    /// Offers the state of outgoing slices to their next owners.
-    fn view_changed(&self) {
-        self.steps.update_outgoing(&self.setup.owned, &self.feed.known);
-        // Wakes the callers of `ready`.
-        self.setup.state.send_modify(|_| ());
-    }
-
-    // --- Leaving.
-
-    fn drain(&mut self) {
-        if self.drain == DrainState::No {
-            self.drain = DrainState::Asked;
-            self.ask_to_drain();
-        }
-        // A task without slices can leave silently. If it is registered, the leader will find it
-        // lost.
-        if !matches!(self.link, LeaderLink::Attached(_)) && self.setup.owned.view().owned() == 0 {
-            self.drain = DrainState::Done;
-        }
-    }
-
-    fn ask_to_drain(&mut self) {
-        let hurry = self.setup.control.is_hurried.load(Ordering::Relaxed);
-        self.send(Request::Drain(pb::Drain { hurry }));
-    }
-
-    async fn leave(mut self) {
-        if self.drain == DrainState::NoTaker {
-            let unclaimed = self.setup.owned.view().owned();
-            self.setup.control.unclaimed_slices.store(unclaimed, Ordering::Relaxed);
-        }
-        // Drop the slices first, so that no other task serves them at the same time.
-        self.drop_slices(AfterSession::Release);
-        if self.setup.owned.release_retained() {
-            self.install.begin(&self.setup.owned, InstallTask::Announce);
-        }
-        while self.install.done().await.is_some() {
-            self.install.next(&self.setup.owned);
-        }
-        if let LeaderLink::Attached(connection) = self.link {
-            let LeaderConnection { requests, mut replies, .. } = *connection;
-            let crashed = self.setup.control.has_crashed.load(Ordering::Relaxed);
-            let goodbye =
-                pb::SessionRequest { request: Some(Request::Leave(pb::Leave { crashed })) };
-            let _ = timeout(LEAVE_TIMEOUT, async {
-                if requests.send(goodbye).await.is_ok() {
-                    drop(requests);
-                    while let Some(Ok(_)) = replies.next().await {}
-                }
-            })
-            .await;
-        }
-        self.setup.state.send_replace(State::Stopped);
+    /// Wakes the callers of `ready`, because the task serves other slices.
+    fn wake_waiters(&self) {
+        self.config.state.send_modify(|_| ());
     }
 }

@@ -133,8 +133,7 @@ impl Slicelet {
     pub(crate) fn die(&self) {
         let known = self.assignment();
         if known.is_exclusive() {
-            self.owned
-                .end_lease(known, crate::owned_slices::pending_holdings::AfterSession::Release);
+            self.owned.end_lease(known, mandoline_core::session::AfterSession::Release);
         } else {
             self.owned.install(None, known, |_| ());
         }

@@ -6,13 +6,12 @@
 //! or when this node stops leading. A node that does not lead names the leader and ends the stream,
 //! or relays it if the task cannot reach the leader.
 //!
-//! Messages of a task are parsed here, once. An error in the first message ends the stream with
-//! `INVALID_ARGUMENT`. An error in a later message leads to a warning, and the session goes on.
+//! `core::session` makes the decisions. An invalid first message ends the stream with
+//! `INVALID_ARGUMENT`. An invalid later message leads to a warning, and the session goes on.
 
-mod replies;
+mod redirect;
 mod reply_body;
 mod session;
-mod opening;
 mod connection;
 #[cfg(test)]
 mod tests;
@@ -24,6 +23,7 @@ use futures_util::stream::{self, Empty};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
 use mandoline_core::command::NodeId;
+use mandoline_core::session::Admission;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::assignment::job_name;
@@ -34,6 +34,7 @@ use mandoline_proto::pb::offer_reply::Reply as CallerReportReply;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
+use mandoline_proto::session::{ReceivedOpening, opening};
 use mandoline_proto::task::caller_report;
 use mandoline_server::connections::{ConnectionSlot, PortKind};
 use mandoline_server::guard::AccessGuard;
@@ -46,9 +47,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::alarms::failing_tasks::{BrokenLinks, LinkReport};
 use crate::api::relay::CallRoute;
 use crate::api::task::connection::SessionConnection;
-use crate::api::task::opening::OpeningMessage;
-pub(crate) use crate::api::task::replies::leader_of;
-use crate::api::task::replies::redirect;
+pub(crate) use crate::api::task::redirect::leader_of;
+use crate::api::task::redirect::redirect;
 use crate::api::task::reply_body::SessionReplies;
 pub use crate::api::task::reply_body::SharedUpdates;
 use crate::api::task::session::SessionContext;
@@ -109,7 +109,7 @@ impl TaskService {
     /// Finds or creates the session. Otherwise returns the final reply, with the reason.
     async fn open(
         &self,
-        first: OpeningMessage,
+        first: ReceivedOpening,
         caller: &Caller,
         relay: Option<NodeId>,
     ) -> Result<SessionConnection, Reply> {
@@ -118,28 +118,11 @@ impl TaskService {
         let Some(term) = role.borrow().leader_term() else {
             return Err(redirect(&role.borrow()));
         };
-        let (session, known, takes_callers) = match first {
-            OpeningMessage::Attach { session, known, takes_callers } => {
-                (session, known, takes_callers)
-            }
-            OpeningMessage::Register {
-                job,
-                info,
-                stopped,
-                shown,
-                known,
-                takes_callers,
-                has_two_clusters,
-            } => {
-                if has_two_clusters {
-                    context.check_not_exclusive(&job)?;
-                }
-                (context.register(job, *info, stopped, shown, caller).await?, known, takes_callers)
-            }
-        };
-        let connection =
-            SessionConnection::open(Arc::clone(context), term, role, session, known, relay).await?;
-        Ok(if takes_callers { connection.telling_callers() } else { connection })
+        let ReceivedOpening { opening, shown, .. } = first;
+        let admission = Admission::new(opening, shown, context.consensus.node_id(), relay);
+        let (session, known) = context.admit(admission, caller).await?;
+        let context = Arc::clone(context);
+        Ok(SessionConnection::open(context, term, role, session, known)?)
     }
 
     /// Hands a caller's load report to the leader, or names the leader.
@@ -184,13 +167,16 @@ impl Tasks for TaskService {
             ))
         })??;
         let first = need(first, "first message")?;
-        let opening = OpeningMessage::read(first.clone())?;
-        caller.require(Need::Serve(opening.job().as_str()))?;
+        let received = opening(first.clone())?;
+        caller.require(Need::Serve(received.opening.job.as_str()))?;
         let (replies, receiver) = mpsc::channel(REPLIES_IN_FLIGHT_MAX);
         let running = match route {
             CallRoute::Here { relay } => {
-                let session = self.open(opening, &caller, relay).await;
-                session.map(|session| self.streams.spawn(session.run(asked, replies.clone())))
+                let takes_callers = received.takes_callers;
+                let session = self.open(received, &caller, relay).await;
+                session.map(|session| {
+                    self.streams.spawn(session.run(takes_callers, asked, replies.clone()))
+                })
             }
             CallRoute::Relay(relay) => {
                 let session = relay.open_session(first).await?;

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::hand_off::{HandOffPhase, Transit};
 use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
+use mandoline_core::session::AfterSession;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Task, TaskInfo};
 use tokio::time::timeout;
@@ -16,7 +17,6 @@ use tokio::time::timeout;
 use super::*;
 use crate::boot_clock::LeaseClock;
 use crate::owned_slices::lease_end::LeaseEnd;
-use crate::owned_slices::pending_holdings::AfterSession;
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);

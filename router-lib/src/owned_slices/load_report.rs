@@ -7,6 +7,7 @@ use std::time::Duration;
 use mandoline_core::generation::Generation;
 use mandoline_core::load::Load;
 use mandoline_core::report::{Report, Size};
+use mandoline_core::session::FIRST_REPORT_EVERY;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::METRICS_MAX;
 use tokio::time::{Instant, sleep_until};
@@ -21,9 +22,6 @@ use crate::sync::lock;
 const REPORT_MAX_SLICES: usize = 100_000;
 /// The bytes for slices and sizes in a report, at 31 bytes a slice, to stay below 4 MiB.
 const REPORT_MAX_BYTES: usize = 3_900_000;
-
-/// The report interval until the leader sends the job's.
-pub(crate) const FIRST_REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// The current report period: turns counts into a report at its end.
 pub(crate) struct ReportPeriod {

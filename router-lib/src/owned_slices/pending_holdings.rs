@@ -6,6 +6,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::HeldSlice;
+use mandoline_core::session::{AfterSession, RetainedSlices, still_held};
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::slice_map::SliceMap;
 
@@ -26,10 +27,8 @@ pub(super) struct PendingHoldings {
     gone: Vec<Slice>,
     /// Slices from hand-offs, with their state still staged.
     arrived: Vec<ArrivedSlice>,
-    /// Slices that the application retains after the end of the lease, with the generation since
-    /// which each was held. If the next assignment shows the same generation, no other task has
-    /// owned the slice.
-    retained: Option<SliceMap<Option<Generation>>>,
+    /// Slices that the application retains after the end of the lease.
+    retained: RetainedSlices,
 }
 
 /// Changes for the application.
@@ -40,15 +39,6 @@ pub(super) struct Announcement {
     pub(super) staged: Vec<StagedAction>,
     /// The new slices.
     pub(super) coming: Vec<HeldSlice>,
-}
-
-/// What the application does with its slices after a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AfterSession {
-    /// The application releases them.
-    Release,
-    /// The application retains them until an assignment names the owners.
-    Retain,
 }
 
 /// A slice from a hand-off.
@@ -86,11 +76,14 @@ impl PendingHoldings {
             AfterSession::Release => {
                 self.gone.extend(difference(&announced(&before), &announced(&ready)));
             }
-            AfterSession::Retain => self.retain(&before),
+            AfterSession::Retain => {
+                for (slice, since) in before.iter() {
+                    since.iter().for_each(|since| self.retained.retain(slice, *since));
+                }
+            }
         }
-        let knows = |end: &Arc<LeaseEnd>| assignment.tasks.contains_key(&end.session);
-        if same_lease && lease_end.as_ref().is_some_and(knows) {
-            self.reclaim(&held);
+        if let Some(lease_end) = lease_end.as_ref().filter(|_| same_lease) {
+            self.gone.extend(self.retained.reclaim(lease_end.session, assignment, &held));
         }
         if !same_lease {
             // They came to an ended session. The next session may start with lower generations.
@@ -113,27 +106,9 @@ impl PendingHoldings {
         Some(Holdings::carry_over(lease_end, before, assignment, &self.held, ready))
     }
 
-    /// Retains the application's slices, beside those still retained from earlier.
-    fn retain(&mut self, held: &SliceMap<Option<Generation>>) {
-        let memory = self.retained.get_or_insert_with(|| SliceMap::uniform(None));
-        for (slice, since) in held.iter().filter(|(_, since)| since.is_some()) {
-            memory.set(slice, *since);
-        }
-    }
-
-    /// Keeps the retained slices that an assignment still shows as held. The others went to other
-    /// tasks, or may have.
-    fn reclaim(&mut self, held: &[HeldSlice]) {
-        let Some(before) = self.retained.take() else { return };
-        let memory = still_held(&before, held);
-        let stays = announced(&memory);
-        self.gone.extend(difference(&announced(&before), &stays));
-        self.retained = (!stays.is_empty()).then_some(memory);
-    }
-
     /// Releases the retained slices. Returns true if the application has any slices to release.
     pub(super) fn release_retained(&mut self) -> bool {
-        self.reclaim(&[]);
+        self.gone.extend(self.retained.release());
         !self.gone.is_empty()
     }
 
@@ -156,8 +131,8 @@ impl PendingHoldings {
         let staged = self.settle_arrived(known, &held);
         let coming = self.unannounced();
         // From here on these count as new slices.
-        if let Some(retained) = &mut self.retained {
-            coming.iter().for_each(|held| retained.set(held.slice, None));
+        for held in &coming {
+            self.retained.take(held.slice);
         }
         let is_empty = gone.is_empty() && staged.is_empty() && coming.is_empty();
         (!is_empty).then(|| Announcement { gone: union(gone), staged, coming })
@@ -207,24 +182,6 @@ impl PendingHoldings {
         };
         arrived.map(aside).collect()
     }
-}
-
-/// Returns the ranges held without a break since `before`.
-fn still_held(
-    before: &SliceMap<Option<Generation>>,
-    held: &[HeldSlice],
-) -> SliceMap<Option<Generation>> {
-    let mut still = SliceMap::uniform(None);
-    for HeldSlice { slice, since, .. } in held {
-        for (part, known) in before.touching(*slice) {
-            if known == &Some(*since)
-                && let Some(part) = part.overlap(*slice)
-            {
-                still.set(part, *known);
-            }
-        }
-    }
-    still
 }
 
 /// Returns the announced ranges.

@@ -55,6 +55,16 @@ impl ClusterCheck {
         Some((first, second))
     }
 
+    /// Warns of a conflict that the check before this one did not find.
+    pub(super) fn warn_of_new_conflict(&self, before: &Self) {
+        if let Some((one, other)) = self.conflict().filter(|_| before.conflict().is_none()) {
+            tracing::warn!(
+                %one, %other,
+                "These assigners belong to different clusters: give all tasks and callers the addresses of one cluster"
+            );
+        }
+    }
+
     /// Returns true if a registration needs a new check.
     pub(super) fn is_due(&self) -> bool {
         self.at.is_none_or(|at| at.elapsed() >= VALID_FOR)

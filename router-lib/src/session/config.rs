@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::health::Health;
 use mandoline_core::name::JobName;
+use mandoline_core::session::AfterSession;
 use mandoline_core::task::{Address, TaskInfo};
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
@@ -58,10 +59,9 @@ pub(crate) struct SessionConfig {
     pub(crate) secret: TaskSecret,
     pub(crate) assigners: Vec<Address>,
     pub(crate) transport: LeaderTransport,
-    /// The clock for leases.
+    /// The clock for leases and heartbeats.
     pub(crate) clock: LeaseClock,
     pub(crate) owned: Arc<OwnedSlices>,
-    pub(crate) start: Arc<Assignment>,
     /// The application's runtime, if it is watched.
     pub(crate) probe: Option<Handle>,
     pub(crate) control: Arc<TaskControl>,
@@ -77,7 +77,6 @@ pub(crate) struct SessionConfig {
     pub(crate) transfers: Option<TransferDriver>,
     /// The last assignment of this task or its predecessor.
     pub(crate) cached: Option<Arc<Assignment>>,
-    /// True if the application retains its slices after the end of the lease, until another task
-    /// may own them.
-    pub(crate) retains_slices: bool,
+    /// What the application does with its slices when the lease expires.
+    pub(crate) after_lapse: AfterSession,
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_core::hand_off::HandOffId;
-use mandoline_core::lease::{DepartingSlice, IncomingSlice, LeaseEvent};
+use mandoline_core::lease::{DepartingSlice, IncomingSlice};
+use mandoline_core::session::SessionEvent;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::SessionId;
 use tokio::sync::mpsc;
@@ -38,8 +39,8 @@ pub(crate) struct HandOffSteps {
     /// Releases in progress. Each token is cancelled when the callback has returned.
     releases: BTreeMap<HandOffId, CancellationToken>,
     // Unbounded, but each hand-off sends each message at most once.
-    done: mpsc::UnboundedSender<LeaseEvent>,
-    finished: mpsc::UnboundedReceiver<LeaseEvent>,
+    done: mpsc::UnboundedSender<SessionEvent>,
+    finished: mpsc::UnboundedReceiver<SessionEvent>,
 }
 
 impl HandOffSteps {
@@ -73,9 +74,9 @@ impl HandOffSteps {
     }
 
     /// Waits for the next finished callback. Cancel safe.
-    pub(crate) async fn next(&mut self) -> LeaseEvent {
+    pub(crate) async fn next(&mut self) -> SessionEvent {
         let done = self.finished.recv().await.expect("the sender lives here");
-        if let LeaseEvent::Released(id) = done {
+        if let SessionEvent::Released(id) = done {
             self.releases.remove(&id);
         }
         done
@@ -92,9 +93,9 @@ impl HandOffSteps {
             Some(moving) => {
                 let origin = old.and_then(|task| Origin::of(task));
                 let prepared = moving.prepare(me, &coming, origin, is_exclusive, call);
-                self.run(LeaseEvent::Prepared(id), prepared);
+                self.run(SessionEvent::Prepared(id), prepared);
             }
-            None => self.run(LeaseEvent::Prepared(id), call),
+            None => self.run(SessionEvent::Prepared(id), call),
         }
     }
 
@@ -131,7 +132,7 @@ impl HandOffSteps {
         let call = run_callback(self.calls.release.clone(), going.slice);
         let returned = CancellationToken::new();
         self.releases.insert(going.id, returned.clone());
-        self.run(LeaseEvent::Released(going.id), async move {
+        self.run(SessionEvent::Released(going.id), async move {
             call.await;
             returned.cancel();
             if let Some(moving) = moving {
@@ -153,7 +154,7 @@ impl HandOffSteps {
         }));
     }
 
-    fn run(&self, done: LeaseEvent, work: impl Future<Output = ()> + Send + 'static) {
+    fn run(&self, done: SessionEvent, work: impl Future<Output = ()> + Send + 'static) {
         let sender = self.done.clone();
         // Ends with the hand-off; the session's runtime drops the rest.
         drop(tokio::spawn(async move {
@@ -240,7 +241,7 @@ mod tests {
             assert_eq!(timeout(PATIENCE, noted.recv()).await.unwrap(), Some(expected));
         }
         let done = timeout(PATIENCE, steps.next()).await.unwrap();
-        assert!(matches!(done, LeaseEvent::Released(own) if own == id), "{done:?}");
+        assert!(matches!(done, SessionEvent::Released(own) if own == id), "{done:?}");
     }
 
     const OLD: SessionId = SessionId(1);
@@ -360,7 +361,7 @@ mod tests {
         (0..SLICES - 1).for_each(|n| new.steps.prepare(NEW, coming(n), &leaving));
         for _ in 0..SLICES - 1 {
             let done = timeout(PATIENCE, new.steps.next()).await.unwrap();
-            assert!(matches!(done, LeaseEvent::Prepared(_)), "{done:?}");
+            assert!(matches!(done, SessionEvent::Prepared(_)), "{done:?}");
         }
         let moved = with_last(assignment(address, true), OLD, 8);
         for IncomingSlice { id, .. } in (0..SLICES - 1).map(coming) {

@@ -1,40 +1,40 @@
-//! The connection to the leader: a pause, an attempt to attach, or an open session.
+//! The streams to the assigners: the connection that has the session, and an attempt at a new one.
 //!
-//! An open session may have a second attempt beside it, by another way. The first connection stays
-//! until that one is attached.
-//!
-//! The session's loop has a single branch for it, which asks for the next event.
+//! The session's loop has a single branch for both, which asks for the next event.
 
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{Stream, StreamExt};
 use mandoline_access::tls_advice::describe;
 use mandoline_core::command::NodeId;
-use mandoline_core::dialer::{Attempt, RETURN_EVERY};
 use mandoline_core::hand_off::HandOffId;
+use mandoline_core::session::{
+    LeaderMessage, NewStream, Refusal, RefusalCode, StreamEvent, StreamId, TaskMessage,
+};
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::{Connector, SourceChannel, is_access_refusal};
 use mandoline_distributor::dial::{first_connection, leader_request};
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
-use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
+use mandoline_proto::update::{Assembler, Update};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep, sleep, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::session::cluster_check::ClusterCheck;
 
-/// The longest timeout to attach a session. A registration takes one commit, and at worst an
-/// election.
-pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a connection; a dead host never answers.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for the last message.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The queue of requests. It fills only if the leader does not read; then the connection is
 /// dropped.
 const REQUESTS_MAX: usize = 64;
@@ -74,68 +74,106 @@ pub(crate) struct InProcessSession {
 type LeaderReplies = Pin<Box<dyn Stream<Item = Result<pb::SessionReply, Status>> + Send>>;
 
 /// An attempt in progress.
-pub(crate) type Dialing = Pin<Box<dyn Future<Output = LinkEvent> + Send>>;
+pub(super) type Dialing = Pin<Box<dyn Future<Output = LinkEvent> + Send>>;
 
-/// The state of the connection to the leader.
-pub(crate) enum LeaderLink {
-    Waiting(Pin<Box<Sleep>>),
-    Dialing(Dialing),
-    Attached(Box<LeaderConnection>),
+/// The open streams.
+#[derive(Default)]
+pub(super) struct LeaderLink {
+    pub(super) connection: Option<LeaderConnection>,
+    pub(super) attempt: Option<(StreamId, Dialing)>,
 }
 
-/// The next event of the connection.
-pub(crate) enum LinkEvent {
-    /// The pause is over.
-    PauseOver,
-    /// The assigners have named their clusters.
-    Checked(ClusterCheck),
-    /// An attempt to attach at this assigner has ended.
-    Dialed(Address, AttachResult),
-    /// The leader sent a reply.
-    Reply(Option<Reply>),
-    /// The connection broke.
-    Broke(String),
+/// The next event of a stream.
+pub(super) enum LinkEvent {
+    /// The assigners have named their clusters, so this stream can be opened.
+    Checked(ClusterCheck, NewStream),
+    /// An attempt has its first reply.
+    Opened(Box<LeaderConnection>, Option<Reply>),
+    /// The connection has a reply. `None`: this version does not know it.
+    Reply(StreamId, Address, Option<Reply>),
+    /// A stream has ended without a reply.
+    Failed(StreamId, Address, StreamEvent),
 }
 
 impl LeaderLink {
-    /// Waits before the next attempt.
-    pub(crate) fn wait(pause: Duration) -> Self {
-        Self::Waiting(Box::pin(sleep(pause)))
+    /// Waits for the next event, or forever if there is no stream. Cancel safe.
+    pub(super) async fn next(&mut self) -> LinkEvent {
+        let attempt = OptionFuture::from(self.attempt.as_mut().map(|(_, dialing)| dialing));
+        let connection = self.connection.as_mut().map(LeaderConnection::next_event);
+        tokio::select! {
+            Some(dialed) = attempt => {
+                self.attempt = None;
+                dialed
+            }
+            Some(event) = OptionFuture::from(connection) => event,
+            else => std::future::pending().await,
+        }
     }
 
-    /// Waits for the next event. Cancel safe.
-    pub(crate) async fn next(&mut self) -> LinkEvent {
-        match self {
-            Self::Waiting(pause) => {
-                pause.as_mut().await;
-                LinkEvent::PauseOver
-            }
-            Self::Dialing(dialed) => dialed.as_mut().await,
-            Self::Attached(connection) => connection.next_event().await,
+    /// Sends a message, if there is a connection. One about a hand-off waits until the queue has
+    /// room.
+    pub(super) fn send(&mut self, message: TaskMessage) {
+        let Some(connection) = &mut self.connection else { return };
+        match message {
+            TaskMessage::Ready(id) => connection.notify(HandOffNotice::Ready(id)),
+            TaskMessage::Acknowledge(id) => connection.notify(HandOffNotice::Acknowledge(id)),
+            message => self.send_request(message.into()),
         }
+    }
+
+    /// Sends a request, if there is a connection. A failure is the connection's next event.
+    pub(super) fn send_request(&mut self, request: pb::SessionRequest) {
+        if let Some(connection) = &mut self.connection
+            && let Err(error) = connection.requests.try_send(request)
+        {
+            connection.failure = Some(format!("a message could not be sent: {error}"));
+        }
+    }
+
+    /// Reads a part of an update. Returns the update once it is whole.
+    pub(super) fn read_update(&mut self, part: &Bytes) -> Option<StreamEvent> {
+        let assembler = &mut self.connection.as_mut()?.assembler;
+        match assembler.take_bytes(part) {
+            Ok(Some(Update::Full(full))) => return Some(StreamEvent::Full(Arc::new(full))),
+            Ok(Some(Update::Delta(delta))) => return Some(StreamEvent::Delta(Arc::new(delta))),
+            Ok(Some(Update::Unknown(job))) => {
+                tracing::debug!(%job, "The leader has no assignment of the job yet");
+            }
+            Ok(None) => {}
+            Err(error) => {
+                tracing::info!(%error, "Asking for the full assignment");
+                *assembler = Assembler::default();
+                self.send(TaskMessage::Resync);
+            }
+        }
+        None
+    }
+
+    pub(super) fn close(&mut self, stream: StreamId) {
+        self.connection.take_if(|connection| connection.stream == stream);
+        self.attempt.take_if(|(attempt, _)| *attempt == stream);
     }
 }
 
-/// A connection to the leader with an attached session.
-pub(crate) struct LeaderConnection {
+/// A stream on which an assigner has answered.
+pub(super) struct LeaderConnection {
+    pub(super) stream: StreamId,
     /// The leader, or the node that relays to it.
-    pub(crate) leader: Address,
-    pub(crate) requests: mpsc::Sender<pb::SessionRequest>,
-    pub(crate) replies: LeaderReplies,
+    pub(super) assigner: Address,
+    requests: mpsc::Sender<pb::SessionRequest>,
+    replies: LeaderReplies,
+    /// The parts of an assignment that has not arrived whole.
+    assembler: Assembler,
     /// The notices that wait for room in the queue. Each waits once, so there are at most two for
     /// each slice.
     notices: BTreeSet<HandOffNotice>,
-    /// An attempt to attach the session by another way.
-    pub(crate) second: Option<Dialing>,
-    /// Whether a heartbeat is overdue, and the task looks for another way.
-    pub(crate) is_doubted: bool,
-    /// When to try the leader itself again, if a node relays this connection.
-    pub(crate) return_at: Option<Instant>,
+    /// Why a message could not be sent.
+    failure: Option<String>,
 }
 
 /// A message about a hand-off. A task may have thousands at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum HandOffNotice {
+enum HandOffNotice {
     /// The slice is released. These go first, since requests wait for them.
     Acknowledge(HandOffId),
     /// The task is ready for the slice.
@@ -143,10 +181,33 @@ pub(crate) enum HandOffNotice {
 }
 
 impl LeaderConnection {
-    /// Sends a notice as soon as the queue has room.
-    pub(crate) fn notify(&mut self, notice: HandOffNotice) {
+    fn new(
+        stream: StreamId,
+        assigner: Address,
+        requests: mpsc::Sender<pb::SessionRequest>,
+        replies: LeaderReplies,
+    ) -> Self {
+        let assembler = Assembler::default();
+        let notices = BTreeSet::new();
+        Self { stream, assigner, requests, replies, assembler, notices, failure: None }
+    }
+
+    fn notify(&mut self, notice: HandOffNotice) {
         self.notices.insert(notice);
         self.send_notices();
+    }
+
+    /// Sends the last message, and waits a moment for the leader to end the stream.
+    pub(super) async fn leave(self, crashed: bool) {
+        let Self { requests, mut replies, .. } = self;
+        let leave = async {
+            if requests.send(TaskMessage::Leave { crashed }.into()).await.is_ok() {
+                drop(requests);
+                while let Some(Ok(_)) = replies.next().await {}
+            }
+        };
+        // Without the message, the leader finds the task lost.
+        drop(timeout(LEAVE_TIMEOUT, leave).await);
     }
 
     fn send_notices(&mut self) {
@@ -154,86 +215,68 @@ impl LeaderConnection {
             && let Ok(permit) = self.requests.try_reserve()
             && let Some(notice) = self.notices.pop_first()
         {
-            let request = match notice {
-                HandOffNotice::Acknowledge(id) => Request::Acknowledge(id.into()),
-                HandOffNotice::Ready(id) => Request::Ready(id.into()),
+            let message = match notice {
+                HandOffNotice::Acknowledge(id) => TaskMessage::Acknowledge(id),
+                HandOffNotice::Ready(id) => TaskMessage::Ready(id),
             };
-            permit.send(pb::SessionRequest { request: Some(request) });
+            permit.send(message.into());
         }
     }
 
-    /// Waits for the next reply or the end of the second attempt, and sends notices meanwhile.
-    /// Cancel safe.
+    /// Waits for the next event. Cancel safe.
     async fn next_event(&mut self) -> LinkEvent {
+        let reply = self.next_reply().await;
+        let address = self.assigner.clone();
+        match reply {
+            Ok(reply) => LinkEvent::Reply(self.stream, address, reply.reply),
+            Err(problem) => {
+                tracing::info!(%address, problem, "The session's connection broke");
+                LinkEvent::Failed(self.stream, address, StreamEvent::Broke(problem))
+            }
+        }
+    }
+
+    /// Waits for the next reply, and sends notices meanwhile. Cancel safe.
+    async fn next_reply(&mut self) -> Result<pb::SessionReply, String> {
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
         loop {
             self.send_notices();
             let has_room =
                 async { self.requests.reserve_many(RESERVED_REQUESTS + 1).await.is_ok() };
             tokio::select! {
-                Some(dialed) = OptionFuture::from(self.second.as_mut()) => {
-                    self.second = None;
-                    return dialed;
+                reply = self.replies.next() => {
+                    return reply.ok_or(CLOSED)?.map_err(|status| describe_status(&status));
                 }
-                reply = self.replies.next() => return match reply {
-                    Some(Ok(reply)) => LinkEvent::Reply(reply.reply),
-                    None => LinkEvent::Broke("it closed the stream".to_owned()),
-                    Some(Err(status)) => LinkEvent::Broke(describe_status(&status)),
-                },
                 true = has_room, if !self.notices.is_empty() => {}
             }
         }
     }
 }
 
-/// The connection and the leader's first reply, if the session was attached.
-pub(crate) type AttachResult = Result<(Box<LeaderConnection>, pb::Attached), AttachError>;
-
-/// The reason why an assigner did not attach the session.
-pub(crate) enum AttachError {
-    /// The assigner does not lead, and names the leader if it knows one.
-    NotLeader(pb::Redirect),
-    /// The assigner leads and refuses the task.
-    Refused(pb::Refused),
-    /// The assigner refuses the token or the certificate of this process, or the process lacks a
-    /// right.
-    Denied(String),
-    /// The assigner was unreachable, or its answer was invalid.
-    Failed(String),
-}
-
-impl From<Status> for AttachError {
-    fn from(status: Status) -> Self {
-        match status.code() {
-            // A retry would not help.
-            Code::InvalidArgument => {
-                let code = pb::RefusedCode::Invalid;
-                let message = status.message().to_owned();
-                Self::Refused(pb::Refused { code: code.into(), message })
-            }
-            _ if is_access_refusal(&status) => Self::Denied(status.message().to_owned()),
-            _ => Self::Failed(describe_status(&status)),
-        }
-    }
-}
-
-/// Asks an assigner to attach the session within `patience`.
-pub(crate) fn dial(
-    way: LeaderTransport,
-    Attempt { assigners, unreached_leader }: Attempt<Address>,
-    first: Request,
-    patience: Duration,
-) -> Dialing {
+/// Opens a stream with this first message, and waits for the first reply.
+pub(super) fn dial(way: LeaderTransport, new: NewStream, first: pb::SessionRequest) -> Dialing {
+    let NewStream { stream, attempt, timeout, .. } = new;
     Box::pin(async move {
-        let deadline = Instant::now() + patience;
-        let late = || Err(AttachError::Failed(format!("no answer within {patience:?}")));
-        let connecting = first_connection(&assigners, |address| connect(&way, address));
-        let (address, line) = match timeout_at(deadline, connecting).await {
+        let deadline = Instant::now() + timeout;
+        let late = || StreamEvent::Broke(format!("no answer within {timeout:?}"));
+        let connecting = first_connection(&attempt.assigners, |address| connect(&way, address));
+        let (assigner, line) = match timeout_at(deadline, connecting).await {
             Ok(Ok(connected)) => connected,
-            Ok(Err((address, error))) => return LinkEvent::Dialed(address, Err(error)),
-            Err(_) => return LinkEvent::Dialed(assigners[0].clone(), late()),
+            Ok(Err((assigner, failure))) => return LinkEvent::Failed(stream, assigner, failure),
+            Err(_) => return LinkEvent::Failed(stream, attempt.assigners[0].clone(), late()),
         };
-        let attached = timeout_at(deadline, attach(line, &address, first, unreached_leader)).await;
-        LinkEvent::Dialed(address, attached.unwrap_or_else(|_| late()))
+        let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+        requests.try_send(first).expect("a new queue has room");
+        let opened = timeout_at(deadline, open(line, queue, attempt.unreached_leader)).await;
+        match opened.unwrap_or_else(|_| Err(late())) {
+            Ok((reply, replies)) => {
+                let connection = LeaderConnection::new(stream, assigner, requests, replies);
+                LinkEvent::Opened(Box::new(connection), reply.reply)
+            }
+            Err(failure) => LinkEvent::Failed(stream, assigner, failure),
+        }
     })
 }
 
@@ -244,8 +287,8 @@ enum AssignerLine {
     InProcess(mpsc::Sender<InProcessSession>),
 }
 
-async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine, AttachError> {
-    let failed = |error: &dyn Error| AttachError::Failed(describe(error));
+async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine, StreamEvent> {
+    let failed = |error: &dyn Error| StreamEvent::Broke(describe(error));
     match way {
         LeaderTransport::Network(connector) => {
             let endpoint = connector.endpoint(&address).map_err(|error| failed(&error))?;
@@ -258,47 +301,43 @@ async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine
     }
 }
 
-async fn attach(
+/// Begins the call. Returns the first reply, and the stream of the others.
+async fn open(
     line: AssignerLine,
-    address: &Address,
-    first: Request,
+    requests: mpsc::Receiver<pb::SessionRequest>,
     unreached_leader: Option<NodeId>,
-) -> AttachResult {
-    let (requests, queue) = mpsc::channel(REQUESTS_MAX);
-    let first = pb::SessionRequest { request: Some(first) };
-    requests.try_send(first).expect("a new queue has room");
+) -> Result<(pb::SessionReply, LeaderReplies), StreamEvent> {
     let mut replies: LeaderReplies = match line {
         AssignerLine::Network(channel) => {
-            let request = leader_request(ReceiverStream::new(queue), unreached_leader);
-            Box::pin(TasksClient::new(channel).session(request).await?.into_inner())
+            let request = leader_request(ReceiverStream::new(requests), unreached_leader);
+            let response = TasksClient::new(channel).session(request).await;
+            Box::pin(response.map_err(|status| failure(&status))?.into_inner())
         }
         #[cfg(feature = "testing")]
         AssignerLine::InProcess(sessions) => {
             let (sender, replies) = mpsc::channel(REQUESTS_MAX);
-            let session = InProcessSession { requests: queue, replies: sender };
-            let stopped = |_| AttachError::Failed("the service has stopped".to_owned());
+            let session = InProcessSession { requests, replies: sender };
+            let stopped = |_| StreamEvent::Broke("the service has stopped".to_owned());
             sessions.send(session).await.map_err(stopped)?;
             let whole = |reply| Ok(pb::SessionReply { reply: Some(reply) });
             Box::pin(ReceiverStream::new(replies).map(whole))
         }
     };
-    match replies.next().await.transpose()?.and_then(|reply| reply.reply) {
-        Some(Reply::Attached(attached)) if attached.session != 0 => {
-            let connection = LeaderConnection {
-                leader: address.clone(),
-                requests,
-                replies,
-                notices: BTreeSet::new(),
-                second: None,
-                is_doubted: false,
-                return_at: (attached.relay != 0).then(|| Instant::now() + RETURN_EVERY),
-            };
-            Ok((Box::new(connection), attached))
+    let first = replies.next().await.ok_or_else(|| StreamEvent::Broke(CLOSED.to_owned()))?;
+    Ok((first.map_err(|status| failure(&status))?, replies))
+}
+
+/// Returns what an error means for an attempt.
+fn failure(status: &Status) -> StreamEvent {
+    let message = status.message().to_owned();
+    match status.code() {
+        // A retry would not help.
+        Code::InvalidArgument => {
+            let refusal = Refusal { code: RefusalCode::Invalid, message };
+            StreamEvent::Message(LeaderMessage::Refused(refusal))
         }
-        Some(Reply::Redirect(redirect)) => Err(AttachError::NotLeader(redirect)),
-        Some(Reply::Refused(refused)) => Err(AttachError::Refused(refused)),
-        Some(_) => Err(AttachError::Failed("its first reply was unexpected".to_owned())),
-        None => Err(AttachError::Failed("it closed the stream".to_owned())),
+        _ if is_access_refusal(status) => StreamEvent::Denied(message),
+        _ => StreamEvent::Broke(describe_status(status)),
     }
 }
 
@@ -306,12 +345,13 @@ fn describe_status(status: &Status) -> String {
     format!("{}: {}", status.code(), status.message())
 }
 
+const CLOSED: &str = "it closed the stream";
+
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, stream};
     use mandoline_core::generation::Generation;
     use mandoline_core::key_hash::SliceKey;
-    use tokio::time::timeout;
 
     use super::*;
 
@@ -320,15 +360,7 @@ mod tests {
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
         let leader = "a:1".parse().unwrap();
         let replies = Box::pin(stream::pending());
-        let mut link = LeaderConnection {
-            leader,
-            requests,
-            replies,
-            notices: BTreeSet::new(),
-            second: None,
-            is_doubted: false,
-            return_at: None,
-        };
+        let mut link = LeaderConnection::new(StreamId(1), leader, requests, replies);
         let id = |n| HandOffId { began: Generation::ZERO, first: SliceKey(n) };
         for n in (0..1_000).chain(500..1_000) {
             link.notify(HandOffNotice::Ready(id(n)));
@@ -336,7 +368,7 @@ mod tests {
         assert_eq!(link.requests.capacity(), RESERVED_REQUESTS);
         let read = async {
             for n in 0..1_000 {
-                assert_eq!(queue.recv().await.unwrap().request, Some(Request::Ready(id(n).into())));
+                assert_eq!(queue.recv().await, Some(TaskMessage::Ready(id(n)).into()));
             }
         };
         tokio::select! {

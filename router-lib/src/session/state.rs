@@ -1,5 +1,6 @@
 //! The state of a task's connection to the leader, as the application sees it.
 
+use mandoline_core::session::SessionProblem;
 use mandoline_core::task::{Address, SessionId};
 use tokio::time::Instant;
 
@@ -24,77 +25,8 @@ pub enum State {
     Stopped,
 }
 
-/// The reason why a task is disconnected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SessionProblem {
-    /// No assigner has answered yet.
-    #[error("no assigner has answered yet")]
-    Starting,
-    /// An assigner was unreachable, or the connection broke.
-    #[error("cannot reach assigner {address}: {problem}")]
-    Unreachable {
-        /// The assigner's address.
-        address: Address,
-        /// The cause.
-        problem: String,
-    },
-    /// The asked assigner does not lead, and knows no leader.
-    #[error("assigner {0} knows no leader")]
-    NoLeader(Address),
-    /// The leader stopped answering heartbeats.
-    #[error("assigner {0} has not answered two heartbeats")]
-    Silent(Address),
-    /// The application's runtime runs no tasks, so the session sends no heartbeats.
-    #[error("the application's runtime hangs: it ran no task for a heartbeat")]
-    Hung,
-    /// The lease has expired; the task is registering a new session.
-    #[error("the lease of session {0} has expired: registering a new session")]
-    Lapsed(SessionId),
-    /// The leader ended the session; the task is registering a new one.
-    #[error("session {0} has ended: registering a new one")]
-    Ended(SessionId),
-    /// The job does not exist yet.
-    #[error("{0}")]
-    NoSuchJob(String),
-    /// Another process uses this task's name.
-    #[error("{0}")]
-    NameTaken(String),
-    /// Another task uses this task's address.
-    #[error("{0}")]
-    AddressTaken(String),
-    /// The leader refused the task's description.
-    #[error("{0}")]
-    Refused(String),
-}
-
-/// The beginning of the problem of an assigner that answers, but refuses the token, the certificate
-/// or a right of the task.
-pub(super) const REFUSES_TASK: &str = "it refuses this task: ";
-
 impl State {
     pub(crate) fn starting() -> Self {
         Self::Alone { since: Instant::now(), why: SessionProblem::Starting }
-    }
-}
-
-impl SessionProblem {
-    /// Returns the next step for the operator, if the reason alone does not tell it.
-    pub(crate) fn next_step(&self) -> &'static str {
-        match self {
-            // The reason says what to do.
-            Self::Unreachable { problem, .. } if problem.starts_with(REFUSES_TASK) => "",
-            Self::Starting | Self::Unreachable { .. } => {
-                "; if no assigner runs there, start one with `mandoline dev` for a trial or `mandoline assigner --init` for good"
-            }
-            Self::NoLeader(_) | Self::Silent(_) => {
-                "; `mandoline cluster status` shows which nodes are missing"
-            }
-            _ => "",
-        }
-    }
-
-    /// Returns true if the leader refused the task itself.
-    pub(crate) const fn is_refusal(&self) -> bool {
-        matches!(self, Self::NameTaken(_) | Self::AddressTaken(_) | Self::Refused(_))
     }
 }

@@ -9,6 +9,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::report::Size;
+use mandoline_core::session::AfterSession;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
 use mandoline_distributor::connect::Connector;
@@ -316,7 +317,7 @@ impl Builder {
         let start = Assignment::new(job.clone(), Generation::ZERO);
         let calls = [self.added, self.removed];
         let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
-        let mut owned = OwnedSlices::new(start.clone(), added, removed);
+        let mut owned = OwnedSlices::new(start, added, removed);
         owned.meter = self.meter;
         let session = SessionConfig {
             job,
@@ -326,7 +327,6 @@ impl Builder {
             transport: LeaderTransport::Network(self.connector),
             clock: LeaseClock::default(),
             owned: Arc::new(owned),
-            start: Arc::new(start),
             probe: self.probe,
             started: control.stop.child_token(),
             control,
@@ -336,7 +336,11 @@ impl Builder {
             calls: self.calls,
             transfers,
             cached,
-            retains_slices: self.keeps_memory,
+            after_lapse: if self.keeps_memory {
+                AfterSession::Retain
+            } else {
+                AfterSession::Release
+            },
         };
         let slicelet = Slicelet {
             owned: Arc::clone(&session.owned),

@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::balance;
 use mandoline_core::command::Command;
+use mandoline_core::generation::Generation;
 use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::report::CheckedReport;
+use mandoline_core::session::AttachedSession;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::state::{ClusterState, CommandError, CommandReply, Job};
-use mandoline_core::task::{SessionId, TaskPhase};
+use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
 use mandoline_distributor::hub::Hub;
-use mandoline_proto::pb;
-use mandoline_proto::pb::session_reply::Reply;
 use tokio::sync::mpsc;
 
 use crate::sync::lock;
@@ -45,7 +45,15 @@ struct LeaderState {
     reports: BTreeMap<SessionId, CheckedReport>,
     /// The newest connection of each session. Its queue holds no more than the answers to the
     /// session's own requests.
-    connections: BTreeMap<SessionId, mpsc::UnboundedSender<Reply>>,
+    connections: BTreeMap<SessionId, mpsc::UnboundedSender<LeaderNotice>>,
+}
+
+/// What the leader tells the connection of a session.
+pub(super) enum LeaderNotice {
+    /// The renewal with this number is granted.
+    Grant(u64, Generation),
+    /// The session's drain may be over.
+    Refresh,
 }
 
 impl ControlPlane {
@@ -69,7 +77,12 @@ impl ControlPlane {
 
     /// Reads the job's state.
     pub(super) fn read<R>(&self, look: impl FnOnce(&Job) -> R) -> R {
-        look(lock(&self.inner).state.job(&self.job).expect("the job exists from the start"))
+        self.read_state(|state| look(state.job(&self.job).expect("the job exists from the start")))
+    }
+
+    /// Reads the cluster's state.
+    pub(super) fn read_state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
+        look(&lock(&self.inner).state)
     }
 
     /// Applies commands in turn, up to the first refused one. The leader hears of them afterwards.
@@ -123,30 +136,28 @@ impl ControlPlane {
     }
 
     /// Connects a session, and ends its former connection.
-    pub(super) fn connect(&self, session: SessionId) -> mpsc::UnboundedReceiver<Reply> {
-        let mut inner = lock(&self.inner);
-        let (sender, replies) = mpsc::unbounded_channel();
-        inner.connections.insert(session, sender);
-        self.handle(&mut inner, LeaderEvent::Connected { job: self.job.clone(), session });
-        replies
+    pub(super) fn connect(&self, session: SessionId) -> mpsc::UnboundedReceiver<LeaderNotice> {
+        let (sender, notices) = mpsc::unbounded_channel();
+        lock(&self.inner).connections.insert(session, sender);
+        notices
     }
 
     /// Ends a connection, unless a newer one has taken the session over.
     pub(super) fn disconnect(
         &self,
-        session: SessionId,
-        mut replies: mpsc::UnboundedReceiver<Reply>,
+        session: &AttachedSession,
+        mut notices: mpsc::UnboundedReceiver<LeaderNotice>,
     ) {
         let mut inner = lock(&self.inner);
-        replies.close();
-        if inner.connections.get(&session).is_some_and(mpsc::UnboundedSender::is_closed) {
-            inner.connections.remove(&session);
-            self.handle(&mut inner, LeaderEvent::Disconnected { job: self.job.clone(), session });
+        notices.close();
+        if inner.connections.get(&session.id()).is_some_and(mpsc::UnboundedSender::is_closed) {
+            inner.connections.remove(&session.id());
+            self.handle(&mut inner, session.ended(false));
         }
     }
 
-    pub(super) fn spec(&self) -> JobSpec {
-        self.read(|job| job.spec.clone())
+    pub(super) fn notify_session(&self, session: SessionId, notice: LeaderNotice) {
+        lock(&self.inner).notify(session, notice);
     }
 
     fn now(&self) -> Time {
@@ -181,14 +192,11 @@ impl ControlPlane {
                 Some(LeaderEvent::Planned { job: self.job.clone(), plan: balance::plan(&round) })
             }
             LeaderAction::Grant { session, request, generation, .. } => {
-                let generation = Some(generation.into());
-                reply(inner, session, Reply::Grant(pb::Grant { request, generation }));
+                inner.notify(session, LeaderNotice::Grant(request, generation));
                 None
             }
             LeaderAction::Drained { session, .. } => {
-                let job = inner.state.job(&self.job).expect("the job exists from the start");
-                let drained = drained(&job.assignment, session);
-                drained.into_iter().for_each(|drained| reply(inner, session, drained));
+                inner.notify(session, LeaderNotice::Refresh);
                 None
             }
         }
@@ -208,17 +216,11 @@ impl ControlPlane {
     }
 }
 
-/// Returns the answer for a leaving task: it has no slices left, or no other task can take them.
-pub(super) fn drained(assignment: &Assignment, session: SessionId) -> Option<Reply> {
-    let leaves = assignment.tasks.get(&session)?.phase == TaskPhase::Draining;
-    let alone = assignment.tasks.values().all(|task| task.phase == TaskPhase::Draining);
-    let has_none = assignment.has_nothing_for(session);
-    (leaves && (has_none || alone)).then_some(Reply::Drained(pb::Drained { alone: !has_none }))
-}
-
-fn reply(inner: &LeaderState, session: SessionId, reply: Reply) {
-    if let Some(connection) = inner.connections.get(&session) {
-        // The connection may have ended.
-        let _gone = connection.send(reply);
+impl LeaderState {
+    fn notify(&self, session: SessionId, notice: LeaderNotice) {
+        if let Some(connection) = self.connections.get(&session) {
+            // The connection may have ended.
+            let _gone = connection.send(notice);
+        }
     }
 }

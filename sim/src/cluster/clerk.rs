@@ -14,9 +14,8 @@ use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessEvent, ProcessInput};
 use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::key_counters;
-use crate::cluster::messages::{Datagram, StreamMessage};
+use crate::cluster::messages::{Datagram, StreamMessage, place_of};
 use crate::cluster::network::SimulatedStreamId;
-use crate::cluster::task;
 
 /// The mean time between two requests of a clerk.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
@@ -144,7 +143,7 @@ impl SimulatedClerk {
         let key = key_counters::key(&mut ground.prng);
         let Some(replica) = known.get(key).1.replicas.as_slice().first() else { return };
         let address = &known.tasks[&replica.session].info.address;
-        let to = task::place(address.as_str()).expect("addresses here are places");
+        let to = place_of(address);
         ground.send_datagram(to, Datagram::Request(key));
     }
 }

@@ -61,6 +61,8 @@ pub(crate) enum ProcessEvent {
     ProposalTimedOut { term: u64, at: usize },
     /// A proposal, decided in this term, has its turn and enters the log.
     Proposed { term: u64, command: Arc<Command> },
+    /// The task is told to stop.
+    Drain,
     /// The clerk sends its next request.
     Request,
     /// The request under the guard with this number is finished.
@@ -123,8 +125,6 @@ pub(crate) struct Environment {
     pub(crate) place: usize,
     /// The network between them.
     pub(crate) network: SimulatedNetwork<StreamMessage>,
-    /// The time between two heartbeats of a task.
-    pub(crate) heartbeat: Duration,
     /// The flaw of the protocol in this run.
     pub(crate) flaw: Option<Flaw>,
     /// The id of the cluster. A restored cluster has a new one.
@@ -159,7 +159,6 @@ impl Environment {
             machines,
             place: 0,
             network,
-            heartbeat: Duration::from_secs(1),
             flaw,
             cluster: 1,
             tally: EventCounts::default(),
@@ -208,9 +207,12 @@ impl Environment {
 
     /// Schedules an event within the running process. It is dropped if the process ends first.
     pub(crate) fn schedule_in_process(&mut self, delay: Duration, own: ProcessEvent) {
-        let place = self.place;
-        let life = self.machines[self.place].life;
-        self.schedule(delay, ClusterEvent::InProcess { place, life, own });
+        self.schedule(delay, self.in_process(self.place, own));
+    }
+
+    /// Returns an event for the process that runs on a machine now.
+    pub(crate) fn in_process(&self, place: usize, own: ProcessEvent) -> ClusterEvent {
+        ClusterEvent::InProcess { place, life: self.machines[place].life, own }
     }
 
     /// Wakes the running process when its own clock reads `shown`, or earlier.

@@ -1,9 +1,9 @@
 //! A whole cluster on a virtual clock and a bad network, with the decision code of the product.
 //!
-//! [`ClusterState`], [`Leader`], [`LeaseHolder`] and [`Watcher`] come from `core`. This module has
-//! their surroundings: the shells that carry messages and actions, a network, clocks, faults, and a
-//! log that keeps just its contract (`replicated_log.rs`). The same seed gives the same run, to the
-//! byte.
+//! [`ClusterState`], [`Leader`], [`Watcher`] and both ends of a [session] come from `core`. This
+//! module has their surroundings: the shells that carry messages and actions, a network, clocks,
+//! faults, and a log that keeps just its contract (`replicated_log.rs`). The same seed gives the
+//! same run, to the byte.
 //!
 //! Beside the faults of the network, the surroundings do this:
 //!
@@ -19,7 +19,7 @@
 //!
 //! [`ClusterState`]: mandoline_core::state::ClusterState
 //! [`Leader`]: mandoline_core::leader::Leader
-//! [`LeaseHolder`]: mandoline_core::lease::LeaseHolder
+//! [session]: mandoline_core::session
 //! [`Watcher`]: mandoline_core::watch::Watcher
 
 mod clock;
@@ -35,8 +35,9 @@ mod load_profile;
 mod applied_state;
 mod environment;
 mod relay;
+mod hub;
 mod assigner;
-mod leader_link;
+mod task_streams;
 mod request_guards;
 mod slice_imports;
 mod slice_worker;

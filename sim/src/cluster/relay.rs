@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use mandoline_core::command::NodeId;
+use mandoline_core::session::{Opening, TaskMessage};
+
 use crate::cluster::environment::Environment;
 use crate::cluster::messages::StreamMessage;
 use crate::cluster::network::{SimulatedStreamId, StreamSide};
@@ -26,11 +29,15 @@ impl SimulatedRelay {
         ground: &mut Environment,
         task: SimulatedStreamId,
         leader: usize,
-        first: Box<StreamMessage>,
+        opening: Box<Opening>,
     ) {
         self.follow(ground, Some(leader));
         let onward = ground.open(leader);
-        ground.send(onward, TO_LEADER, StreamMessage::Relayed(first));
+        ground.send(
+            onward,
+            TO_LEADER,
+            StreamMessage::Relayed(NodeId(ground.place as u64), opening),
+        );
         self.pairs.insert(task, onward);
     }
 
@@ -53,7 +60,7 @@ impl SimulatedRelay {
     pub(crate) fn stream_closed(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
         let Some((task, onward)) = self.pair_of(stream) else { return };
         self.pairs.remove(&task);
-        ground.send(onward, TO_LEADER, StreamMessage::Disconnected);
+        ground.send(onward, TO_LEADER, StreamMessage::Task(TaskMessage::Disconnected));
         ground.close(onward, TO_LEADER);
         ground.close(task, TO_TASK);
     }

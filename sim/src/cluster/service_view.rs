@@ -8,7 +8,8 @@ use crate::check::{ClerkService, ServiceView};
 use crate::cluster::assigner::SimulatedAssigner;
 use crate::cluster::clerk::SimulatedClerk;
 use crate::cluster::environment::{Environment, ProcessHealth};
-use crate::cluster::task::{self, SimulatedTask};
+use crate::cluster::messages::place_of;
+use crate::cluster::task::SimulatedTask;
 
 /// All processes of a cluster. Their machines are numbered in this order.
 pub(crate) struct Processes<'a> {
@@ -82,9 +83,9 @@ impl Processes<'_> {
         }
         // Simulated clerks send no reports that would end the hold of a dead task.
         let held = hold.into_iter().flat_map(|hold| hold.missing.keys());
-        let dead = held.filter_map(|session| assignment.tasks.get(session)).filter(|held| {
-            task::place(held.info.address.as_str()).is_some_and(|place| !self.is_up(place))
-        });
+        let dead = held
+            .filter_map(|session| assignment.tasks.get(session))
+            .filter(|held| !self.is_up(place_of(&held.info.address)));
         let of_dead = dead.flat_map(|dead| assignment.of(dead.session).map(|(slice, _)| slice));
         let quarantined = known.quarantines.iter().map(|quarantine| quarantine.slice);
         Some(of_dead.chain(quarantined).chain(known.reserved_slices()).collect())
@@ -93,7 +94,7 @@ impl Processes<'_> {
     /// Returns the slices for which an assignment names a task that accepts their requests.
     fn served_by(&self, assignment: &Assignment) -> Vec<Slice> {
         let of_task = assignment.tasks.values().filter_map(|named| {
-            let place = task::place(named.info.address.as_str()).filter(|it| self.is_up(*it))?;
+            let place = Some(place_of(&named.info.address)).filter(|it| self.is_up(*it))?;
             let task = &self.tasks[place - self.assigners.len()];
             let accepted = union(task.served_slices(self.ground.local_time(place)));
             let sent = assignment.of(named.session).map(|(slice, _)| slice);

@@ -106,7 +106,6 @@ impl SimulatedCluster {
         let network = SimulatedNetwork::new(machines.len(), NetworkConditions::FAIR);
         let checks = Checks::new(scenario == FaultScenario::Drift);
         let mut ground = Environment::new(machines, network, prng, trace, flaw, checks);
-        ground.heartbeat = heartbeat(lease);
         let end = Time::ZERO + setup.length;
         let until = Time::ZERO + (setup.length - setup.calm);
         let faults = FaultSchedule::new(setup, until, &mut ground);
@@ -324,10 +323,7 @@ impl SimulatedCluster {
             FaultKind::Drain => {
                 if let Some(place) = faults.pick(tasks.clone(), ground) {
                     ground.record_at(place, None, || "begins to drain".to_owned());
-                    self.tasks[place - tasks.start].drain(ground);
-                    if self.tasks[place - tasks.start].is_gone() {
-                        self.replace_task(place);
-                    }
+                    self.step(self.environment.in_process(place, ProcessEvent::Drain));
                 }
             }
             FaultKind::Shift => self.load.shift(&mut ground.prng),
@@ -488,11 +484,6 @@ impl SimulatedCluster {
     }
 }
 
-/// Returns the time between two heartbeats. Two in a row may be lost before a lease ends.
-fn heartbeat(lease: Option<Duration>) -> Duration {
-    lease.map_or(HEARTBEAT, |lease| HEARTBEAT.min(lease / 3))
-}
-
 /// Returns the first commands of every log: the cluster and its job.
 fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<Arc<Command>> {
     let mut spec = JobSpec {
@@ -503,7 +494,8 @@ fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<A
     if let Some(lease) = lease {
         spec.consistency = Consistency::Exclusive;
         spec.lease = lease;
-        spec.heartbeat = heartbeat(Some(lease));
+        // Two heartbeats in a row may be lost before a lease ends.
+        spec.heartbeat = HEARTBEAT.min(lease / 3);
     }
     if flaw == Some(Flaw::EndsLastTasks) {
         spec.brake = Ratio::percent(100);

@@ -8,10 +8,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::{DepartingSlice, HeldSlice, LeaseEvent, LeaseHolder};
+use mandoline_core::lease::{DepartingSlice, HeldSlice, LeaseHolder};
+use mandoline_core::session::{AfterSession, RetainedSlices, SessionEvent};
 use mandoline_core::slice::Slice;
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
@@ -36,9 +38,8 @@ pub(crate) struct SliceWorker {
     data: KeyCounters,
     /// The slices as the lease holder last named them.
     pub(crate) held: Vec<HeldSlice>,
-    /// Slices in `data` from a session whose lease has ended, each with the generation since which
-    /// the task had it.
-    memory: Vec<(Slice, Generation)>,
+    /// Slices in `data` from a session whose lease has ended.
+    retained: RetainedSlices,
     /// Slices that came back with their old state, before a lease allows serving them.
     kept_on: Vec<(Slice, Generation)>,
     /// New slices whose owner storage has not confirmed yet.
@@ -115,8 +116,18 @@ impl SliceWorker {
     // --- Actions of the lease holder.
 
     /// Replaces the slices that the task holds.
-    pub(crate) fn hold(&mut self, ground: &mut Environment, held: Vec<HeldSlice>) {
+    pub(crate) fn hold(
+        &mut self,
+        ground: &mut Environment,
+        session: SessionId,
+        assignment: &Assignment,
+        held: Vec<HeldSlice>,
+    ) {
         let now = ground.clock();
+        if ground.flaw != Some(Flaw::MemoryKept) {
+            let lost = self.retained.reclaim(session, assignment, &held);
+            lost.into_iter().for_each(|slice| self.data.forget(slice));
+        }
         let before = std::mem::replace(&mut self.held, held);
         let had = |slice, since| around(&before, slice).is_some_and(|old| old.since == since);
         let held = self.held.clone();
@@ -130,13 +141,6 @@ impl SliceWorker {
         let holds = |slice, since| around(&held, slice).is_some_and(|now| now.since == since);
         for old in before.iter().filter(|old| !holds(old.slice, old.since)) {
             self.data.forget(old.slice);
-        }
-        if ground.flaw != Some(Flaw::MemoryKept) {
-            for (slice, since) in std::mem::take(&mut self.memory) {
-                if !holds(slice, since) {
-                    self.data.forget(slice);
-                }
-            }
         }
         self.kept_on.retain(|(slice, since)| holds(*slice, *since));
         self.opening.retain(|opening| {
@@ -162,7 +166,7 @@ impl SliceWorker {
 
     /// Opens a new slice, with its state if that has arrived.
     fn open(&mut self, ground: &mut Environment, slice: Slice, since: Generation) {
-        if self.remembers(slice, since, ground.flaw) {
+        if self.retained.take(slice) {
             ground.tally.count(CountedEvent::Resumed);
             self.kept_on.push((slice, since));
             return;
@@ -176,34 +180,20 @@ impl SliceWorker {
         self.data.replace(slice, came.map(|(_, data)| data).unwrap_or_default());
     }
 
-    /// Returns true if the task still has the state that the last owner of the slice had.
-    fn remembers(&self, slice: Slice, since: Generation, flaw: Option<Flaw>) -> bool {
-        self.memory.iter().any(|(had, known)| {
-            had.overlap(slice) == Some(slice) && (*known == since || flaw == Some(Flaw::MemoryKept))
-        })
-    }
-
-    /// Stops serving because the lease has ended. The state stays, in case the slices come back.
-    pub(crate) fn lapse(&mut self, ground: &mut Environment) {
-        let data = std::mem::take(&mut self.data);
-        let mut memory = std::mem::take(&mut self.memory);
-        memory.extend(self.held.iter().map(|held| (held.slice, held.since)));
-        self.end(ground);
-        self.data = data;
-        self.memory = memory;
-    }
-
-    /// Drops everything because the session has ended.
-    pub(crate) fn end(&mut self, ground: &mut Environment) {
+    /// Stops serving because the session has ended.
+    pub(crate) fn end(&mut self, ground: &mut Environment, after: AfterSession) {
         let lost = self.guards.clear();
         (0..lost).for_each(|_| ground.tally.count(CountedEvent::GuardsLost));
-        self.data = KeyCounters::default();
-        self.memory.clear();
+        for HeldSlice { slice, since, .. } in self.held.drain(..) {
+            match after {
+                AfterSession::Retain => self.retained.retain(slice, since),
+                AfterSession::Release => self.data.forget(slice),
+            }
+        }
         self.kept_on.clear();
         self.going.clear();
         self.opening.clear();
         self.imports.end();
-        self.held.clear();
     }
 
     /// Begins to release a slice.
@@ -264,11 +254,11 @@ impl SliceWorker {
         }
     }
 
-    /// Does the work that is due, and returns the progress of hand-offs for the lease holder.
-    pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<LeaseEvent> {
+    /// Does the work that is due, and returns the progress of hand-offs for the session.
+    pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<SessionEvent> {
         let now = ground.clock();
         let prepared = self.imports.tick(ground).into_iter();
-        let mut news: Vec<LeaseEvent> = prepared.map(LeaseEvent::Prepared).collect();
+        let mut news: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
         for (id, leave) in &mut self.going {
             if leave.state == ExportStage::Draining {
                 let early = ground.flaw == Some(Flaw::AcknowledgesEarly);
@@ -283,7 +273,7 @@ impl SliceWorker {
             let ExportStage::Sending { since, again, came } = &mut leave.state else { continue };
             if *came || now.since(*since) >= LAST_PATIENCE {
                 leave.state = ExportStage::Gone;
-                news.push(LeaseEvent::Released(*id));
+                news.push(SessionEvent::Released(*id));
                 continue;
             }
             if *again <= now {
@@ -326,7 +316,9 @@ fn around(held: &[HeldSlice], slice: Slice) -> Option<&HeldSlice> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use std::sync::Arc;
+
+    use mandoline_core::task::{Task, TaskInfo};
     use rand::SeedableRng;
     use rand_xoshiro::SplitMix64;
 
@@ -334,6 +326,7 @@ mod tests {
     use crate::check::Checks;
     use crate::cluster::clock::DriftingClock;
     use crate::cluster::environment::SimulatedMachine;
+    use crate::cluster::messages::address_of;
     use crate::cluster::network::{NetworkConditions, SimulatedNetwork};
     use crate::cluster::trace::Trace;
 
@@ -354,18 +347,23 @@ mod tests {
         let slice = Slice::FULL;
         let id = HandOffId { began: generation(5), first: SliceKey::MIN };
         let held = HeldSlice { slice, since, token: since, release: None };
+        let session = SessionId(1);
+        let mut known = Assignment::exclusive("kv".parse().unwrap(), generation(5));
+        let info = TaskInfo::new("task-0".parse().unwrap(), 0, address_of(0));
+        known.tasks.insert(session, Arc::new(Task::new(session, info)));
         let mut task = SliceWorker::default();
-        task.hold(&mut ground, vec![held]);
-        task.lapse(&mut ground);
-        task.hold(&mut ground, vec![held]);
+        task.hold(&mut ground, session, &known, vec![held]);
+        task.end(&mut ground, AfterSession::Retain);
+        task.hold(&mut ground, session, &known, vec![held]);
         // The task releases the slice, and another one gets it, before a grant arrives.
-        task.hold(&mut ground, vec![HeldSlice { release: Some((id, Time::ZERO)), ..held }]);
+        let releasing = HeldSlice { release: Some((id, Time::ZERO)), ..held };
+        task.hold(&mut ground, session, &known, vec![releasing]);
         let opened = Observation::Opened { who: 1, slice, since: generation(5), import: None };
         ground.check(&opened);
         task.serve(&mut ground);
         assert_eq!(ground.violation, None);
         // A task that serves it is found out.
-        task.hold(&mut ground, vec![held]);
+        task.hold(&mut ground, session, &known, vec![held]);
         task.serve(&mut ground);
         assert_eq!(ground.violation.as_ref().map(|found| found.check), Some("memory"));
     }

@@ -1,0 +1,189 @@
+//! The leader's end of a stream that has a session.
+//!
+//! A session has one stream, the newest. So the shell ends the session's earlier stream, and
+//! reports the end of a stream only if no newer one has taken the session.
+
+use crate::command::{Command, EndReason, NodeId};
+use crate::leader::LeaderEvent;
+use crate::name::JobName;
+use crate::session::messages::{LeaderMessage, SessionSettings, TaskMessage};
+use crate::state::{ClusterState, CommandError, Job};
+use crate::task::{SessionId, Task, TaskPhase};
+
+type Actions = Vec<StreamAction>;
+
+/// An action for the shell of a stream.
+#[derive(Clone, Debug)]
+pub enum StreamAction {
+    /// Send a message to the task.
+    Reply(LeaderMessage),
+    /// Answer this heartbeat at once, with the newest generation.
+    Grant(u64),
+    /// Send the full assignment, and go on from there.
+    Resync,
+    /// Pass an event to the leader.
+    Tell(LeaderEvent),
+    /// Propose this command, and call `refresh` once it is applied. If it is not committed,
+    /// redirect the task: it repeats its drain at the next leader.
+    Drain(Command),
+    /// End the stream, and propose this command. If that fails, the task is soon found lost.
+    Leave(Command),
+    /// End the stream after the replies so far.
+    End,
+}
+
+/// A session on one stream.
+#[derive(Clone, Debug)]
+pub struct AttachedSession {
+    job: JobName,
+    incarnation: u64,
+    /// The latest settings that the task was sent.
+    settings: SessionSettings,
+}
+
+impl AttachedSession {
+    /// Creates the session of a task. `relay` is the node that carries its messages.
+    pub(super) fn new(
+        job: &Job,
+        task: &Task,
+        leader: Option<NodeId>,
+        relay: Option<NodeId>,
+    ) -> Self {
+        let settings = SessionSettings {
+            session: task.session,
+            heartbeat: job.spec.heartbeat,
+            report_every: job.spec.report_every,
+            lease: task.lease,
+            leader,
+            relay,
+            takes_health: true,
+        };
+        Self { job: job.spec.name.clone(), incarnation: task.info.incarnation, settings }
+    }
+
+    /// Returns the job.
+    pub const fn job(&self) -> &JobName {
+        &self.job
+    }
+
+    /// Returns the session.
+    pub const fn id(&self) -> SessionId {
+        self.settings.session
+    }
+
+    /// Returns the node that relays the stream.
+    pub const fn relay(&self) -> Option<NodeId> {
+        self.settings.relay
+    }
+
+    /// Greets the task. The shell sends assignments after that.
+    pub fn begin(&mut self, state: &ClusterState, out: &mut Vec<StreamAction>) {
+        out.push(StreamAction::Reply(LeaderMessage::Attached(self.settings)));
+        let connected = LeaderEvent::Connected { job: self.job.clone(), session: self.id() };
+        out.push(StreamAction::Tell(connected));
+        self.refresh(state, out);
+    }
+
+    /// Handles a message of the task.
+    pub fn receive(&self, message: TaskMessage, out: &mut Vec<StreamAction>) {
+        let job = self.job.clone();
+        let session = self.id();
+        let tell = StreamAction::Tell;
+        match message {
+            // An owner's grant waits until a quorum has confirmed that this node leads.
+            TaskMessage::Heartbeat(request) if self.settings.lease.is_some() => {
+                out.push(tell(LeaderEvent::RenewalRequested { job, session, request }));
+            }
+            TaskMessage::Heartbeat(request) => {
+                out.extend([
+                    tell(LeaderEvent::Heartbeat { job, session }),
+                    StreamAction::Grant(request),
+                ]);
+            }
+            TaskMessage::Report(report) => {
+                out.push(tell(LeaderEvent::Reported { job, report: *report }));
+            }
+            TaskMessage::Health(report) => {
+                out.push(tell(LeaderEvent::HealthChecked { job, session, report }));
+            }
+            TaskMessage::Ready(id) => out.push(tell(LeaderEvent::Ready { job, session, id })),
+            TaskMessage::Acknowledge(id) => {
+                out.push(tell(LeaderEvent::Acknowledged { job, session, id }));
+            }
+            TaskMessage::Resync => out.push(StreamAction::Resync),
+            TaskMessage::Drain { hurry } => {
+                if hurry {
+                    out.push(tell(LeaderEvent::DrainHurried { job: job.clone(), session }));
+                }
+                out.push(StreamAction::Drain(Command::Drain { job, session }));
+            }
+            TaskMessage::Leave { crashed: false } => {
+                let reason = EndReason::Left;
+                out.push(StreamAction::Leave(Command::EndSession { job, session, reason }));
+            }
+            TaskMessage::Leave { crashed: true } => {
+                out.extend([tell(LeaderEvent::Crashed { job, session }), StreamAction::End]);
+            }
+            TaskMessage::Disconnected => out.push(StreamAction::End),
+        }
+    }
+
+    /// Sends the task its settings if they have changed, and the end of its drain. A reconnecting
+    /// task must also learn what it missed, so this reads the state instead of events.
+    pub fn refresh(&mut self, state: &ClusterState, out: &mut Vec<StreamAction>) {
+        let Ok((job, task)) = find_task(state, &self.job, self.id(), self.incarnation) else {
+            return;
+        };
+        let SessionSettings { leader, relay, .. } = self.settings;
+        let settings = Self::new(job, task, leader, relay).settings;
+        if std::mem::replace(&mut self.settings, settings) != settings {
+            out.push(StreamAction::Reply(LeaderMessage::Attached(settings)));
+        }
+        if task.phase == TaskPhase::Draining {
+            report_drain(job, task.session, out);
+        }
+    }
+
+    /// Ends the stream if the session has ended. To be called after each assignment that is sent.
+    pub fn end_if_over(&self, state: &ClusterState, out: &mut Vec<StreamAction>) {
+        if let Err(why) = find_task(state, &self.job, self.id(), self.incarnation) {
+            let refused = LeaderMessage::Refused((&why).into());
+            out.extend([StreamAction::Reply(refused), StreamAction::End]);
+        }
+    }
+
+    /// Returns the event for the end of the stream. A relay says so if its task has gone, so a
+    /// relayed stream that just breaks says nothing about the task.
+    pub fn ended(&self, has_broken: bool) -> LeaderEvent {
+        let job = self.job.clone();
+        let session = self.id();
+        if has_broken && self.settings.relay.is_some() {
+            LeaderEvent::RelayLost { job, session }
+        } else {
+            LeaderEvent::Disconnected { job, session }
+        }
+    }
+}
+
+/// Returns the task of a session that has not ended, if it belongs to this process.
+pub(super) fn find_task<'a>(
+    state: &'a ClusterState,
+    job: &JobName,
+    session: SessionId,
+    incarnation: u64,
+) -> Result<(&'a Job, &'a Task), CommandError> {
+    let known = state.job(job)?;
+    match known.assignment.tasks.get(&session) {
+        Some(task) if task.info.incarnation == incarnation => Ok((known, task)),
+        _ => Err(CommandError::NoSuchSession { job: job.clone(), session }),
+    }
+}
+
+/// Tells a draining task if it has no slices left, or if no other task can take them.
+fn report_drain(job: &Job, session: SessionId, out: &mut Actions) {
+    let assignment = &job.assignment;
+    let has_slices = !assignment.has_nothing_for(session);
+    if !has_slices || assignment.serving_tasks().next().is_none() {
+        out.push(StreamAction::Reply(LeaderMessage::Drained { alone: has_slices }));
+    }
+}

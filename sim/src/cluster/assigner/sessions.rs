@@ -1,0 +1,273 @@
+//! The streams of tasks at a simulated leader: the shell of `core`'s [`Admission`] and
+//! [`AttachedSession`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mandoline_core::command::{Command, NodeId};
+use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep};
+use mandoline_core::session::{
+    Admission, AdmissionStep, AttachedSession, LeaderMessage, Opening, OpeningRequest,
+    StreamAction, TaskMessage,
+};
+use mandoline_core::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::task::SessionId;
+
+use crate::cluster::assigner::{LeadershipQuestion, ProposalOrigin, SimulatedAssigner};
+use crate::cluster::environment::Environment;
+use crate::cluster::event_counts::CountedEvent;
+use crate::cluster::flaw::Flaw;
+use crate::cluster::hub::HERE;
+use crate::cluster::messages::{StreamMessage, address_of};
+use crate::cluster::network::SimulatedStreamId;
+
+/// The streams of tasks. There are none unless the node leads.
+#[derive(Debug, Default)]
+pub(super) struct SessionStreams {
+    /// Streams that wait for the log.
+    admissions: BTreeMap<SimulatedStreamId, Admission>,
+    attached: BTreeMap<SimulatedStreamId, AttachedSession>,
+}
+
+impl SessionStreams {
+    /// Returns the stream that has a session.
+    pub(super) fn of(&self, session: SessionId) -> Option<SimulatedStreamId> {
+        self.attached.iter().find(|(_, it)| it.id() == session).map(|(id, _)| *id)
+    }
+}
+
+impl SimulatedAssigner {
+    /// Handles the first message of a task. `relay` has brought it.
+    pub(super) fn open_session(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        mut opening: Opening,
+        relay: Option<NodeId>,
+    ) {
+        if self.leading.is_none() {
+            return self.redirect(ground, id);
+        }
+        if ground.flaw == Some(Flaw::OwnershipByName) {
+            self.attach_by_name(&mut opening);
+        }
+        let leader = Some(NodeId(ground.place as u64));
+        self.sessions.admissions.insert(id, Admission::new(opening, None, leader, relay));
+        self.admit(ground, id);
+    }
+
+    /// Goes on with an admission, until it is decided or has to wait for the log.
+    pub(super) fn admit(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+        while let Some(admission) = self.sessions.admissions.get_mut(&id) {
+            match admission.next_step(&self.applied.state) {
+                AdmissionStep::Tell(event) => self.tell_leader(ground, event),
+                // There is only one job.
+                AdmissionStep::CheckAddress(_) => {}
+                AdmissionStep::ConfirmLeadership => {
+                    let question = LeadershipQuestion::Admission(id);
+                    return self.log.confirm_leadership(ground.clock(), question);
+                }
+                AdmissionStep::Register { info, mut stopped } => {
+                    let job = self.job();
+                    self.lead(ground, |leader, now, state, out| {
+                        stopped = leader.replaced_session(now, state, &job, &info, stopped, out);
+                    });
+                    let command = Arc::new(Command::Register { job, info: *info, stopped });
+                    return self.propose(ground, command, ProposalOrigin::Register(id));
+                }
+                AdmissionStep::Attach(session, known) => self.attach(ground, id, session, known),
+                AdmissionStep::Refuse(refusal) => {
+                    ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Refused(refusal)));
+                    self.close(ground, id);
+                }
+            }
+        }
+    }
+
+    /// Handles the result of a registration.
+    pub(super) fn registered(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        result: Result<CommandReply, CommandError>,
+    ) {
+        if result.is_ok() {
+            ground.tally.count(CountedEvent::Sessions);
+        }
+        if let Some(admission) = self.sessions.admissions.get_mut(&id) {
+            admission.registered(result);
+            self.admit(ground, id);
+        }
+    }
+
+    fn attach(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        session: AttachedSession,
+        known: Option<Generation>,
+    ) {
+        if let Some(before) = self.sessions.of(session.id()) {
+            self.close(ground, before);
+        }
+        self.sessions.admissions.remove(&id);
+        self.sessions.attached.insert(id, session);
+        self.drive_session(ground, id, AttachedSession::begin);
+        self.hub.subscribe(ground, id, known, self.applied.assignment());
+    }
+
+    /// Handles a message of a task.
+    pub(super) fn receive(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        mut message: TaskMessage,
+    ) {
+        let Some(session) = self.sessions.attached.get(&id).map(AttachedSession::id) else {
+            // The stream is closed already, or its relay has lost the task during the admission.
+            return self.close(ground, id);
+        };
+        if let TaskMessage::Acknowledge(hand_off) = &mut message {
+            *hand_off = self.believed(ground, session, *hand_off);
+        }
+        self.drive_session(ground, id, |session, _, out| session.receive(message, out));
+    }
+
+    /// Sends a task the answer to a heartbeat.
+    pub(super) fn grant(
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        request: u64,
+        generation: Option<Generation>,
+    ) {
+        ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Grant { request, generation }));
+    }
+
+    /// Calls the session of a stream, and carries out its actions.
+    pub(super) fn drive_session(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<StreamAction>),
+    ) {
+        let Some(session) = self.sessions.attached.get_mut(&id) else { return };
+        let mut actions = Vec::new();
+        call(session, &self.applied.state, &mut actions);
+        for action in actions {
+            match action {
+                StreamAction::Reply(message) => {
+                    ground.send(id, HERE, StreamMessage::Leader(message))
+                }
+                StreamAction::Grant(request) => {
+                    Self::grant(
+                        ground,
+                        id,
+                        request,
+                        self.assignment().map(|newest| newest.generation),
+                    );
+                }
+                StreamAction::Resync => {
+                    self.hub.subscribe(ground, id, None, self.applied.assignment())
+                }
+                StreamAction::Tell(event) => self.tell_leader(ground, event),
+                StreamAction::Drain(drain) => {
+                    self.propose(ground, Arc::new(drain), ProposalOrigin::Drain(id))
+                }
+                StreamAction::Leave(leave) => {
+                    self.propose(ground, Arc::new(leave), ProposalOrigin::Nobody);
+                    self.end_stream(ground, id);
+                }
+                StreamAction::End => self.end_stream(ground, id),
+            }
+        }
+    }
+
+    /// Ends the streams whose sessions have ended.
+    pub(super) fn end_ended_sessions(&mut self, ground: &mut Environment) {
+        for id in self.sessions.attached.keys().copied().collect::<Vec<_>>() {
+            self.drive_session(ground, id, |session, state, out| session.end_if_over(state, out));
+        }
+    }
+
+    /// Forgets a stream that has ended, and tells the leader if it had a session.
+    pub(super) fn stream_ended(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        has_broken: bool,
+    ) {
+        if let Some(session) = self.forget(id) {
+            self.tell_leader(ground, session.ended(has_broken));
+        }
+    }
+
+    fn end_stream(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+        ground.close(id, HERE);
+        self.stream_ended(ground, id, false);
+    }
+
+    /// Sends all tasks to the next leader.
+    pub(super) fn redirect_all(&mut self, ground: &mut Environment) {
+        let SessionStreams { admissions, attached } = std::mem::take(&mut self.sessions);
+        for id in admissions.into_keys().chain(attached.into_keys()) {
+            self.redirect(ground, id);
+        }
+    }
+
+    fn redirect(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+        let leader = self.log.leader().map(|place| (NodeId(place as u64), address_of(place)));
+        ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(leader)));
+        self.close(ground, id);
+    }
+
+    /// Ends a stream without a word to the leader.
+    fn close(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+        ground.close(id, HERE);
+        self.forget(id);
+    }
+
+    fn forget(&mut self, id: SimulatedStreamId) -> Option<AttachedSession> {
+        self.hub.remove(id);
+        self.sessions.admissions.remove(&id);
+        self.sessions.attached.remove(&id)
+    }
+
+    // --- Flaws.
+
+    /// Lets a process take over the session of the task with its name.
+    fn attach_by_name(&self, opening: &mut Opening) {
+        let OpeningRequest::Register { info, .. } = &opening.request else { return };
+        let mut tasks = self.assignment().into_iter().flat_map(|newest| newest.tasks.values());
+        if let Some(task) = tasks.find(|task| task.info.name == info.name) {
+            let incarnation = task.info.incarnation;
+            opening.request = OpeningRequest::Attach { session: task.session, incarnation };
+        }
+    }
+
+    /// Returns the hand-off for which an acknowledgement counts. Only the flaw
+    /// `StaleAcknowledgement` makes it another one.
+    fn believed(
+        &mut self,
+        ground: &mut Environment,
+        session: SessionId,
+        id: HandOffId,
+    ) -> HandOffId {
+        let Some(now) = self.assignment() else { return id };
+        let transit = now.get(id.first).1.transit.as_deref();
+        match (ground.flaw, transit) {
+            (Some(Flaw::StaleAcknowledgement), Some(other))
+                if other.step == HandOffPhase::Releasing && other.from == Some(session) =>
+            {
+                other.id
+            }
+            (Some(Flaw::AcknowledgedAfterAbort), _) if self.applied.was_aborted(id) => {
+                let steps = vec![(id, HandOffStep::Acknowledged { by: session })];
+                let command = Command::HandOff { job: self.job(), steps };
+                self.propose(ground, Arc::new(command), ProposalOrigin::Nobody);
+                id
+            }
+            _ => id,
+        }
+    }
+}

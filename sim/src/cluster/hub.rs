@@ -1,0 +1,102 @@
+//! The streams that get assignments from a node: the counterpart of `distributor/src/hub.rs`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mandoline_core::assignment::Assignment;
+use mandoline_core::delta::Delta;
+use mandoline_core::generation::Generation;
+use mandoline_core::time::Time;
+use mandoline_core::watch::LEADERLESS_STAY;
+
+use crate::cluster::environment::Environment;
+use crate::cluster::flaw::Flaw;
+use crate::cluster::messages::StreamMessage;
+use crate::cluster::network::{SimulatedStreamId, StreamSide};
+
+/// The assigner's side of a stream.
+pub(crate) const HERE: StreamSide = 1;
+
+/// The subscribers of a node.
+#[derive(Debug, Default)]
+pub(crate) struct SimulatedHub {
+    /// The generation that each task or clerk has.
+    subscribers: BTreeMap<SimulatedStreamId, Option<Generation>>,
+    /// The streams of clerks. One that began while this node heard no leader has an end.
+    watches: BTreeMap<SimulatedStreamId, Option<Time>>,
+}
+
+impl SimulatedHub {
+    /// Accepts the watch of a clerk. The caller subscribes it.
+    pub(crate) fn accept_watch(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        is_leaderless: bool,
+    ) {
+        self.watches.insert(id, is_leaderless.then(|| ground.clock() + LEADERLESS_STAY));
+        if is_leaderless {
+            ground.send(id, HERE, StreamMessage::Leaderless);
+        }
+        ground.send(id, HERE, StreamMessage::Opened);
+    }
+
+    /// Sends a stream the full assignment unless it has the newest, and all changes from there.
+    pub(crate) fn subscribe(
+        &mut self,
+        ground: &mut Environment,
+        id: SimulatedStreamId,
+        mut known: Option<Generation>,
+        newest: Option<&Arc<Assignment>>,
+    ) {
+        if let Some(newest) = newest
+            && known.replace(newest.generation) != Some(newest.generation)
+        {
+            ground.send(id, HERE, StreamMessage::Full(Arc::clone(newest)));
+        }
+        self.subscribers.insert(id, known);
+    }
+
+    /// Forgets a stream.
+    pub(crate) fn remove(&mut self, id: SimulatedStreamId) {
+        self.subscribers.remove(&id);
+        self.watches.remove(&id);
+    }
+
+    /// Sends a new assignment to all subscribers.
+    pub(crate) fn publish(
+        &mut self,
+        ground: &mut Environment,
+        newest: &Arc<Assignment>,
+        delta: Option<Delta>,
+    ) {
+        let delta = delta.map(Arc::new);
+        // The flaw `DeltaOverGap`: leave a change out here, and make the next delta fit.
+        if ground.flaw == Some(Flaw::DeltaOverGap) && newest.generation.number % 50 == 20 {
+            return;
+        }
+        for (id, known) in &mut self.subscribers {
+            let message = match (&delta, known.replace(newest.generation)) {
+                (Some(delta), Some(from)) if from == delta.from => {
+                    StreamMessage::Delta(Arc::clone(delta))
+                }
+                (Some(delta), Some(from)) if ground.flaw == Some(Flaw::DeltaOverGap) => {
+                    StreamMessage::Delta(Arc::new(Delta { from, ..Delta::clone(delta) }))
+                }
+                _ => StreamMessage::Full(Arc::clone(newest)),
+            };
+            ground.send(*id, HERE, message);
+        }
+    }
+
+    /// Ends the watches that have to look for a node with a leader.
+    pub(crate) fn send_watchers_away(&mut self, ground: &mut Environment, is_leaderless: bool) {
+        let now = ground.clock();
+        let is_due = |_: &_, end: &mut Option<Time>| end.map_or(is_leaderless, |end| end <= now);
+        for (id, _) in self.watches.extract_if(.., is_due) {
+            self.subscribers.remove(&id);
+            ground.send(id, HERE, StreamMessage::Leaderless);
+            ground.close(id, HERE);
+        }
+    }
+}

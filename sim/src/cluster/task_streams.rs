@@ -1,0 +1,90 @@
+//! The streams of a simulated task: the counterpart of the sockets in `router-lib`.
+
+use std::collections::BTreeMap;
+
+use mandoline_core::session::{NewStream, SessionEvent, StreamEvent, StreamId, TaskMessage};
+use mandoline_core::task::Address;
+use mandoline_core::time::Time;
+
+use crate::cluster::environment::Environment;
+use crate::cluster::messages::{StreamMessage, place_of};
+use crate::cluster::network::{SimulatedStreamId, StreamSide};
+
+/// The task's side of a stream.
+const HERE: StreamSide = 0;
+
+/// The open streams of a task.
+#[derive(Debug, Default)]
+pub(crate) struct TaskStreams {
+    open: BTreeMap<SimulatedStreamId, (StreamId, Address)>,
+    /// The stream that has the session.
+    connection: Option<SimulatedStreamId>,
+    /// The stream that waits for its first answer, and the end of that wait.
+    attempt: Option<(SimulatedStreamId, Time)>,
+}
+
+impl TaskStreams {
+    /// Opens a stream to the first assigner that accepts a connection.
+    pub(crate) fn open(&mut self, ground: &mut Environment, new: NewStream) {
+        let NewStream { stream, attempt, opening, timeout } = new;
+        let assigners = &attempt.assigners;
+        let to = assigners.iter().find(|to| ground.connects(place_of(to))).unwrap_or(&assigners[0]);
+        let first = match attempt.unreached_leader {
+            Some(leader) => StreamMessage::Unreached(leader, Box::new(opening)),
+            None => StreamMessage::Opening(Box::new(opening)),
+        };
+        let id = ground.open(place_of(to));
+        ground.send(id, HERE, first);
+        self.open.insert(id, (stream, to.clone()));
+        self.attempt = Some((id, ground.clock() + timeout));
+    }
+
+    /// Makes the attempt the connection.
+    pub(crate) fn attached(&mut self) {
+        self.connection = self.attempt.take().map(|(id, _)| id);
+    }
+
+    /// Sends a message, if the session is attached.
+    pub(crate) fn send(&self, ground: &mut Environment, message: TaskMessage) {
+        if let Some(id) = self.connection {
+            ground.send(id, HERE, StreamMessage::Task(message));
+        }
+    }
+
+    /// Closes the streams that `is_it` selects.
+    pub(crate) fn close(&mut self, ground: &mut Environment, is_it: impl Fn(StreamId) -> bool) {
+        for (id, _) in self.open.extract_if(.., |_, (stream, _)| is_it(*stream)) {
+            self.connection.take_if(|connection| *connection == id);
+            self.attempt.take_if(|(attempt, _)| *attempt == id);
+            ground.close(id, HERE);
+        }
+    }
+
+    /// Returns the event for a message, or for the end of a stream.
+    pub(crate) fn receive(
+        &self,
+        id: SimulatedStreamId,
+        message: Option<StreamMessage>,
+    ) -> Option<SessionEvent> {
+        let (stream, assigner) = self.open.get(&id)?;
+        let event = match message {
+            Some(StreamMessage::Leader(message)) => StreamEvent::Message(message),
+            Some(StreamMessage::Full(assignment)) => StreamEvent::Full(assignment),
+            Some(StreamMessage::Delta(delta)) => StreamEvent::Delta(delta),
+            Some(message) => unreachable!("no assigner sends a task {message:?}"),
+            None => StreamEvent::Broke(String::new()),
+        };
+        Some(SessionEvent::Stream(*stream, assigner.clone(), event))
+    }
+
+    /// Returns the event for an attempt whose time is over.
+    pub(crate) fn timed_out(&self, now: Time) -> Option<SessionEvent> {
+        let (id, _) = self.attempt.filter(|(_, until)| *until <= now)?;
+        self.receive(id, None)
+    }
+
+    /// Returns the end of the wait for the attempt.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.attempt.map(|(_, until)| until)
+    }
+}
