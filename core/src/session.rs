@@ -26,12 +26,12 @@ mod admission;
 mod tests;
 
 pub use crate::session::admission::{Admission, AdmissionStep};
-pub use crate::session::attached_session::{AttachedSession, StreamAction};
+pub use crate::session::attached_session::{AttachedAction, AttachedSession};
 pub use crate::session::messages::{
     FIRST_HEARTBEAT, FIRST_REPORT_EVERY, LeaderMessage, Opening, OpeningRequest, Refusal,
     RefusalCode, SessionSettings, TaskMessage,
 };
-pub use crate::session::problem::SessionProblem;
+pub use crate::session::problem::{REFUSES_TASK, SessionProblem};
 pub use crate::session::retained_slices::{AfterSession, RetainedSlices, still_held};
 pub use crate::session::task_event::{
     NewStream, SessionAction, SessionEvent, StreamEvent, StreamId,

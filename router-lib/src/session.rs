@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use crate::owned_slices::load_report::ReportPeriod;
 use crate::session::cluster_check::ClusterCheck;
 use crate::session::fallback_watch::FallbackWatch;
-use crate::session::leader_link::{LeaderLink, LinkEvent, dial};
+use crate::session::leader_link::{LeaderStreams, LinkEvent, dial};
 use crate::session::ownership::Ownership;
 use crate::session::runtime_probe::RuntimeProbe;
 use crate::session::session_log::SessionLog;
@@ -46,12 +46,13 @@ pub use mandoline_core::session::SessionProblem;
 
 pub(crate) use crate::session::config::{SessionConfig, TaskControl};
 pub use crate::session::state::State;
+pub(crate) use crate::session::state::{is_refusal, next_step};
 
 /// A task's session with the leader.
 pub(crate) struct Session {
     config: SessionConfig,
     protocol: TaskSession,
-    link: LeaderLink,
+    link: LeaderStreams,
     clusters: ClusterCheck,
     /// The watch of other sources, while the leader sends no updates.
     fallback: Option<FallbackWatch>,
@@ -73,7 +74,7 @@ impl Session {
         });
         Self {
             protocol,
-            link: LeaderLink::default(),
+            link: LeaderStreams::default(),
             clusters: ClusterCheck::default(),
             fallback: None,
             ownership: Ownership::new(&config),
@@ -202,7 +203,7 @@ impl Session {
                 }
             }
             LinkEvent::Failed(stream, assigner, event) => {
-                if let StreamEvent::Denied(why) = &event {
+                if let (StreamEvent::Denied(why), None) = (&event, &self.link.connection) {
                     self.log.denied(&assigner, why);
                 }
                 self.handle(SessionEvent::Stream(stream, assigner, event));

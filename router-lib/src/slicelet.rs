@@ -37,7 +37,7 @@ use crate::counters::{ONE_UNIT, ServedTotals, thousandths};
 use crate::key_texts;
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::OwnershipView;
-use crate::session::TaskControl;
+use crate::session::{TaskControl, is_refusal};
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
 use crate::sync::lock;
@@ -384,7 +384,7 @@ impl Slicelet {
                         return Ok(());
                     }
                 }
-                State::Alone { why, .. } if why.is_refusal() => {
+                State::Alone { why, .. } if is_refusal(&why) => {
                     return Err(NotReady::Refused(why.clone()));
                 }
                 // The task serves the slices of its predecessor.

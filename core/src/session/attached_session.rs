@@ -10,11 +10,11 @@ use crate::session::messages::{LeaderMessage, SessionSettings, TaskMessage};
 use crate::state::{ClusterState, CommandError, Job};
 use crate::task::{SessionId, Task, TaskPhase};
 
-type Actions = Vec<StreamAction>;
+type Actions = Vec<AttachedAction>;
 
 /// An action for the shell of a stream.
 #[derive(Clone, Debug)]
-pub enum StreamAction {
+pub enum AttachedAction {
     /// Send a message to the task.
     Reply(LeaderMessage),
     /// Answer this heartbeat at once, with the newest generation.
@@ -77,18 +77,18 @@ impl AttachedSession {
     }
 
     /// Greets the task. The shell sends assignments after that.
-    pub fn begin(&mut self, state: &ClusterState, out: &mut Vec<StreamAction>) {
-        out.push(StreamAction::Reply(LeaderMessage::Attached(self.settings)));
+    pub fn begin(&mut self, state: &ClusterState, out: &mut Vec<AttachedAction>) {
+        out.push(AttachedAction::Reply(LeaderMessage::Attached(self.settings)));
         let connected = LeaderEvent::Connected { job: self.job.clone(), session: self.id() };
-        out.push(StreamAction::Tell(connected));
+        out.push(AttachedAction::Tell(connected));
         self.refresh(state, out);
     }
 
     /// Handles a message of the task.
-    pub fn receive(&self, message: TaskMessage, out: &mut Vec<StreamAction>) {
+    pub fn receive(&self, message: TaskMessage, out: &mut Vec<AttachedAction>) {
         let job = self.job.clone();
         let session = self.id();
-        let tell = StreamAction::Tell;
+        let tell = AttachedAction::Tell;
         match message {
             // An owner's grant waits until a quorum has confirmed that this node leads.
             TaskMessage::Heartbeat(request) if self.settings.lease.is_some() => {
@@ -97,7 +97,7 @@ impl AttachedSession {
             TaskMessage::Heartbeat(request) => {
                 out.extend([
                     tell(LeaderEvent::Heartbeat { job, session }),
-                    StreamAction::Grant(request),
+                    AttachedAction::Grant(request),
                 ]);
             }
             TaskMessage::Report(report) => {
@@ -110,34 +110,34 @@ impl AttachedSession {
             TaskMessage::Acknowledge(id) => {
                 out.push(tell(LeaderEvent::Acknowledged { job, session, id }));
             }
-            TaskMessage::Resync => out.push(StreamAction::Resync),
+            TaskMessage::Resync => out.push(AttachedAction::Resync),
             TaskMessage::Drain { hurry } => {
                 if hurry {
                     out.push(tell(LeaderEvent::DrainHurried { job: job.clone(), session }));
                 }
-                out.push(StreamAction::Drain(Command::Drain { job, session }));
+                out.push(AttachedAction::Drain(Command::Drain { job, session }));
             }
             TaskMessage::Leave { crashed: false } => {
                 let reason = EndReason::Left;
-                out.push(StreamAction::Leave(Command::EndSession { job, session, reason }));
+                out.push(AttachedAction::Leave(Command::EndSession { job, session, reason }));
             }
             TaskMessage::Leave { crashed: true } => {
-                out.extend([tell(LeaderEvent::Crashed { job, session }), StreamAction::End]);
+                out.extend([tell(LeaderEvent::Crashed { job, session }), AttachedAction::End]);
             }
-            TaskMessage::Disconnected => out.push(StreamAction::End),
+            TaskMessage::Disconnected => out.push(AttachedAction::End),
         }
     }
 
     /// Sends the task its settings if they have changed, and the end of its drain. A reconnecting
     /// task must also learn what it missed, so this reads the state instead of events.
-    pub fn refresh(&mut self, state: &ClusterState, out: &mut Vec<StreamAction>) {
+    pub fn refresh(&mut self, state: &ClusterState, out: &mut Vec<AttachedAction>) {
         let Ok((job, task)) = find_task(state, &self.job, self.id(), self.incarnation) else {
             return;
         };
         let SessionSettings { leader, relay, .. } = self.settings;
         let settings = Self::new(job, task, leader, relay).settings;
         if std::mem::replace(&mut self.settings, settings) != settings {
-            out.push(StreamAction::Reply(LeaderMessage::Attached(settings)));
+            out.push(AttachedAction::Reply(LeaderMessage::Attached(settings)));
         }
         if task.phase == TaskPhase::Draining {
             report_drain(job, task.session, out);
@@ -145,10 +145,10 @@ impl AttachedSession {
     }
 
     /// Ends the stream if the session has ended. To be called after each assignment that is sent.
-    pub fn end_if_over(&self, state: &ClusterState, out: &mut Vec<StreamAction>) {
+    pub fn end_if_over(&self, state: &ClusterState, out: &mut Vec<AttachedAction>) {
         if let Err(why) = find_task(state, &self.job, self.id(), self.incarnation) {
             let refused = LeaderMessage::Refused((&why).into());
-            out.extend([StreamAction::Reply(refused), StreamAction::End]);
+            out.extend([AttachedAction::Reply(refused), AttachedAction::End]);
         }
     }
 
@@ -184,6 +184,6 @@ fn report_drain(job: &Job, session: SessionId, out: &mut Actions) {
     let assignment = &job.assignment;
     let has_slices = !assignment.has_nothing_for(session);
     if !has_slices || assignment.serving_tasks().next().is_none() {
-        out.push(StreamAction::Reply(LeaderMessage::Drained { alone: has_slices }));
+        out.push(AttachedAction::Reply(LeaderMessage::Drained { alone: has_slices }));
     }
 }

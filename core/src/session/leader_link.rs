@@ -197,7 +197,7 @@ impl LeaderLink {
     }
 
     /// Doubts a connection with an overdue heartbeat, and closes it one heartbeat later. Returns
-    /// true then.
+    /// true if it has closed the connection.
     pub(super) fn close_if_silent(&mut self, now: Time, out: &mut Actions) -> bool {
         let Some(Connection { assigner, heartbeats, is_doubted, .. }) = &mut self.connection else {
             return false;

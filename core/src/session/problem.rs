@@ -5,7 +5,7 @@ use crate::task::{Address, SessionId};
 
 /// The beginning of the problem of an assigner that answers, but refuses the token, the certificate
 /// or a right of the task.
-const REFUSES_TASK: &str = "it refuses this task: ";
+pub const REFUSES_TASK: &str = "it refuses this task: ";
 
 /// The reason why a task is disconnected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,26 +54,6 @@ impl SessionProblem {
     /// Returns the problem with an assigner that does not admit this process.
     pub(super) fn denied(address: Address, why: &str) -> Self {
         Self::Unreachable { address, problem: format!("{REFUSES_TASK}{why}") }
-    }
-
-    /// Returns the next step for the operator, if the reason alone does not tell it.
-    pub fn next_step(&self) -> &'static str {
-        match self {
-            // The reason says what to do.
-            Self::Unreachable { problem, .. } if problem.starts_with(REFUSES_TASK) => "",
-            Self::Starting | Self::Unreachable { .. } => {
-                "; if no assigner runs there, start one with `mandoline dev` for a trial or `mandoline assigner --init` for good"
-            }
-            Self::NoLeader(_) | Self::Silent(_) => {
-                "; `mandoline cluster status` shows which nodes are missing"
-            }
-            _ => "",
-        }
-    }
-
-    /// Returns true if the leader refused the task itself.
-    pub const fn is_refusal(&self) -> bool {
-        matches!(self, Self::NameTaken(_) | Self::AddressTaken(_) | Self::Refused(_))
     }
 }
 

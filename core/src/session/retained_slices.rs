@@ -31,7 +31,7 @@ impl Default for RetainedSlices {
 
 impl RetainedSlices {
     /// Adds a slice of an ended session.
-    pub fn retain(&mut self, slice: Slice, since: Generation) {
+    pub fn insert(&mut self, slice: Slice, since: Generation) {
         self.0.set(slice, Some(since));
     }
 

@@ -85,7 +85,7 @@ pub enum SessionAction {
     Install(Option<SessionId>, Arc<Assignment>),
     /// Carry out an action of the lease holder. The session sends the holder's messages itself.
     Lease(LeaseAction),
-    /// Stop serving all slices, and stop watching other sources. This was the last assignment.
+    /// Stop serving all slices of this last assignment, and stop watching other sources.
     DropSlices(Arc<Assignment>, AfterSession),
 }
 

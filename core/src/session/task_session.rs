@@ -23,11 +23,11 @@ use crate::session::task_event::{NewStream, SessionAction, SessionEvent, StreamE
 use crate::task::{Address, SessionId, TaskInfo};
 use crate::time::Time;
 
-/// The timeout of a registration. It takes one commit, and at worst an election.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest timeout of an attempt. A registration takes one commit, and at worst an election.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The shortest timeout of an attempt to come back to a session. A TLS handshake takes its time,
 /// however short the heartbeats are.
-const ATTACH_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 type Actions = Vec<SessionAction>;
 
@@ -99,7 +99,7 @@ impl TaskSession {
 
     /// Handles an event.
     pub fn handle(&mut self, now: Time, event: SessionEvent, out: &mut Vec<SessionAction>) {
-        // If the lease has expired, the event may be from a stream that this closes.
+        // An expired lease closes all streams, so their last events do not count.
         self.drive_holder(|holder, out| holder.tick(now, out), out);
         match event {
             SessionEvent::Stream(stream, assigner, event) => {
@@ -108,7 +108,7 @@ impl TaskSession {
                 }
             }
             SessionEvent::AssignedByOthers(next) => {
-                if self.trusts_others() {
+                if self.trusts_others() && self.link.assigner().is_none() {
                     self.take_assignment(now, next, None, out);
                 }
             }
@@ -120,7 +120,7 @@ impl TaskSession {
                     self.lapsed(session, out);
                 }
             }
-            SessionEvent::Drain { hurry, has_slices } => self.drain(hurry, has_slices, out),
+            SessionEvent::Drain { hurry, has_slices } => self.drain(now, hurry, has_slices, out),
         }
         self.tick(now, out);
     }
@@ -132,8 +132,8 @@ impl TaskSession {
             self.beat(now, out);
         }
         // A new session would get slices, which a task that has drained must not take.
-        let has_ended = self.drain == DrainStage::Done && self.id().is_none();
-        if self.link.may_dial(now) && !has_ended {
+        let has_left = self.drain == DrainStage::Done && self.id().is_none();
+        if self.link.may_dial(now) && !has_left {
             self.dial(now, out);
         }
     }
@@ -202,8 +202,10 @@ impl TaskSession {
     /// next one.
     fn attempt_timeout(&self) -> Duration {
         match self.id() {
-            Some(_) => (self.link.heartbeat * 3 / 2).clamp(ATTACH_TIMEOUT_MIN, REGISTER_TIMEOUT),
-            None => REGISTER_TIMEOUT,
+            Some(_) => {
+                (self.link.heartbeat * 3 / 2).clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX)
+            }
+            None => ATTEMPT_TIMEOUT_MAX,
         }
     }
 
@@ -298,9 +300,7 @@ impl TaskSession {
             out.push(SessionAction::BeginLease(session));
         }
         self.tell_holder(now, LeaseEvent::Connected { session, lease }, out);
-        // Also after the drain, because this leader may never have heard of it.
-        if self.drain != DrainStage::Serving {
-            let hurry = self.drain == DrainStage::Asked { hurry: true };
+        if let DrainStage::Asked { hurry } = self.drain {
             self.send(TaskMessage::Drain { hurry }, out);
         }
     }
@@ -320,8 +320,9 @@ impl TaskSession {
         self.detach(refusal.into(), out);
     }
 
-    /// Returns true if any source's assignment is good enough, because two tasks may serve a slice
-    /// for a moment. The ownership of exclusive slices comes only from the session's own stream.
+    /// Returns true if the task serves without a lease. Then any source's assignment is good
+    /// enough, because two tasks may serve a slice for a moment. The ownership of exclusive slices
+    /// comes only from the session's own stream.
     const fn trusts_others(&self) -> bool {
         self.registration.served_session().is_some() && !self.holder.has_lease()
     }
@@ -436,7 +437,7 @@ impl TaskSession {
 
     // --- The end of a session.
 
-    fn drain(&mut self, hurry: bool, has_slices: bool, out: &mut Actions) {
+    fn drain(&mut self, now: Time, hurry: bool, has_slices: bool, out: &mut Actions) {
         let is_news = match self.drain {
             DrainStage::Serving => true,
             DrainStage::Asked { hurry: was_hurried } => hurry && !was_hurried,
@@ -450,6 +451,11 @@ impl TaskSession {
         // lost.
         if self.link.assigner().is_none() && !has_slices {
             self.drain = DrainStage::Done;
+            self.link.hang_up(out);
+            self.tell_holder(now, LeaseEvent::Ended, out);
+            if self.registration.served_session().is_some() {
+                self.drop_slices(AfterSession::Release, out);
+            }
         }
     }
 

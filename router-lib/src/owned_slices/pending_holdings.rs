@@ -78,7 +78,7 @@ impl PendingHoldings {
             }
             AfterSession::Retain => {
                 for (slice, since) in before.iter() {
-                    since.iter().for_each(|since| self.retained.retain(slice, *since));
+                    since.iter().for_each(|since| self.retained.insert(slice, *since));
                 }
             }
         }

@@ -78,7 +78,7 @@ pub(super) type Dialing = Pin<Box<dyn Future<Output = LinkEvent> + Send>>;
 
 /// The open streams.
 #[derive(Default)]
-pub(super) struct LeaderLink {
+pub(super) struct LeaderStreams {
     pub(super) connection: Option<LeaderConnection>,
     pub(super) attempt: Option<(StreamId, Dialing)>,
 }
@@ -91,11 +91,11 @@ pub(super) enum LinkEvent {
     Opened(Box<LeaderConnection>, Option<Reply>),
     /// The connection has a reply. `None`: this version does not know it.
     Reply(StreamId, Address, Option<Reply>),
-    /// A stream has ended without a reply.
+    /// A stream has broken, or its call has ended with an error.
     Failed(StreamId, Address, StreamEvent),
 }
 
-impl LeaderLink {
+impl LeaderStreams {
     /// Waits for the next event, or forever if there is no stream. Cancel safe.
     pub(super) async fn next(&mut self) -> LinkEvent {
         let attempt = OptionFuture::from(self.attempt.as_mut().map(|(_, dialing)| dialing));
@@ -117,6 +117,10 @@ impl LeaderLink {
         match message {
             TaskMessage::Ready(id) => connection.notify(HandOffNotice::Ready(id)),
             TaskMessage::Acknowledge(id) => connection.notify(HandOffNotice::Acknowledge(id)),
+            TaskMessage::Resync => {
+                tracing::info!("Asking for the full assignment");
+                self.send_request(message.into());
+            }
             message => self.send_request(message.into()),
         }
     }
@@ -141,7 +145,7 @@ impl LeaderLink {
             }
             Ok(None) => {}
             Err(error) => {
-                tracing::info!(%error, "Asking for the full assignment");
+                tracing::info!(%error, "Cannot read an update of the leader");
                 *assembler = Assembler::default();
                 self.send(TaskMessage::Resync);
             }

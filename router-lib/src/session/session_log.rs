@@ -45,8 +45,11 @@ impl SessionLog {
             SessionProblem::Silent(leader) => {
                 tracing::warn!(%leader, "The leader does not answer heartbeats; asking another assigner");
             }
-            SessionProblem::Lapsed(session) => {
+            SessionProblem::Lapsed(session) if stays => {
                 tracing::warn!(%job, %session, "The lease has expired; registering a new session");
+            }
+            SessionProblem::Lapsed(session) => {
+                tracing::warn!(%job, %session, "The lease has expired during the drain");
             }
             SessionProblem::Ended(session) if stays => {
                 tracing::warn!(%job, %session, "The session has ended; registering a new one");

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::OptionFuture;
 
 use crate::disk_cache::{SAVE_EVERY, save_newest};
-use crate::session::{Session, SessionConfig, SessionProblem, State};
+use crate::session::{Session, SessionConfig, SessionProblem, State, next_step};
 use crate::slicelet::task_port::TaskPort;
 use crate::startup_warning::warn_while_starting;
 
@@ -47,7 +47,7 @@ fn startup_problem(
     let control = Arc::clone(&session.control);
     move || {
         let State::Alone { why, .. } = state.borrow().clone() else { return None };
-        let next = why.next_step();
+        let next = next_step(&why);
         let warning = format!("task {task} of job {job} serves nothing yet: {why}{next}");
         let is_serving = control.serves_for_predecessor.load(Ordering::Relaxed);
         (!is_serving).then(|| (discriminant(&why), warning))

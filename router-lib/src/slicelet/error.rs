@@ -7,7 +7,7 @@ use mandoline_core::name::NameError;
 use mandoline_core::task::{AddressError, CapacityError, TaskInfoError};
 
 use crate::error_text::debug_as_text;
-use crate::session::{SessionProblem, State};
+use crate::session::{SessionProblem, State, next_step};
 
 debug_as_text!(NotReady, NotReadyWithin, StartError);
 
@@ -42,7 +42,7 @@ pub enum NotReadyWithin {
 
 fn describe_state(state: &State) -> String {
     match state {
-        State::Alone { why, .. } => format!("{why}{}", why.next_step()),
+        State::Alone { why, .. } => format!("{why}{}", next_step(why)),
         State::Attached { .. } => "its slices are still moving to it".to_owned(),
         State::Stopped => "it was shut down".to_owned(),
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mandoline_core::command::Command;
 use mandoline_core::generation::Generation;
 use mandoline_core::session::{
-    Admission, AdmissionStep, AttachedSession, LeaderMessage, Refusal, RefusalCode, StreamAction,
+    Admission, AdmissionStep, AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode,
 };
 use mandoline_distributor::hub::Subscription;
 use mandoline_proto::pb;
@@ -93,28 +93,28 @@ impl TestConnection {
     }
 
     /// Returns false if the connection ends.
-    fn perform(&mut self, action: StreamAction, replies: &mut Vec<Reply>) -> bool {
+    fn perform(&mut self, action: AttachedAction, replies: &mut Vec<Reply>) -> bool {
         let plane = &self.plane;
         match action {
-            StreamAction::Reply(message) => replies.push(message.into()),
-            StreamAction::Grant(request) => {
+            AttachedAction::Reply(message) => replies.push(message.into()),
+            AttachedAction::Grant(request) => {
                 replies.push(grant(request, plane.assignment().generation));
             }
-            StreamAction::Resync => match plane.hub.subscribe(&plane.job, None) {
+            AttachedAction::Resync => match plane.hub.subscribe(&plane.job, None) {
                 Ok(subscription) => self.subscription = subscription,
                 Err(error) => replies.push(Reply::Warning(error.to_string())),
             },
-            StreamAction::Tell(event) => plane.notify_leader(event),
-            StreamAction::Drain(command) => match plane.propose([command]) {
+            AttachedAction::Tell(event) => plane.notify_leader(event),
+            AttachedAction::Drain(command) => match plane.propose([command]) {
                 Ok(_) => plane.notify_session(self.session.id(), LeaderNotice::Refresh),
                 Err(why) => replies.push(Reply::Warning(why.to_string())),
             },
-            StreamAction::Leave(command) => {
+            AttachedAction::Leave(command) => {
                 // The session may have ended already.
                 drop(plane.propose([command]));
                 return false;
             }
-            StreamAction::End => return false,
+            AttachedAction::End => return false,
         }
         true
     }

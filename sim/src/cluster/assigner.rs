@@ -258,7 +258,7 @@ impl SimulatedAssigner {
                 ground.check(&Observation::Holds { who: ground.place, assignment: &assignment });
                 let delta = applied.as_ref().ok().and_then(|applied| applied.delta.clone());
                 self.hub.publish(ground, &assignment, delta);
-                self.end_ended_sessions(ground);
+                self.close_streams_of_ended_sessions(ground);
             }
             if self.leading.is_some() {
                 let job = self.job();

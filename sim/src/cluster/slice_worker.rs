@@ -186,7 +186,7 @@ impl SliceWorker {
         (0..lost).for_each(|_| ground.tally.count(CountedEvent::GuardsLost));
         for HeldSlice { slice, since, .. } in self.held.drain(..) {
             match after {
-                AfterSession::Retain => self.retained.retain(slice, since),
+                AfterSession::Retain => self.retained.insert(slice, since),
                 AfterSession::Release => self.data.forget(slice),
             }
         }

@@ -10,7 +10,7 @@ use mandoline_core::command::Command;
 use mandoline_core::generation::Generation;
 use mandoline_core::leader::LeaderEvent;
 use mandoline_core::session::{
-    AttachedSession, LeaderMessage, Refusal, RefusalCode, StreamAction, TaskMessage,
+    AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode, TaskMessage,
 };
 use mandoline_core::sockets::asks_to_close;
 use mandoline_core::state::{ApplyResult, ClusterState};
@@ -211,38 +211,38 @@ impl SessionConnection {
     /// Lets the session read the state, and carries out its actions.
     async fn drive(
         &mut self,
-        call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<StreamAction>),
+        call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<AttachedAction>),
     ) {
         let mut actions = Vec::new();
         call(&mut self.session, &self.context.consensus.state(), &mut actions);
         self.perform(actions).await;
     }
 
-    async fn perform(&mut self, actions: Vec<StreamAction>) {
+    async fn perform(&mut self, actions: Vec<AttachedAction>) {
         for action in actions {
             match action {
-                StreamAction::Reply(message) => self.queue_reply(message.into()),
-                StreamAction::Grant(request) => {
+                AttachedAction::Reply(message) => self.queue_reply(message.into()),
+                AttachedAction::Grant(request) => {
                     let newest = self.context.hub.get(self.session.job());
                     self.grant(request, newest.map(|newest| newest.generation));
                 }
-                StreamAction::Resync => {
+                AttachedAction::Resync => {
                     match self.context.hub.subscribe(self.session.job(), None) {
                         Ok(fresh) => self.subscription = fresh,
                         Err(error) => self.warn(&error),
                     }
                 }
-                StreamAction::Tell(event) => self.tell_leader(event).await,
-                StreamAction::Drain(drain) => {
+                AttachedAction::Tell(event) => self.tell_leader(event).await,
+                AttachedAction::Drain(drain) => {
                     // This replaces an earlier drain that is still in flight. Two drains have the
                     // effect of one.
                     let consensus = self.context.consensus.clone();
                     self.draining = Some(Box::pin(async move { consensus.propose(drain).await }));
                 }
-                StreamAction::Leave(leave) => {
+                AttachedAction::Leave(leave) => {
                     self.ending = Some(DisconnectReason::Left(Box::new(leave)));
                 }
-                StreamAction::End => self.ending = Some(DisconnectReason::Closed),
+                AttachedAction::End => self.ending = Some(DisconnectReason::Closed),
             }
         }
     }

@@ -70,13 +70,13 @@ fn attached(state: &ClusterState) -> AttachedSession {
     }
 }
 
-fn actions(call: impl FnOnce(&mut Vec<StreamAction>)) -> String {
+fn actions(call: impl FnOnce(&mut Vec<AttachedAction>)) -> String {
     let mut out = Vec::new();
     call(&mut out);
     let names = out.iter().map(|action| match action {
-        StreamAction::Reply(message @ LeaderMessage::Drained { .. }) => format!("{message:?}"),
-        StreamAction::Reply(message) => name(message),
-        StreamAction::Tell(event) => name(event),
+        AttachedAction::Reply(message @ LeaderMessage::Drained { .. }) => format!("{message:?}"),
+        AttachedAction::Reply(message) => name(message),
+        AttachedAction::Tell(event) => name(event),
         action => name(action),
     });
     names.collect::<Vec<_>>().join(", ")

@@ -235,11 +235,22 @@ fn an_ended_session_gives_way_to_a_new_one_unless_the_task_drains() {
 }
 
 #[test]
-fn a_task_that_stops_during_its_registration_takes_no_slices() {
-    let mut scene = Scene::start(None);
-    scene.handle(SessionEvent::Drain { hurry: false, has_slices: false });
-    assert_eq!(scene.session.drain_stage(), DrainStage::Done);
-    assert_eq!(scene.receive(1, attached(1, None)), "attached s1; Drain { hurry: false }");
+fn a_task_without_slices_and_without_a_leader_stops_at_once() {
+    let mut registering = Scene::start(None);
+    let mut standing_in = Scene::start(Some(assignment(3)));
+    standing_in.cut(1);
+    standing_in.cut(2);
+    let mut cut_off = Scene::attached(LEASE);
+    cut_off.cut(1);
+    for (scene, expected) in [
+        (&mut registering, "close 1"),
+        (&mut standing_in, "Release slices"),
+        (&mut cut_off, "close 2; Release slices"),
+    ] {
+        assert_eq!(scene.handle(SessionEvent::Drain { hurry: false, has_slices: false }), expected);
+        assert_eq!(scene.session.drain_stage(), DrainStage::Done);
+        assert_eq!(scene.wait(60_000), "", "a session would get slices");
+    }
 }
 
 #[test]

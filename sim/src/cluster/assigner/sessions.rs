@@ -8,8 +8,8 @@ use mandoline_core::command::{Command, NodeId};
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep};
 use mandoline_core::session::{
-    Admission, AdmissionStep, AttachedSession, LeaderMessage, Opening, OpeningRequest,
-    StreamAction, TaskMessage,
+    Admission, AdmissionStep, AttachedAction, AttachedSession, LeaderMessage, Opening,
+    OpeningRequest, TaskMessage,
 };
 use mandoline_core::state::{ClusterState, CommandError, CommandReply};
 use mandoline_core::task::SessionId;
@@ -149,17 +149,17 @@ impl SimulatedAssigner {
         &mut self,
         ground: &mut Environment,
         id: SimulatedStreamId,
-        call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<StreamAction>),
+        call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<AttachedAction>),
     ) {
         let Some(session) = self.sessions.attached.get_mut(&id) else { return };
         let mut actions = Vec::new();
         call(session, &self.applied.state, &mut actions);
         for action in actions {
             match action {
-                StreamAction::Reply(message) => {
+                AttachedAction::Reply(message) => {
                     ground.send(id, HERE, StreamMessage::Leader(message))
                 }
-                StreamAction::Grant(request) => {
+                AttachedAction::Grant(request) => {
                     Self::grant(
                         ground,
                         id,
@@ -167,24 +167,24 @@ impl SimulatedAssigner {
                         self.assignment().map(|newest| newest.generation),
                     );
                 }
-                StreamAction::Resync => {
+                AttachedAction::Resync => {
                     self.hub.subscribe(ground, id, None, self.applied.assignment())
                 }
-                StreamAction::Tell(event) => self.tell_leader(ground, event),
-                StreamAction::Drain(drain) => {
+                AttachedAction::Tell(event) => self.tell_leader(ground, event),
+                AttachedAction::Drain(drain) => {
                     self.propose(ground, Arc::new(drain), ProposalOrigin::Drain(id))
                 }
-                StreamAction::Leave(leave) => {
+                AttachedAction::Leave(leave) => {
                     self.propose(ground, Arc::new(leave), ProposalOrigin::Nobody);
                     self.end_stream(ground, id);
                 }
-                StreamAction::End => self.end_stream(ground, id),
+                AttachedAction::End => self.end_stream(ground, id),
             }
         }
     }
 
     /// Ends the streams whose sessions have ended.
-    pub(super) fn end_ended_sessions(&mut self, ground: &mut Environment) {
+    pub(super) fn close_streams_of_ended_sessions(&mut self, ground: &mut Environment) {
         for id in self.sessions.attached.keys().copied().collect::<Vec<_>>() {
             self.drive_session(ground, id, |session, state, out| session.end_if_over(state, out));
         }
