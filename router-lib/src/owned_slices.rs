@@ -12,14 +12,13 @@ use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::HeldSlice;
 use mandoline_core::report::Size;
 use mandoline_core::session::AfterSession;
-use mandoline_core::slice::{Slice, union};
+use mandoline_core::slice::{Slice, difference, intersection, union};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
 use tokio::sync::Notify;
 
 use crate::owned_slices::current_view::CurrentView;
 use crate::owned_slices::holdings::Holdings;
-use crate::owned_slices::key_ranges::{difference, intersection};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::misrouting::Misrouting;
 use crate::owned_slices::pending_holdings::{Announcement, PendingHoldings, StagedAction};
@@ -29,7 +28,6 @@ use crate::sync::lock;
 
 pub(crate) mod lease_end;
 mod holdings;
-mod key_ranges;
 mod counted_slices;
 pub(crate) mod view;
 mod current_view;

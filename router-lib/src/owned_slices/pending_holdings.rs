@@ -7,11 +7,10 @@ use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::HeldSlice;
 use mandoline_core::session::{AfterSession, RetainedSlices, still_held};
-use mandoline_core::slice::{Slice, union};
+use mandoline_core::slice::{Slice, difference, union};
 use mandoline_core::slice_map::SliceMap;
 
 use crate::owned_slices::holdings::Holdings;
-use crate::owned_slices::key_ranges::difference;
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::view::OwnershipView;
 

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::{Slice, union};
+use mandoline_core::slice::{Slice, difference, intersection, union};
 use mandoline_core::task::{Address, SessionId};
 
 use crate::hot::HotKeyFinder;
 use crate::owned_slices::counted_slices::CountedSlices;
 use crate::owned_slices::holdings::{Holding, Holdings};
-use crate::owned_slices::key_ranges::{difference, intersection};
 use crate::owned_slices::lease_end::LeaseEnd;
 
 /// An assignment from the point of view of one of its tasks.
