@@ -278,7 +278,7 @@ impl Assignment {
                 !is_known(transit.to)
                     || assigned.settled().is_none()
                     || transit.id.first != slice.first()
-                    || (transit.step == HandOffPhase::Releasing && !exclusive)
+                    || (transit.step != HandOffPhase::Preparing && !exclusive)
             };
             if assigned.transit.as_deref().is_some_and(unfit)
                 || assigned.replicas.is_exclusive() != exclusive

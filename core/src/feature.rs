@@ -42,6 +42,9 @@ pub enum Feature {
     CancelledMoves = 8,
     /// In a job with spill, a label marks the tasks with pinned or quarantined keys.
     SpillExemptions = 9,
+    /// Hand-offs that wait for the owner's consent: the steps `Finish` and `Divide`, and the token
+    /// of their slices.
+    Consent = 10,
 }
 
 impl Feature {
@@ -54,6 +57,7 @@ impl Feature {
         Self::ReturnSlices,
         Self::CancelledMoves,
         Self::SpillExemptions,
+        Self::Consent,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -65,6 +69,7 @@ impl Feature {
         Self::ReturnSlices,
         Self::CancelledMoves,
         Self::SpillExemptions,
+        Self::Consent,
         Self::OperatorToken,
     ];
 

@@ -1,7 +1,7 @@
 //! Hand-offs: a slice on its way from one task to another.
 //!
-//! `docs/internals/protocol.md`, section 3, describes the steps and why each is safe. A slice in a
-//! hand-off cannot be split, merged or moved otherwise.
+//! `docs/internals/protocol.md`, section 3, describes the steps and why each is safe. No plan may
+//! split, merge or move a slice in a hand-off. Only its owner can have it divided.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ use crate::text::shortened;
 pub struct HandOffId {
     /// The generation in which it began.
     pub began: Generation,
-    /// The first key of its slice. It cannot change, because a slice in a hand-off is not cut.
+    /// The first key of its slice. If the slice is divided, its first piece keeps this id.
     pub first: SliceKey,
 }
 
@@ -50,6 +50,8 @@ named_enum! {
     pub enum HandOffPhase {
         /// The next task prepares, and the current one keeps serving.
         Preparing = "preparing",
+        /// The owner finishes its work under its usual lease, and then consents: see `consent`.
+        Finishing = "finishing",
         /// The owner accepts no new work and releases the slice. Only in exclusive jobs.
         Releasing = "releasing",
     }
@@ -71,7 +73,14 @@ pub struct Transit {
 /// A step of a hand-off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandOffStep {
-    /// The owner is told to release the slice, because the next task is ready or its time is over.
+    /// The owner is asked for its consent, because the next task is ready or its time is over.
+    Finish,
+    /// The slice is cut in two. Both pieces go on in the phase `Finishing`.
+    Divide {
+        /// The first key of the second piece.
+        at: SliceKey,
+    },
+    /// The owner is told to release the slice. It has consented, or this hand-off needs no consent.
     Release,
     /// The owner has released the slice, so the next task owns it.
     Acknowledged {
@@ -89,6 +98,8 @@ pub enum HandOffStep {
 impl fmt::Display for HandOffStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
+            Self::Finish => "finish",
+            Self::Divide { .. } => "divide",
             Self::Release => "release",
             Self::Acknowledged { .. } => "acknowledged",
             Self::Lapsed => "lapsed",

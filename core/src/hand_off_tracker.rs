@@ -14,9 +14,12 @@ use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::command::Command;
+use crate::consent::{OwnerAnswer, consent_within};
 use crate::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
+use crate::key_hash::SliceKey;
 use crate::lease::Margin;
 use crate::name::JobName;
+use crate::slice::Slice;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
@@ -25,6 +28,8 @@ const STEPS_MAX: usize = 10_000;
 /// Up to this many tasks, generations are so cheap that hand-offs gain nothing by waiting for each
 /// other.
 const SMALL_JOB_TASKS: usize = 12;
+/// How much longer than its own limit an owner has for its answer: time to store the keys.
+const ANSWER_SLACK: Duration = Duration::from_secs(120);
 
 /// The hand-offs of one job.
 #[derive(Clone, Debug, Default)]
@@ -41,16 +46,20 @@ pub(crate) struct HandOffTracker {
     again: Option<Time>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct TrackedHandOff {
+    slice: Slice,
     transit: Transit,
-    exclusive: bool,
+    /// The step after the preparing phase.
+    after_preparing: HandOffStep,
     /// When the phase ends, even without a message from the task.
     deadline: Time,
     /// Until then, the next step waits for the hand-offs that began this phase at the same time.
     gather_until: Time,
     /// The next step, if a message from a task has triggered it.
     due: Option<HandOffStep>,
+    /// The further cuts, if that step divides the slice.
+    cuts: Vec<SliceKey>,
 }
 
 impl HandOffTracker {
@@ -59,29 +68,50 @@ impl HandOffTracker {
     /// The preparing phase lasts for `prepare` at most. The releasing phase lasts until the owner's
     /// right to the slice has certainly ended: one lease from when this leader first saw the phase.
     /// That is no earlier than the start of its leadership, and no earlier than the release was
-    /// applied.
+    /// applied. `has_consent` tells whether `Feature::Consent` is on.
     pub(crate) fn sync(
         &mut self,
         now: Time,
         assignment: &Assignment,
         prepare: Duration,
         margin: Margin,
+        has_consent: bool,
     ) {
         let mut old = std::mem::take(&mut self.seen);
-        for (_, assigned) in assignment.slices.iter() {
+        // From the end, so that the pieces of a divided slice still find it.
+        for index in (0..assignment.slices.count()).rev() {
+            let assigned = assignment.slices.value_at(index);
             let Some(transit) = assigned.transit.as_deref().copied() else { continue };
-            let known = old.remove(&transit.id).filter(|seen| seen.transit.step == transit.step);
+            let slice = assignment.slices.slice_at(index);
+            let consent = consent_within(assignment, &transit).filter(|_| has_consent);
             let deadline = match transit.step {
                 HandOffPhase::Preparing => now + prepare,
+                HandOffPhase::Finishing => finishing_deadline(&old, transit.id)
+                    .unwrap_or_else(|| now + consent.unwrap_or_default() + ANSWER_SLACK),
                 HandOffPhase::Releasing => {
                     let from = transit.from.and_then(|from| assignment.tasks.get(&from)?.lease);
                     now + margin.leader_lease(from.unwrap_or_default())
                 }
             };
-            let exclusive = assigned.replicas.is_exclusive();
+            let after_preparing = match consent {
+                Some(_) => HandOffStep::Finish,
+                None if assigned.replicas.is_exclusive() => HandOffStep::Release,
+                None => HandOffStep::Switch,
+            };
             let gather_until = now + gather_time(transit.step, assignment.tasks.len());
-            let new = TrackedHandOff { transit, exclusive, deadline, gather_until, due: None };
-            let mut seen = known.unwrap_or(new);
+            let cuts = Vec::new();
+            let new = TrackedHandOff {
+                slice,
+                transit,
+                after_preparing,
+                deadline,
+                gather_until,
+                due: None,
+                cuts,
+            };
+            let known = old.remove(&transit.id);
+            let mut seen =
+                known.filter(|it| (it.slice, it.transit) == (slice, transit)).unwrap_or(new);
             let leaves = |task: SessionId| {
                 assignment.tasks.get(&task).is_none_or(|task| task.phase == TaskPhase::Draining)
             };
@@ -106,8 +136,37 @@ impl HandOffTracker {
             && seen.transit.to == session
             && seen.transit.step == HandOffPhase::Preparing
         {
-            self.note_due(id, seen.next());
+            self.note_due(id, seen.after_preparing);
         }
+    }
+
+    /// Records the answer of an owner that is asked for its consent. Returns the slice if the owner
+    /// has declined its move.
+    pub(crate) fn note_answer(
+        &mut self,
+        session: SessionId,
+        id: HandOffId,
+        answer: OwnerAnswer,
+    ) -> Option<Slice> {
+        let seen = self.seen.get_mut(&id).filter(|seen| {
+            seen.transit.from == Some(session)
+                && seen.transit.step == HandOffPhase::Finishing
+                && seen.due.is_none()
+        })?;
+        let slice = seen.slice;
+        let step = match answer {
+            OwnerAnswer::Clear => HandOffStep::Release,
+            OwnerAnswer::Decline => HandOffStep::Abort,
+            OwnerAnswer::Divide(mut cuts) => {
+                // The answer may be from before an earlier division.
+                cuts.retain(|at| slice.split_at(*at).is_some());
+                let at = cuts.pop()?;
+                seen.cuts = cuts;
+                HandOffStep::Divide { at }
+            }
+        };
+        self.note_due(id, step);
+        (step == HandOffStep::Abort).then_some(slice)
     }
 
     /// Records that the former task has released a slice. Messages about another hand-off, task or
@@ -160,9 +219,14 @@ impl HandOffTracker {
             return None;
         }
         self.again = None;
-        let due = self.seen.iter().filter_map(|(id, seen)| {
-            let act = seen.act(now)?;
-            Some((*id, if is_away(seen.transit.to) { HandOffStep::Abort } else { act }))
+        let due = self.seen.iter().flat_map(|(id, seen)| {
+            let step = seen.act(now);
+            let step =
+                step.map(|step| if is_away(seen.transit.to) { HandOffStep::Abort } else { step });
+            let divides = matches!(step, Some(HandOffStep::Divide { .. }));
+            let cuts = seen.cuts.iter().filter(move |_| divides);
+            let steps = step.into_iter().chain(cuts.map(|at| HandOffStep::Divide { at: *at }));
+            steps.map(|step| (*id, step))
         });
         self.proposed = due.take(STEPS_MAX).collect();
         let job = job.clone();
@@ -186,15 +250,12 @@ impl HandOffTracker {
 }
 
 impl TrackedHandOff {
-    /// Returns the step after the preparing phase.
-    const fn next(&self) -> HandOffStep {
-        if self.exclusive { HandOffStep::Release } else { HandOffStep::Switch }
-    }
-
     fn act(&self, now: Time) -> Option<HandOffStep> {
         self.due.or_else(|| {
-            (self.deadline <= now).then(|| match self.transit.step {
-                HandOffPhase::Preparing => self.next(),
+            (self.deadline <= now).then_some(match self.transit.step {
+                HandOffPhase::Preparing => self.after_preparing,
+                // The owner lives, and may have work that a release would cut.
+                HandOffPhase::Finishing => HandOffStep::Abort,
                 HandOffPhase::Releasing => HandOffStep::Lapsed,
             })
         })
@@ -202,16 +263,26 @@ impl TrackedHandOff {
 
     /// Returns true if a step is possible in the current phase.
     fn fits(&self, act: HandOffStep) -> bool {
+        let phase = self.transit.step;
         match act {
             HandOffStep::Abort => true,
-            HandOffStep::Release | HandOffStep::Switch => {
-                self.transit.step == HandOffPhase::Preparing
+            HandOffStep::Finish | HandOffStep::Switch => phase == HandOffPhase::Preparing,
+            HandOffStep::Divide { at } => {
+                phase == HandOffPhase::Finishing && self.slice.split_at(at).is_some()
             }
+            HandOffStep::Release => phase != HandOffPhase::Releasing,
             HandOffStep::Acknowledged { .. } | HandOffStep::Lapsed => {
-                self.transit.step == HandOffPhase::Releasing
+                phase == HandOffPhase::Releasing
             }
         }
     }
+}
+
+/// Returns the deadline of a slice that was finishing already, whole or as a part of another one.
+fn finishing_deadline(old: &BTreeMap<HandOffId, TrackedHandOff>, piece: HandOffId) -> Option<Time> {
+    let (id, whole) = old.range(..=piece).next_back()?;
+    let is_of_it = id.began == piece.began && whole.slice.contains(piece.first);
+    (is_of_it && whole.transit.step == HandOffPhase::Finishing).then_some(whole.deadline)
 }
 
 /// Returns how long hand-offs wait for each other at most. Each generation costs every task and
@@ -221,7 +292,9 @@ fn gather_time(phase: HandOffPhase, tasks: usize) -> Duration {
         // The owner still serves.
         HandOffPhase::Preparing => (Duration::from_micros(2_500), Duration::from_millis(100)),
         // Requests for the slice wait.
-        HandOffPhase::Releasing => (Duration::from_micros(500), Duration::from_millis(20)),
+        HandOffPhase::Finishing | HandOffPhase::Releasing => {
+            (Duration::from_micros(500), Duration::from_millis(20))
+        }
     };
     most.min(each_task * tasks.saturating_sub(SMALL_JOB_TASKS) as u32)
 }

@@ -15,6 +15,7 @@
 //! | `crash_tracker` | which keys crash tasks? |
 //! | `served_generations` | which moves are too recent for all callers to know? |
 //! | `drain_notices` | which leaving tasks can stop? |
+//! | `declined_moves` | which slices stay because their owners could not finish? |
 //! | `round_schedule` | when is the next round due? |
 //!
 //! Each job has at most one plan or change in progress. Events in the meantime are handled after
@@ -22,6 +23,7 @@
 
 mod event;
 mod hold_off;
+mod declined_moves;
 mod failure_detector;
 mod load_monitor;
 mod crash_tracker;
@@ -147,6 +149,12 @@ impl Leader {
             LeaderEvent::LeadershipConfirmed(leads) => self.grant_renewals(leads, state, out),
             LeaderEvent::Ready { job, session, id } => self.with_job(&job, |lead| {
                 lead.hand_offs.note_ready(session, id);
+                lead.advance_hand_offs(now, &job, out);
+            }),
+            LeaderEvent::Answered { job, session, id, answer } => self.with_job(&job, |lead| {
+                if let Some(slice) = lead.hand_offs.note_answer(session, id, answer) {
+                    lead.declined.note(now, slice, session);
+                }
                 lead.advance_hand_offs(now, &job, out);
             }),
             LeaderEvent::Acknowledged { job, session, id } => self.with_job(&job, |lead| {
@@ -434,7 +442,7 @@ impl Leader {
         };
         let lead =
             self.jobs.entry(name.clone()).or_insert_with(|| JobLeader::new(now, job, self.margin));
-        lead.sync(now, job, state.hold_off);
+        lead.sync(now, job, state);
         let tasks = &job.assignment.tasks;
         let sessions = lead.failures.liveness.sessions();
         for session in sessions.filter(|session| !tasks.contains_key(session)) {

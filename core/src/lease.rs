@@ -389,7 +389,13 @@ impl LeaseHolder {
             } else if transit.to == session {
                 let coming = IncomingSlice { id: transit.id, slice, from: transit.from };
                 comings.insert(transit.id, (coming, transit.step));
-                let before = self.incoming.get(&transit.id).map(|(_, step)| *step);
+                let mut before = self.incoming.get(&transit.id);
+                // The first piece of a divided slice keeps the id, but has other keys.
+                if before.take_if(|(whole, _)| whole.slice != slice).is_some() {
+                    self.ready.remove(&transit.id);
+                    out.push(LeaseAction::Discard(transit.id));
+                }
+                let before = before.map(|(_, step)| *step);
                 if before.is_none() {
                     out.push(LeaseAction::Prepare(coming));
                 }

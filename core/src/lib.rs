@@ -32,6 +32,7 @@ pub mod internal_jobs;
 pub mod sketch;
 pub mod hand_off;
 pub mod assignment;
+pub mod consent;
 pub mod sockets;
 pub mod report;
 pub mod load_table;

@@ -16,6 +16,7 @@ mod messages;
 mod problem;
 mod retained_slices;
 mod task_event;
+mod departures;
 mod heartbeats;
 mod leader_link;
 mod registration;

@@ -7,6 +7,7 @@
 mod command_error;
 mod records;
 mod job;
+mod hand_off_steps;
 mod spill_labels;
 mod restore;
 
@@ -226,7 +227,10 @@ impl ClusterState {
             Command::ApplyTogether { job, base, version, commands } => {
                 self.apply_together(&job, (base, version), commands, origin.as_ref())
             }
-            Command::HandOff { job, steps } => self.job_mut(&job)?.hand_off(&steps),
+            Command::HandOff { job, steps } => {
+                let has_consent = self.has(Feature::Consent);
+                self.job_mut(&job)?.hand_off(&steps, has_consent)
+            }
             Command::EndHoldOff { incarnation } => self.end_hold_off(incarnation),
             Command::StoreLoads { job, base, loads } => {
                 self.job_mut(&job)?.store_loads(base, &loads)

@@ -14,7 +14,7 @@ use mandoline_core::spec::Ratio;
 use mandoline_core::task::{SessionId, Task};
 
 use crate::error::{WireError, need};
-use crate::field::{Field, invalid, message, nested, numbered, pair, read, required, values};
+use crate::field::{Field, invalid, message, nested, pair, read, required, unknown, values};
 use crate::pb;
 use crate::pb::task_change::Change;
 
@@ -88,9 +88,38 @@ impl From<HandOffId> for pb::HandOffId {
 }
 
 message!(HandOffId = HandOffId { began, first });
-message!(Transit = Transit { id, from, to, step });
-numbered!(HandOffPhase = Step { Preparing, Releasing });
 message!(Replica = Replica { session, since });
+
+/// Earlier versions refuse a phase that they do not know. So they see `Finishing` as `Preparing`,
+/// which means the same to a caller.
+impl Field<pb::Transit> for Transit {
+    fn to_wire(&self) -> pb::Transit {
+        let step = match self.step {
+            HandOffPhase::Preparing | HandOffPhase::Finishing => pb::Step::Preparing,
+            HandOffPhase::Releasing => pb::Step::Releasing,
+        };
+        pb::Transit {
+            id: self.id.to_wire(),
+            from: self.from.to_wire(),
+            to: self.to.to_wire(),
+            step: step.into(),
+            is_finishing: self.step == HandOffPhase::Finishing,
+        }
+    }
+
+    fn from_wire(transit: pb::Transit) -> Result<Self, WireError> {
+        let id = read(transit.id, "id")?;
+        let from = read(transit.from, "from")?;
+        let to = read(transit.to, "to")?;
+        let step = match transit.step() {
+            pb::Step::Preparing if transit.is_finishing => HandOffPhase::Finishing,
+            pb::Step::Preparing => HandOffPhase::Preparing,
+            pb::Step::Releasing => HandOffPhase::Releasing,
+            pb::Step::Unspecified => return Err(unknown().within("step")),
+        };
+        Ok(Self { id, from, to, step })
+    }
+}
 
 impl Field<pb::Assigned> for SliceAssignment {
     fn to_wire(&self) -> pb::Assigned {
@@ -126,7 +155,12 @@ impl Field<pb::Assigned> for SliceAssignment {
     }
 }
 
-nested!(SliceAssignment = Assigned, Assignment = Assignment, TaskChange = TaskChange);
+nested!(
+    Transit = Transit,
+    SliceAssignment = Assigned,
+    Assignment = Assignment,
+    TaskChange = TaskChange
+);
 pair!((SliceKey, SliceAssignment) = Run { first, assigned });
 pair!((Slice, SliceAssignment) = Patch { slice, assigned });
 

@@ -117,18 +117,25 @@ impl Field<pb::Command> for Command {
 
 impl Field<pb::HandOffStep> for (HandOffId, HandOffStep) {
     fn to_wire(&self) -> pb::HandOffStep {
-        let (act, by) = match self.1 {
-            HandOffStep::Release => (pb::Act::Release, 0),
-            HandOffStep::Acknowledged { by } => (pb::Act::Acknowledged, by.0),
-            HandOffStep::Lapsed => (pb::Act::Lapsed, 0),
-            HandOffStep::Switch => (pb::Act::Switch, 0),
-            HandOffStep::Abort => (pb::Act::Abort, 0),
-        };
-        pb::HandOffStep { id: self.0.to_wire(), act: act.into(), by }
+        let step =
+            |act: pb::Act| pb::HandOffStep { id: self.0.to_wire(), act: act.into(), by: 0, at: 0 };
+        match self.1 {
+            HandOffStep::Finish => step(pb::Act::Finish),
+            HandOffStep::Divide { at } => pb::HandOffStep { at: at.0, ..step(pb::Act::Divide) },
+            HandOffStep::Release => step(pb::Act::Release),
+            HandOffStep::Acknowledged { by } => {
+                pb::HandOffStep { by: by.0, ..step(pb::Act::Acknowledged) }
+            }
+            HandOffStep::Lapsed => step(pb::Act::Lapsed),
+            HandOffStep::Switch => step(pb::Act::Switch),
+            HandOffStep::Abort => step(pb::Act::Abort),
+        }
     }
 
     fn from_wire(step: pb::HandOffStep) -> Result<Self, WireError> {
         let act = match step.act() {
+            pb::Act::Finish => HandOffStep::Finish,
+            pb::Act::Divide => HandOffStep::Divide { at: read(step.at, "at")? },
             pb::Act::Release => HandOffStep::Release,
             pb::Act::Acknowledged => HandOffStep::Acknowledged { by: read(step.by, "by")? },
             pb::Act::Lapsed => HandOffStep::Lapsed,

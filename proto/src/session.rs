@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::command::NodeId;
+use mandoline_core::consent::{CUTS_MAX, OwnerAnswer};
 use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::HandOffId;
 use mandoline_core::report::Report;
 use mandoline_core::session::{
     FIRST_HEARTBEAT, FIRST_REPORT_EVERY, LeaderMessage, Opening, OpeningRequest, Refusal,
@@ -14,7 +16,7 @@ use mandoline_core::session::{
 use mandoline_core::task::{SecretDigest, SessionId};
 
 use crate::error::{WireError, need};
-use crate::field::{Field, read};
+use crate::field::{Field, read, unknown};
 use crate::pb;
 use crate::pb::session_reply::Reply;
 use crate::pb::session_request::Request;
@@ -95,6 +97,7 @@ impl From<TaskMessage> for pb::SessionRequest {
             TaskMessage::Report(report) => Request::Report(<&Report>::into(&report)),
             TaskMessage::Health(report) => Request::Health((&report).into()),
             TaskMessage::Ready(id) => Request::Ready(id.into()),
+            TaskMessage::Answer(id, answer) => Request::Answer((id, answer).to_wire()),
             TaskMessage::Acknowledge(id) => Request::Acknowledge(id.into()),
             TaskMessage::Resync => Request::Resync(pb::Resync {}),
             TaskMessage::Drain { hurry } => Request::Drain(pb::Drain { hurry }),
@@ -110,12 +113,16 @@ pub fn task_message(
     session: SessionId,
     message: pb::SessionRequest,
 ) -> Result<TaskMessage, WireError> {
-    let unknown = || WireError::new("request", "is unknown to this version of the assigner");
-    Ok(match message.request.ok_or_else(unknown)? {
+    let newer = || WireError::new("request", "is unknown to this version of the assigner");
+    Ok(match message.request.ok_or_else(newer)? {
         Request::Heartbeat(pb::Heartbeat { request }) => TaskMessage::Heartbeat(request),
         Request::Report(measured) => TaskMessage::Report(Box::new(report(session, measured)?)),
         Request::Health(health) => TaskMessage::Health(health.try_into()?),
         Request::Ready(id) => TaskMessage::Ready(read(id, "ready")?),
+        Request::Answer(answer) => {
+            let (id, answer) = read(answer, "answer")?;
+            TaskMessage::Answer(id, answer)
+        }
         Request::Acknowledge(id) => TaskMessage::Acknowledge(read(id, "acknowledge")?),
         Request::Resync(pb::Resync {}) => TaskMessage::Resync,
         Request::Drain(pb::Drain { hurry }) => TaskMessage::Drain { hurry },
@@ -125,6 +132,30 @@ pub fn task_message(
             return Err(WireError::new("request", "this stream already has a session"));
         }
     })
+}
+
+impl Field<pb::OwnerAnswer> for (HandOffId, OwnerAnswer) {
+    fn to_wire(&self) -> pb::OwnerAnswer {
+        let (consent, cuts) = match &self.1 {
+            OwnerAnswer::Clear => (pb::Consent::Clear, Vec::new()),
+            OwnerAnswer::Divide(cuts) => (pb::Consent::Divide, cuts.to_wire()),
+            OwnerAnswer::Decline => (pb::Consent::Decline, Vec::new()),
+        };
+        pb::OwnerAnswer { id: self.0.to_wire(), consent: consent.into(), cuts }
+    }
+
+    fn from_wire(message: pb::OwnerAnswer) -> Result<Self, WireError> {
+        if message.cuts.len() > CUTS_MAX {
+            return Err(WireError::new("cuts", format!("has more than {CUTS_MAX} keys")));
+        }
+        let answer = match message.consent() {
+            pb::Consent::Clear => OwnerAnswer::Clear,
+            pb::Consent::Divide => OwnerAnswer::Divide(read(message.cuts, "cuts")?),
+            pb::Consent::Decline => OwnerAnswer::Decline,
+            pb::Consent::Unspecified => return Err(unknown().within("consent")),
+        };
+        Ok((read(message.id, "id")?, answer))
+    }
 }
 
 impl From<LeaderMessage> for Reply {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
 use mandoline_core::command::{ClusterId, Command, EndReason, LogEntry};
+use mandoline_core::consent::{CUTS_MAX, OwnerAnswer};
 use mandoline_core::delta::{Delta, TaskChange};
 use mandoline_core::document_store::{DocumentEdit, DocumentStore};
 use mandoline_core::feature::Feature;
@@ -22,6 +23,7 @@ use mandoline_core::plan::{Edit, Move, Plan, Reason};
 use mandoline_core::quarantine::{Crash, Quarantine};
 use mandoline_core::report::{CheckedReport, HotKey, Report, Size};
 use mandoline_core::reserved_slices::ReservedSlices;
+use mandoline_core::session::TaskMessage;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::sockets::SocketCount;
@@ -40,6 +42,7 @@ use rand_xoshiro::SplitMix64;
 use crate::error::{WireError, decode};
 use crate::flags::{self, encode_flags};
 use crate::pb;
+use crate::session::task_message;
 use crate::task;
 use crate::update::{Assembler, PART_MAX_BYTES, Update, encode_delta, encode_full, encode_unknown};
 
@@ -183,6 +186,8 @@ fn commands() -> Vec<Command> {
         Command::HandOff {
             job: job.clone(),
             steps: [
+                HandOffStep::Finish,
+                HandOffStep::Divide { at: SliceKey(11) },
                 HandOffStep::Release,
                 HandOffStep::Acknowledged { by: session },
                 HandOffStep::Lapsed,
@@ -764,6 +769,27 @@ fn a_second_owner_is_refused() {
         error,
         "slices[0].assigned.replicas: has 2 entries, but the slice can have only one owner"
     );
+}
+
+#[test]
+fn earlier_versions_see_a_finishing_slice_as_preparing() {
+    let id = HandOffId { began: NOW, first: SliceKey(0) };
+    let from = Some(SessionId(1));
+    let transit = Transit { id, from, to: SessionId(2), step: HandOffPhase::Finishing };
+    let message = pb::Transit::from(&transit);
+    assert_eq!(message.step(), pb::Step::Preparing);
+    assert_eq!(Transit::try_from(message).unwrap(), transit);
+}
+
+#[test]
+fn an_owners_answer_arrives_unless_it_has_too_many_cuts() {
+    let id = HandOffId { began: NOW, first: SliceKey(0) };
+    let send = |answer| task_message(SessionId(1), TaskMessage::Answer(id, answer).into());
+    let divide = |cuts| OwnerAnswer::Divide(vec![SliceKey(7); cuts]);
+    for answer in [OwnerAnswer::Clear, OwnerAnswer::Decline, divide(CUTS_MAX)] {
+        assert_eq!(send(answer.clone()).unwrap(), TaskMessage::Answer(id, answer));
+    }
+    assert!(send(divide(CUTS_MAX + 1)).unwrap_err().to_string().contains("answer.cuts"));
 }
 
 #[test]

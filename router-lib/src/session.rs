@@ -278,6 +278,9 @@ impl Session {
                     self.wake_waiters();
                 }
             }
+            // The application finishes its work during the release, so the task consents at once.
+            SessionAction::Finish(began, slice) => self.ownership.steps.consent(began, slice),
+            SessionAction::Unseal(_) => {}
             SessionAction::DropSlices(last, after) => {
                 self.fallback = None;
                 self.ownership.drop_slices(last, known, after);

@@ -384,7 +384,7 @@ impl Slicelet {
                         return Ok(());
                     }
                 }
-                State::Alone { why, .. } if is_refusal(&why) => {
+                State::Alone { why, .. } if is_refusal(why) => {
                     return Err(NotReady::Refused(why.clone()));
                 }
                 // The task serves the slices of its predecessor.

@@ -11,6 +11,7 @@ use mandoline_core::balance;
 use mandoline_core::caller_reports::CallerId;
 use mandoline_core::caller_reports::key_counts::KeyCounts;
 use mandoline_core::command::{Command, EndReason};
+use mandoline_core::consent::OwnerAnswer;
 use mandoline_core::feature::Feature;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffPhase;
@@ -172,6 +173,10 @@ impl VirtualJob {
             let id = transit.id;
             self.handle(match transit.step {
                 HandOffPhase::Preparing => LeaderEvent::Ready { job, session: transit.to, id },
+                HandOffPhase::Finishing => {
+                    let session = transit.from.expect("only an owner is asked");
+                    LeaderEvent::Answered { job, session, id, answer: OwnerAnswer::Clear }
+                }
                 HandOffPhase::Releasing => {
                     let session = transit.from.expect("only an owner releases a slice");
                     LeaderEvent::Acknowledged { job, session, id }

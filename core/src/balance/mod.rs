@@ -16,12 +16,12 @@ mod draft;
 mod split;
 mod key_space;
 mod pin;
+mod merge;
 mod place;
 mod replicate;
 mod patience;
 mod shed;
 mod fill;
-mod merge;
 mod preview;
 
 use crate::plan::Plan;

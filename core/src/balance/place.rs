@@ -2,11 +2,15 @@
 //! is as urgent.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
 use crate::balance::draft::Draft;
 use crate::balance::ids::{HolderId, LOAD, PartId};
 use crate::balance::key_space;
+use crate::balance::merge::cold_runs;
+use crate::consent::finish_within;
 use crate::plan::Reason;
+use crate::task::{Task, TaskPhase};
 
 /// Fills vacancies, the heaviest first, each with the least loaded task. Cold slices go to the task
 /// with the least key space.
@@ -24,11 +28,16 @@ pub(super) fn place(draft: &mut Draft<'_>) {
         vacant.extend(key_space::cut_wide(draft, cold));
     }
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));
+    let runs = if vacant.is_empty() { Vec::new() } else { leaving_runs(draft) };
     for part in vacant {
         let holders = draft.replicas.of(part).iter().copied();
         let leaving = holders.filter(|holder| !draft.holders[*holder].serving);
         for from in leaving.collect::<Vec<HolderId>>() {
             evict(draft, part, from);
+            let run = runs.get(runs.partition_point(|run| run.end <= part.index()));
+            if let Some(run) = run.filter(|run| run.contains(&part.index())) {
+                take_along(draft, run.clone(), part, from);
+            }
         }
         // A pinned part is served by that one task, however many replicas the spec asks for.
         let wanted = match draft.fixed.has(part) {
@@ -43,6 +52,28 @@ pub(super) fn place(draft: &mut Draft<'_>) {
             };
             let Some(to) = next(draft, part, None) else { break };
             draft.shift(part, None, Some(to), reason);
+        }
+    }
+}
+
+/// Returns the cold neighbours that should leave their task together. An owner divides slices at its
+/// busy keys, and the pieces can merge only after one plan has moved them to one task.
+fn leaving_runs(draft: &Draft<'_>) -> Vec<Range<usize>> {
+    let assignment = &draft.round.assignment;
+    let divides =
+        |task: &Task| task.phase == TaskPhase::Draining && finish_within(&task.info).is_some();
+    if !assignment.is_exclusive() || !assignment.tasks.values().any(|task| divides(task)) {
+        return Vec::new();
+    }
+    cold_runs(draft, |_, part| !draft.fixed.has(part) && is_vacant(draft, part, 0))
+}
+
+/// Moves the other parts of a run to the task that has taken `taken`.
+fn take_along(draft: &mut Draft<'_>, run: Range<usize>, taken: PartId, from: HolderId) {
+    let [to] = *draft.replicas.of(taken) else { return };
+    for part in run.map(PartId::at) {
+        if draft.replicas.has(part, from) && draft.may_take(part, to, Some(from)) {
+            draft.shift(part, Some(from), Some(to), eviction_reason(draft, from));
         }
     }
 }
@@ -66,11 +97,12 @@ fn is_vacant(draft: &Draft<'_>, part: PartId, wanted: usize) -> bool {
     holders.len() < wanted || holders.iter().any(|holder| !draft.holders[*holder].serving)
 }
 
+fn eviction_reason(draft: &Draft<'_>, from: HolderId) -> Reason {
+    if draft.holders[from].keeper { Reason::Confine } else { Reason::Drain }
+}
+
 fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
-    let reason = match draft.holders[from].keeper {
-        true => Reason::Confine,
-        false => Reason::Drain,
-    };
+    let reason = eviction_reason(draft, from);
     match next(draft, part, Some(from)) {
         Some(to) => draft.shift(part, Some(from), Some(to), reason),
         // All other tasks have the part already, so it has enough replicas without this one.

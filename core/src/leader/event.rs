@@ -2,6 +2,7 @@
 
 use crate::balance::Round;
 use crate::command::Command;
+use crate::consent::OwnerAnswer;
 use crate::generation::Generation;
 use crate::hand_off::HandOffId;
 use crate::health::HealthReport;
@@ -47,6 +48,17 @@ pub enum LeaderEvent {
         session: SessionId,
         /// The hand-off.
         id: HandOffId,
+    },
+    /// An owner has answered a hand-off that waits for its consent.
+    Answered {
+        /// The job.
+        job: JobName,
+        /// The owner.
+        session: SessionId,
+        /// The hand-off.
+        id: HandOffId,
+        /// The answer.
+        answer: OwnerAnswer,
     },
     /// A task has released a slice.
     Acknowledged {

@@ -8,11 +8,13 @@ use std::time::Duration;
 use crate::assignment::Assignment;
 use crate::balance::{BalancePolicy, OngoingChanges, Round};
 use crate::command::{Command, EndReason};
+use crate::feature::Feature;
 use crate::former_slices::FormerSlices;
 use crate::hand_off_tracker::HandOffTracker;
 use crate::health::{Health, HealthReport, HealthTable, HealthVerdict};
 use crate::leader::RETRY_AFTER;
 use crate::leader::crash_tracker::CrashTracker;
+use crate::leader::declined_moves::DeclinedMoves;
 use crate::leader::drain_notices::DrainNotices;
 use crate::leader::drain_pace::DrainPace;
 use crate::leader::event::LeaderAction;
@@ -28,7 +30,7 @@ use crate::report::CheckedReport;
 use crate::restart::{RestartDenied, Restarts};
 use crate::returning_tasks::ReturningTasks;
 use crate::spec::Consistency;
-use crate::state::Job;
+use crate::state::{ClusterState, Job};
 use crate::task::{SessionId, Task, TaskInfo, TaskPhase};
 use crate::time::Time;
 
@@ -55,6 +57,7 @@ pub(super) struct JobLeader {
     former_slices: FormerSlices,
     restarts: Restarts,
     pub(super) hand_offs: HandOffTracker,
+    pub(super) declined: DeclinedMoves,
     drain_notices: DrainNotices,
     pub(super) drain_pace: DrainPace,
     pub(super) loads: LoadMonitor,
@@ -79,6 +82,7 @@ impl JobLeader {
             former_slices: FormerSlices::new(job),
             restarts: Restarts::new(now, job),
             hand_offs: HandOffTracker::default(),
+            declined: DeclinedMoves::default(),
             drain_notices: DrainNotices::default(),
             drain_pace: DrainPace::default(),
             loads: LoadMonitor::new(now, assignment),
@@ -89,13 +93,19 @@ impl JobLeader {
         }
     }
 
-    /// Takes over the settings and hand-offs of the job, before any decision. `hold_off` tells
-    /// whether the cluster is in the hold-off after a restore.
-    pub(super) fn sync(&mut self, now: Time, job: &Job, hold_off: bool) {
+    /// Takes over the settings and hand-offs of the job, before any decision.
+    pub(super) fn sync(&mut self, now: Time, job: &Job, state: &ClusterState) {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
-        self.hold_off = hold_off && job.spec.consistency == Consistency::Exclusive;
+        self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
-        self.hand_offs.sync(now, &job.assignment, job.spec.prepare_within, self.margin);
+        let has_consent = state.has(Feature::Consent);
+        self.hand_offs.sync(
+            now,
+            &job.assignment,
+            job.spec.prepare_within,
+            self.margin,
+            has_consent,
+        );
     }
 
     /// Does all work that is due.
@@ -444,6 +454,7 @@ impl JobLeader {
         let assignment = as_draining(assignment, &evicted);
         let are_all_healthy = avoided.is_empty();
         moving.extend(self.drain_pace.waiting(now, &assignment));
+        moving.extend(self.declined.staying(now, &assignment));
         assignment.serving_tasks().next()?;
         let liveness = &self.failures.liveness;
         let sessions = assignment.tasks.keys().copied();

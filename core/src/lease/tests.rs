@@ -337,3 +337,21 @@ fn who_is_being_ended_is_granted_nothing() {
     ledger.forget(A);
     assert!(ledger.is_over(at(0), A) && !ledger.is_over(at(0), B));
 }
+
+#[test]
+fn the_next_owner_prepares_each_piece_of_a_divided_slice_anew() {
+    let mut scene = Scene::serving();
+    let coming =
+        |generation| assignment(generation, B, 4, transit(5, B, A, HandOffPhase::Finishing));
+    scene.happen(10, coming(5));
+    scene.happen(11, LeaseEvent::Prepared(id(5)));
+    assert_eq!(scene.did(), "prepare 1.5; hold 0; ready 1.5");
+
+    let LeaseEvent::Assigned(mut divided) = coming(6) else { unreachable!() };
+    let slices = &mut Arc::make_mut(&mut divided).slices;
+    slices.split(SliceKey(100));
+    Arc::make_mut(slices.value_at_mut(1).transit.as_mut().unwrap()).id.first = SliceKey(100);
+    scene.happen(12, LeaseEvent::Assigned(divided));
+    scene.beat(13);
+    assert_eq!(scene.did(), "discard 1.5; prepare 1.5; prepare 1.5; hold 0; renew 2");
+}

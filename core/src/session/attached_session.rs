@@ -107,6 +107,9 @@ impl AttachedSession {
                 out.push(tell(LeaderEvent::HealthChecked { job, session, report }));
             }
             TaskMessage::Ready(id) => out.push(tell(LeaderEvent::Ready { job, session, id })),
+            TaskMessage::Answer(id, answer) => {
+                out.push(tell(LeaderEvent::Answered { job, session, id, answer }));
+            }
             TaskMessage::Acknowledge(id) => {
                 out.push(tell(LeaderEvent::Acknowledged { job, session, id }));
             }

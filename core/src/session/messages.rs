@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::command::NodeId;
+use crate::consent::OwnerAnswer;
 use crate::generation::Generation;
 use crate::hand_off::HandOffId;
 use crate::health::HealthReport;
@@ -60,6 +61,8 @@ pub enum TaskMessage {
     Health(HealthReport),
     /// The task is ready for an incoming slice.
     Ready(HandOffId),
+    /// The task answers a hand-off that waits for its consent.
+    Answer(HandOffId, OwnerAnswer),
     /// The task has released a slice.
     Acknowledge(HandOffId),
     /// The task asks for the full assignment, because a delta did not fit.

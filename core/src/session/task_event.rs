@@ -6,11 +6,13 @@ use std::time::Duration;
 use crate::assignment::Assignment;
 use crate::delta::Delta;
 use crate::dialer::Attempt;
+use crate::generation::Generation;
 use crate::hand_off::HandOffId;
 use crate::lease::LeaseAction;
 use crate::session::messages::{LeaderMessage, Opening, SessionSettings, TaskMessage};
 use crate::session::problem::SessionProblem;
 use crate::session::retained_slices::AfterSession;
+use crate::slice::Slice;
 use crate::task::{Address, SessionId};
 
 /// The number of a stream within one process. The session ignores streams that it has closed.
@@ -26,7 +28,13 @@ pub enum SessionEvent {
     AssignedByOthers(Arc<Assignment>),
     /// The application is ready to serve an incoming slice.
     Prepared(HandOffId),
-    /// The application has finished its work on a departing slice.
+    /// The application has finished its work on these keys of a [`SessionAction::Finish`] with this
+    /// generation. It begins no more before [`SessionAction::Unseal`].
+    Sealed(Generation, Vec<Slice>),
+    /// The application cannot finish in time, so the keys of this range that are not sealed should
+    /// stay.
+    Declined(Generation, Slice),
+    /// The application has released a departing slice.
     Released(HandOffId),
     /// A check of ownership found the lease expired, before the session could extend it.
     LeaseFoundExpired,
@@ -85,7 +93,12 @@ pub enum SessionAction {
     Install(Option<SessionId>, Arc<Assignment>),
     /// Carry out an action of the lease holder. The session sends the holder's messages itself.
     Lease(LeaseAction),
-    /// Stop serving all slices of this last assignment, and stop watching other sources.
+    /// Finish the work on a slice whose hand-off began in this generation, and seal its keys.
+    Finish(Generation, Slice),
+    /// The hand-off of these keys is over. Stop finishing them, and open those that have stayed.
+    Unseal(Slice),
+    /// Stop serving all slices of this last assignment, which ends their hand-offs. Stop watching
+    /// other sources.
     DropSlices(Arc<Assignment>, AfterSession),
 }
 

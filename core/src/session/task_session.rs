@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
+use crate::consent::finish_within;
 use crate::delta::Delta;
 use crate::dialer::RefusalCause;
 use crate::generation::Generation;
 use crate::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
 use crate::name::JobName;
+use crate::session::departures::Departures;
 use crate::session::leader_link::{LeaderLink, StreamRole};
 use crate::session::messages::{LeaderMessage, Refusal, RefusalCode, SessionSettings, TaskMessage};
 use crate::session::problem::SessionProblem;
@@ -56,6 +58,7 @@ pub struct TaskSession {
     link: LeaderLink,
     registration: Registration,
     holder: LeaseHolder,
+    departures: Departures,
     /// The newest assignment. The application may still be installing an older one.
     known: Arc<Assignment>,
     /// Why the leader does not hear from the task.
@@ -88,6 +91,7 @@ impl TaskSession {
             link: LeaderLink::new(assigners, info.incarnation),
             registration: Registration::of_restarted(&info, cached),
             holder: LeaseHolder::new(margin),
+            departures: Departures::default(),
             known: Arc::new(Assignment::new(job, Generation::ZERO)),
             problem: Some(SessionProblem::Starting),
             drain: DrainStage::Serving,
@@ -113,6 +117,14 @@ impl TaskSession {
                 }
             }
             SessionEvent::Prepared(id) => self.tell_holder(now, LeaseEvent::Prepared(id), out),
+            SessionEvent::Sealed(began, keys) => {
+                let answers = self.departures.seal(began, keys);
+                self.send_all(answers, out);
+            }
+            SessionEvent::Declined(began, range) => {
+                let answers = self.departures.decline(began, range);
+                self.send_all(answers, out);
+            }
             SessionEvent::Released(id) => self.tell_holder(now, LeaseEvent::Released(id), out),
             SessionEvent::LeaseFoundExpired => {
                 if let Some(session) = self.holder.session() {
@@ -351,6 +363,10 @@ impl TaskSession {
         }
     }
 
+    fn send_all(&self, messages: Vec<TaskMessage>, out: &mut Actions) {
+        messages.into_iter().for_each(|message| self.send(message, out));
+    }
+
     fn beat(&mut self, now: Time, out: &mut Actions) {
         out.push(SessionAction::ProbeApplication);
         let (Some(assigner), Some(session)) = (self.link.assigner().cloned(), self.id()) else {
@@ -368,6 +384,7 @@ impl TaskSession {
         }
         self.link.note_heartbeat(now);
         self.drive_holder(|holder, out| holder.heartbeat(now, out), out);
+        self.send_all(self.departures.answers(), out);
     }
 
     fn handle_message(&mut self, now: Time, message: &LeaderMessage, out: &mut Actions) {
@@ -407,6 +424,10 @@ impl TaskSession {
         self.tell_holder(now, LeaseEvent::Assigned(Arc::clone(&next)), out);
         if !self.holder.has_lease() {
             out.push(SessionAction::Install(self.registration.served_session(), next));
+        } else if let Some(me) = self.id().filter(|_| finish_within(&self.info).is_some()) {
+            // After the holder's actions, so that a key that has moved does not open here.
+            let answers = self.departures.follow(me, &next, out);
+            self.send_all(answers, out);
         }
     }
 
@@ -481,6 +502,7 @@ impl TaskSession {
 
     fn drop_slices(&mut self, after: AfterSession, out: &mut Actions) {
         self.registration.end();
+        self.departures = Departures::default();
         // If the leader does not know the session, it may belong to a new cluster with lower
         // generations. So its next assignment counts, whatever was known before.
         out.push(SessionAction::DropSlices(self.forget_assignment(), after));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::assignment::{Assignment, Replica, SliceAssignment};
 use crate::delta::{Delta, TaskChange};
 use crate::generation::Generation;
-use crate::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
+use crate::hand_off::Transit;
 use crate::load::Load;
 use crate::name::TaskName;
 use crate::origin::{EntryOrigin, WallTime};
@@ -383,29 +383,6 @@ impl Job {
         }
     }
 
-    /// Advances the hand-offs whose state matches the given steps. Each advances by one step at
-    /// most, because tasks can only react to a state that an assignment has shown.
-    pub(super) fn hand_off(&mut self, steps: &[(HandOffId, HandOffStep)]) -> Applied {
-        let now = self.assignment.generation.next();
-        let mut changed: BTreeMap<Slice, SliceAssignment> = BTreeMap::new();
-        for (id, act) in steps {
-            let (slice, old) = self.assignment.get(id.first);
-            let transit = old.transit.as_deref().filter(|transit| transit.id == *id);
-            if let Some(new) = transit.and_then(|transit| after_step(old, transit, *act, now)) {
-                changed.entry(slice).or_insert(new);
-            }
-        }
-        if changed.is_empty() {
-            let job = self.spec.name.clone();
-            let Some((id, act)) = steps.first().copied() else {
-                return Ok(CommandReply::Done.into());
-            };
-            return Err(CommandError::StaleHandOff { job, id, act });
-        }
-        let delta = self.step(vec![], changed.into_iter().collect());
-        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
-    }
-
     /// Forgets the moves of those `changed` slices whose hand-off has ended since `before` without
     /// a switch to the next task.
     pub(super) fn forget_cancelled_moves(
@@ -552,34 +529,13 @@ impl Churn {
     }
 }
 
-/// Returns a slice after a step of its hand-off, or `None` if the step does not fit.
-fn after_step(
+/// Returns a slice after its hand-off, served by the next task.
+pub(super) fn after_switch(
     old: &SliceAssignment,
     transit: &Transit,
-    act: HandOffStep,
-    now: Generation,
-) -> Option<SliceAssignment> {
-    let exclusive = old.replicas.is_exclusive();
-    match (act, transit.step) {
-        (HandOffStep::Abort, _) => Some(SliceAssignment { transit: None, ..old.clone() }),
-        (HandOffStep::Release, HandOffPhase::Preparing) if exclusive => {
-            let transit = Transit { step: HandOffPhase::Releasing, ..*transit };
-            Some(SliceAssignment { transit: Some(Arc::new(transit)), ..old.clone() })
-        }
-        (HandOffStep::Switch, HandOffPhase::Preparing) if !exclusive => {
-            Some(after_switch(old, transit, now))
-        }
-        (HandOffStep::Acknowledged { by }, HandOffPhase::Releasing) if transit.from == Some(by) => {
-            Some(after_switch(old, transit, now))
-        }
-        (HandOffStep::Lapsed, HandOffPhase::Releasing) => Some(after_switch(old, transit, now)),
-        _ => None,
-    }
-}
-
-/// Returns a slice after its hand-off, served by the next task.
-fn after_switch(old: &SliceAssignment, transit: &Transit, now: Generation) -> SliceAssignment {
+    token: Generation,
+) -> SliceAssignment {
     let to = Replica { session: transit.to, since: transit.id.began };
     let replicas = old.replicas.moved(transit.from, Some(to)).expect("a hand-off fits its slice");
-    SliceAssignment { replicas, token: now, transit: None, ..old.clone() }
+    SliceAssignment { replicas, token, transit: None, ..old.clone() }
 }

@@ -182,15 +182,19 @@ impl MoveHistory {
     /// Removes the moves that began these hand-offs. The move before becomes the last one of its
     /// slice again, if it is still among the newest.
     pub(super) fn forget(&mut self, cancelled: &BTreeMap<Slice, Transit>) {
-        self.newest.0.retain(|past| {
-            let transit = cancelled.get(&past.step.slice);
-            !transit.is_some_and(|it| it.id.began == past.generation && past.step.to == Some(it.to))
-        });
-        let last = |slice: &Slice| {
-            let last = self.newest.0.iter().rfind(|past| past.step.slice.overlap(*slice).is_some());
+        let began = |past: &PastMove, transit: &Transit| {
+            transit.id.began == past.generation && past.step.to == Some(transit.to)
+        };
+        self.newest
+            .0
+            .retain(|past| !cancelled.get(&past.step.slice).is_some_and(|it| began(past, it)));
+        // The move of a divided slice stays among the newest, but not for a piece that has stayed.
+        let last = |(slice, transit): (&Slice, &Transit)| {
+            let mut moves = self.newest.0.iter().filter(|past| !began(past, transit));
+            let last = moves.rfind(|past| past.step.slice.overlap(*slice).is_some());
             (*slice, last.filter(|past| past.origin.is_some()).cloned())
         };
-        let patches: Vec<_> = cancelled.keys().map(last).collect();
+        let patches: Vec<_> = cancelled.iter().map(last).collect();
         self.last.set_all(&patches);
         // A snapshot has no ranges for a history without last moves, and must restore this state.
         if self.last.values().all(Option::is_none) {

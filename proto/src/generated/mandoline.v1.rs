@@ -91,6 +91,10 @@ pub struct Transit {
     pub to: u64,
     #[prost(enumeration = "Step", tag = "4")]
     pub step: i32,
+    /// With `STEP_PREPARING`: the new owner is ready, and the old one finishes its work. It serves
+    /// meanwhile, so callers need not read this.
+    #[prost(bool, tag = "5")]
+    pub is_finishing: bool,
 }
 /// A range of slice keys, both ends included.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -706,11 +710,22 @@ pub struct HealthReport {
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
 }
+/// An owner's answer to a hand-off that waits for its consent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OwnerAnswer {
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<HandOffId>,
+    #[prost(enumeration = "Consent", tag = "2")]
+    pub consent: i32,
+    /// For `CONSENT_DIVIDE`: the keys at which new slices should begin, at most 4096.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub cuts: ::prost::alloc::vec::Vec<u64>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -748,6 +763,9 @@ pub mod session_request {
         /// Only to a leader that says `takes_health`.
         #[prost(message, tag = "11")]
         Health(super::HealthReport),
+        /// Only for a hand-off that `is_finishing`.
+        #[prost(message, tag = "12")]
+        Answer(super::OwnerAnswer),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -960,6 +978,41 @@ impl Health {
             "HEALTH_PASSING" => Some(Self::Passing),
             "HEALTH_DOUBTFUL" => Some(Self::Doubtful),
             "HEALTH_UNHEALTHY" => Some(Self::Unhealthy),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Consent {
+    Unspecified = 0,
+    /// The owner has finished its work on the whole slice, and begins no more.
+    Clear = 1,
+    /// Only some of the keys can go yet.
+    Divide = 2,
+    /// The owner cannot finish in time, so the slice should stay.
+    Decline = 3,
+}
+impl Consent {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONSENT_UNSPECIFIED",
+            Self::Clear => "CONSENT_CLEAR",
+            Self::Divide => "CONSENT_DIVIDE",
+            Self::Decline => "CONSENT_DECLINE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONSENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONSENT_CLEAR" => Some(Self::Clear),
+            "CONSENT_DIVIDE" => Some(Self::Divide),
+            "CONSENT_DECLINE" => Some(Self::Decline),
             _ => None,
         }
     }
@@ -7292,6 +7345,9 @@ pub struct HandOffStep {
     /// The session that acknowledged.
     #[prost(uint64, tag = "3")]
     pub by: u64,
+    /// The key at which the slice is divided.
+    #[prost(fixed64, tag = "4")]
+    pub at: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HandOff {
@@ -7631,6 +7687,8 @@ pub enum Act {
     Lapsed = 3,
     Switch = 4,
     Abort = 5,
+    Finish = 6,
+    Divide = 7,
 }
 impl Act {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7645,6 +7703,8 @@ impl Act {
             Self::Lapsed => "ACT_LAPSED",
             Self::Switch => "ACT_SWITCH",
             Self::Abort => "ACT_ABORT",
+            Self::Finish => "ACT_FINISH",
+            Self::Divide => "ACT_DIVIDE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7656,6 +7716,8 @@ impl Act {
             "ACT_LAPSED" => Some(Self::Lapsed),
             "ACT_SWITCH" => Some(Self::Switch),
             "ACT_ABORT" => Some(Self::Abort),
+            "ACT_FINISH" => Some(Self::Finish),
+            "ACT_DIVIDE" => Some(Self::Divide),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ pub(crate) mod fencing;
 pub(crate) mod convergence;
 pub(crate) mod imported_state;
 pub(crate) mod retained_state;
+pub(crate) mod consent;
 pub(crate) mod service;
 pub(crate) mod leader_emerges;
 pub(crate) mod kept_tasks;
@@ -39,6 +40,8 @@ pub(crate) enum Observation<'a> {
     Read { slice: Slice, token: Generation },
     /// Storage has accepted a write with this token.
     Wrote { key: SliceKey, token: Generation },
+    /// A task begins the release of a slice whose hand-off needed its consent.
+    ReleasesByConsent { who: usize, slice: Slice, is_busy: bool },
     /// A task has released a slice, with a final state of this checksum.
     LetGo { id: HandOffId, checksum: u64 },
     /// A task serves a slice again after this hand-off was aborted.
@@ -152,6 +155,7 @@ impl Checks {
             (convergence::NAME, self.convergence.observe(at, seen)),
             (imported_state::NAME, self.imported.observe(seen)),
             (retained_state::NAME, self.memory.observe(seen)),
+            (consent::NAME, consent::observe(seen)),
             (service::NAME, self.service.observe(at, seen)),
             (leader_emerges::NAME, self.leader.observe(at, seen)),
             (kept_tasks::NAME, self.kept.observe(at, seen)),

@@ -401,7 +401,7 @@ impl SimulatedAssigner {
                 self.open_session(ground, id, *opening, None);
             }
             StreamMessage::Relayed(relay, opening) => {
-                self.open_session(ground, id, *opening, Some(relay))
+                self.open_session(ground, id, *opening, Some(relay));
             }
             StreamMessage::Task(message) => self.receive(ground, id, message),
             // The rest of a stream that this node has stopped relaying.

@@ -39,6 +39,10 @@ named_enum! {
         HandOffsDone = "handoffs_done",
         /// Hand-offs that were aborted, or ended because a task was lost.
         HandOffsAborted = "handoffs_aborted",
+        /// Releases that the owner had consented to.
+        Consents = "consents",
+        /// Busy keys whose move the owner declined.
+        KeysDeclined = "keys_declined",
         /// Leases that ended by the task's own clock.
         Expiries = "expiries",
         /// Sessions that ended, for any reason.

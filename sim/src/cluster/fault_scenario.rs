@@ -96,6 +96,8 @@ pub struct ClusterSetup {
     pub tasks: usize,
     /// The number of extra processes that use the name of the first task by mistake.
     pub twins: usize,
+    /// The number of tasks whose slices move only with their consent, in an exclusive job.
+    pub finishing_tasks: usize,
     /// The number of clerks.
     pub clerks: usize,
     /// How long an owner may serve after its last request for a renewal; nothing in an affinity
@@ -188,6 +190,7 @@ impl ClusterSetup {
             twins: usize::from(prng.random_range(0..4_u64) == 0),
             lease: (prng.random_range(0..4_u64) >= affinity_of_four)
                 .then(|| LEASES[prng.random_range(0..LEASES.len() as u64) as usize]),
+            finishing_tasks: [0, 0, 4, usize::MAX][prng.random_range(0..4_u64) as usize],
             clerks: 2 + prng.random_range(0..2_u64) as usize,
             length: length.max(LENGTH_MIN),
             calm: if scenario == FaultScenario::Restore { CALM + HOLD_OFF } else { CALM },

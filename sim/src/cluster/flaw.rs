@@ -6,7 +6,7 @@
 use mandoline_core::named_enum;
 
 use crate::check::{
-    coverage, fencing, generations, imported_state, kept_tasks, retained_state, service,
+    consent, coverage, fencing, generations, imported_state, kept_tasks, retained_state, service,
     single_owner, slices_served,
 };
 use crate::cluster::fault_scenario::FaultScenario;
@@ -52,6 +52,10 @@ named_enum! {
         KeepsWatchers = "a node without a leader that keeps its watchers",
         /// The leader ends the sessions of an affinity job although all its tasks are silent.
         EndsLastTasks = "an affinity job that loses its last tasks",
+        /// A key takes requests again after the task has consented to its move.
+        SealOpens = "a sealed key that takes requests",
+        /// A task consents to the move of a whole slice although some of its keys are busy.
+        ClearsBusyKeys = "consent for a slice with busy keys",
     }
 }
 
@@ -66,6 +70,8 @@ impl Flaw {
             Self::AcknowledgesEarly
             | Self::NoAdvance
             | Self::DeltaOverGap
+            | Self::SealOpens
+            | Self::ClearsBusyKeys
             | Self::SplitWhileReleasing => FaultScenario::Calm,
             Self::GenerationTwice | Self::GrantGivesBack => FaultScenario::Crashes,
             _ => FaultScenario::Partitions,
@@ -79,6 +85,7 @@ impl Flaw {
             // One half is never released. Every assignment shows that, or nobody serves the half
             // again.
             Self::SplitWhileReleasing => &[coverage::NAME, slices_served::NAME],
+            Self::SealOpens | Self::ClearsBusyKeys => &[consent::NAME],
             Self::ImportKept => &[imported_state::NAME],
             Self::MemoryKept => &[retained_state::NAME],
             Self::NoAdvance => &[fencing::NAME],

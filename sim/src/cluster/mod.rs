@@ -13,7 +13,7 @@
 //!   machine, and restart under their name. Twins claim the name of a living task.
 //! * Disks take up to 1.5 s for a write. Clocks change their rates, mostly near the allowed limit.
 //! * The application holds guards, some for longer than a lease, and its writes come up to half a
-//!   minute late.
+//!   minute late. In some runs most owners finish their work before they consent to a move.
 //! * A plan takes up to 150 ms. A proposal waits for up to two seconds, and fails after five with
 //!   an unknown result.
 //!
@@ -39,6 +39,7 @@ mod hub;
 mod assigner;
 mod task_streams;
 mod request_guards;
+mod finishing_slices;
 mod slice_imports;
 mod slice_worker;
 mod task;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::lease::{HeldSlice, LeaseHolder};
-use mandoline_core::slice::Slice;
+use mandoline_core::slice::{Slice, union};
 use mandoline_core::time::Time;
 
 /// The guard of one request.
@@ -63,6 +63,16 @@ impl RequestGuards {
     /// Returns true if a request on the slice has a guard.
     pub(crate) fn any_in(&self, slice: Slice) -> bool {
         self.open.values().any(|guard| slice.contains(guard.key))
+    }
+
+    /// Returns the keys with a guard, in order.
+    pub(crate) fn busy_keys(&self) -> Vec<Slice> {
+        union(self.open.values().filter_map(|guard| Slice::new(guard.key, guard.key)))
+    }
+
+    /// Drops the guards of these keys, and returns their number.
+    pub(crate) fn cut(&mut self, keys: &[Slice]) -> usize {
+        self.open.extract_if(.., |_, guard| keys.iter().any(|it| it.contains(guard.key))).count()
     }
 
     /// Drops the guards of slices that the task does not hold, and returns their number.

@@ -93,7 +93,7 @@ impl SimulatedCluster {
         flaw: Option<Flaw>,
     ) -> Self {
         let job = setup.job();
-        let ClusterSetup { assigners, tasks, twins, clerks, lease, .. } = setup;
+        let ClusterSetup { assigners, tasks, twins, finishing_tasks, clerks, lease, .. } = setup;
         let names =
             [("assigner", assigners), ("task", tasks + twins), ("clerk", clerks), ("store", 1)];
         let names = names.iter().flat_map(|(name, count)| (0..*count).map(move |n| (*name, n)));
@@ -118,7 +118,7 @@ impl SimulatedCluster {
         let task = |n| {
             // A twin has the name of an earlier task.
             let name = format!("task-{}", n % tasks).parse().expect("it is short and plain");
-            SimulatedTask::new(assigners + n, name, job.clone(), assigners)
+            SimulatedTask::new(assigners + n, name, job.clone(), assigners, n < finishing_tasks)
         };
         let clerk = |_| SimulatedClerk::new(job.clone(), assigners);
         Self {
@@ -321,7 +321,7 @@ impl SimulatedCluster {
                 ground.machines[place].clock.set_drift(now, drift);
             }
             FaultKind::Drain => {
-                if let Some(place) = faults.pick(tasks.clone(), ground) {
+                if let Some(place) = faults.pick(tasks, ground) {
                     ground.record_at(place, None, || "begins to drain".to_owned());
                     self.step(self.environment.in_process(place, ProcessEvent::Drain));
                 }
@@ -504,6 +504,7 @@ fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<A
     vec![
         Arc::new(Command::FoundCluster { id: ClusterId(1), nodes: 3, incarnation: 1 }),
         Arc::new(Command::EnableFeature { feature: Feature::Resume }),
+        Arc::new(Command::EnableFeature { feature: Feature::Consent }),
         Arc::new(Command::ApplyJob { spec, if_version: None }),
     ]
 }

@@ -14,7 +14,7 @@ use mandoline_core::hand_off::HandOffId;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::lease::{DepartingSlice, HeldSlice, LeaseHolder};
 use mandoline_core::session::{AfterSession, RetainedSlices, SessionEvent};
-use mandoline_core::slice::Slice;
+use mandoline_core::slice::{Slice, difference};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
 use rand::RngExt;
@@ -22,6 +22,7 @@ use rand::RngExt;
 use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessEvent};
 use crate::cluster::event_counts::CountedEvent;
+use crate::cluster::finishing_slices::FinishingSlices;
 use crate::cluster::flaw::Flaw;
 use crate::cluster::key_counters::KeyCounters;
 use crate::cluster::messages::{Datagram, RESEND_AFTER};
@@ -46,6 +47,7 @@ pub(crate) struct SliceWorker {
     opening: Vec<SliceOpening>,
     going: BTreeMap<HandOffId, SliceExport>,
     pub(crate) imports: SliceImports,
+    pub(crate) finishing: FinishingSlices,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +87,7 @@ impl SliceWorker {
         let Some(held) = holder.held(now, key) else { return false };
         if !(holder.accepts(now, key) || self.guards.ignores_release)
             || self.opening.iter().any(|opening| opening.slice.contains(key))
+            || self.finishing.is_sealed(key)
         {
             return false;
         }
@@ -129,18 +132,19 @@ impl SliceWorker {
             lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
         let before = std::mem::replace(&mut self.held, held);
-        let had = |slice, since| around(&before, slice).is_some_and(|old| old.since == since);
         let held = self.held.clone();
         for HeldSlice { slice, since, token, .. } in &held {
-            if !had(*slice, *since) {
-                self.open(ground, *slice, *since);
-                self.opening.push(SliceOpening { slice: *slice, token: *token, again: now });
+            // A piece may have merged with one that came before it.
+            for slice in difference(&[*slice], &held_since(&before, *slice, *since)) {
+                self.open(ground, slice, *since);
+                self.opening.push(SliceOpening { slice, token: *token, again: now });
             }
         }
         self.imports.forget_arrived();
         let holds = |slice, since| around(&held, slice).is_some_and(|now| now.since == since);
-        for old in before.iter().filter(|old| !holds(old.slice, old.since)) {
-            self.data.forget(old.slice);
+        for old in &before {
+            let lost = difference(&[old.slice], &held_since(&held, old.slice, old.since));
+            lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
         self.kept_on.retain(|(slice, since)| holds(*slice, *since));
         self.opening.retain(|opening| {
@@ -194,6 +198,7 @@ impl SliceWorker {
         self.going.clear();
         self.opening.clear();
         self.imports.end();
+        self.finishing = FinishingSlices::default();
     }
 
     /// Begins to release a slice.
@@ -255,10 +260,15 @@ impl SliceWorker {
     }
 
     /// Does the work that is due, and returns the progress of hand-offs for the session.
-    pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<SessionEvent> {
+    pub(crate) fn tick(
+        &mut self,
+        ground: &mut Environment,
+        is_draining: bool,
+    ) -> Vec<SessionEvent> {
         let now = ground.clock();
         let prepared = self.imports.tick(ground).into_iter();
         let mut news: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
+        news.extend(self.finishing.tick(ground, &mut self.guards, is_draining));
         for (id, leave) in &mut self.going {
             if leave.state == ExportStage::Draining {
                 let early = ground.flaw == Some(Flaw::AcknowledgesEarly);
@@ -305,8 +315,21 @@ impl SliceWorker {
             ExportStage::Draining | ExportStage::Gone => None,
         });
         let opening = self.opening.iter().map(|opening| opening.again);
-        self.imports.deadline().into_iter().chain(going).chain(opening).min()
+        self.imports
+            .deadline()
+            .into_iter()
+            .chain(self.finishing.deadline())
+            .chain(going)
+            .chain(opening)
+            .min()
     }
+}
+
+/// Returns the held slices that touch a range, and are held since this generation.
+fn held_since(held: &[HeldSlice], range: Slice, since: Generation) -> Vec<Slice> {
+    let from = held.partition_point(|held| held.slice.last() < range.first());
+    let touching = held[from..].iter().take_while(|held| held.slice.first() <= range.last());
+    touching.filter(|held| held.since == since).map(|held| held.slice).collect()
 }
 
 /// Returns the held slice in which another one begins.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
+use mandoline_core::consent::{FINISH_WITHIN, OwnerAnswer, consent_within};
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::{LeaseAction, Margin};
 use mandoline_core::name::{JobName, TaskName};
@@ -23,6 +24,7 @@ use rand::{Rng, RngExt};
 use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessEvent, ProcessInput};
 use crate::cluster::event_counts::CountedEvent;
+use crate::cluster::finishing_slices::FINISH_LIMIT;
 use crate::cluster::flaw::Flaw;
 use crate::cluster::load_profile::LoadProfile;
 use crate::cluster::messages::{Datagram, address_of, place_of};
@@ -53,11 +55,21 @@ pub(crate) struct SimulatedTask {
 }
 
 impl SimulatedTask {
-    /// Makes a task that has never run.
-    pub(crate) fn new(place: usize, name: TaskName, job: JobName, assigners: usize) -> Self {
+    /// Makes a task that has never run. If it `finishes`, its slices move only with its consent.
+    pub(crate) fn new(
+        place: usize,
+        name: TaskName,
+        job: JobName,
+        assigners: usize,
+        finishes: bool,
+    ) -> Self {
+        let mut info = TaskInfo { prepares: true, ..TaskInfo::new(name, 0, address_of(place)) };
+        if finishes {
+            info.labels.insert(FINISH_WITHIN.to_owned(), FINISH_LIMIT.as_secs().to_string());
+        }
         Self::with_config(TaskSessionConfig {
             job,
-            info: TaskInfo { prepares: true, ..TaskInfo::new(name, 0, address_of(place)) },
+            info,
             assigners: (0..assigners).map(address_of).collect(),
             cached: None,
             after_lapse: AfterSession::Retain,
@@ -133,7 +145,8 @@ impl SimulatedTask {
     /// Returns the slices for which it accepts new requests.
     pub(crate) fn served_slices(&self, now: Time) -> impl Iterator<Item = Slice> {
         let held = self.work.held.iter().map(|held| held.slice);
-        held.filter(move |slice| self.session.holder().accepts(now, slice.first()))
+        let accepted = held.filter(move |slice| self.session.holder().accepts(now, slice.first()));
+        accepted.flat_map(|slice| self.work.finishing.unsealed(slice))
     }
 
     /// Handles an event, a datagram or a stream message.
@@ -166,7 +179,7 @@ impl SimulatedTask {
             ProcessInput::Event(_) => None,
         };
         event.into_iter().for_each(|event| self.tell_session(ground, event));
-        for event in self.work.tick(ground) {
+        for event in self.work.tick(ground, self.is_draining()) {
             self.tell_session(ground, event);
         }
         match self.session.drain_stage() {
@@ -231,6 +244,11 @@ impl SimulatedTask {
                 ground.check(&Observation::Holds { who: ground.place, assignment: &assignment });
             }
             SessionAction::Lease(action) => self.perform_on_slices(ground, action),
+            SessionAction::Finish(began, slice) => {
+                ground.record(Some(slice), || format!("begins to finish {slice}"));
+                self.work.finishing.begin(ground.clock(), began, slice);
+            }
+            SessionAction::Unseal(keys) => self.work.finishing.unseal(keys),
             SessionAction::DropSlices(_, after) => self.work.end(ground, after),
             // The application never hangs, and takes its slices from `Hold` in both kinds of job.
             // The task has no cache, and watches only the leader.
@@ -258,6 +276,7 @@ impl SimulatedTask {
             }
             (LeaseAction::Release(going), Some(session)) => {
                 ground.record(Some(going.slice), || format!("begins to release {}", going.id));
+                self.check_consent(ground, going.slice);
                 let to = self.machine_of(going.to).unwrap_or(ground.place);
                 self.work.release(going, to, session);
             }
@@ -269,7 +288,22 @@ impl SimulatedTask {
         }
     }
 
-    fn send(&mut self, ground: &mut Environment, message: TaskMessage) {
+    /// Shows the checks a release, if it needed this task's consent.
+    fn check_consent(&self, ground: &mut Environment, slice: Slice) {
+        let transit = self.known().get(slice.first()).1.transit.as_deref();
+        if transit.is_some_and(|transit| consent_within(self.known(), transit).is_some()) {
+            ground.tally.count(CountedEvent::Consents);
+            let is_busy = self.work.guards.any_in(slice);
+            ground.check(&Observation::ReleasesByConsent { who: ground.place, slice, is_busy });
+        }
+    }
+
+    fn send(&mut self, ground: &mut Environment, mut message: TaskMessage) {
+        if let TaskMessage::Answer(_, answer) = &mut message
+            && ground.flaw == Some(Flaw::ClearsBusyKeys)
+        {
+            *answer = OwnerAnswer::Clear;
+        }
         let is_heartbeat = matches!(message, TaskMessage::Heartbeat(_));
         if let TaskMessage::Acknowledge(id) = message
             && self.acknowledged.insert(id)

@@ -12,13 +12,17 @@ use mandoline_core::command::{Command, LogEntry};
 use mandoline_core::document_store::DocumentEdit;
 use mandoline_core::feature::Feature;
 use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::{HandOffId, HandOffStep};
+use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::origin::{EntryOrigin, Operator, WallTime};
 use mandoline_core::plan::{Edit, Move, Plan, Reason};
 use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Band, BandOf, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill};
+use mandoline_core::spec::{
+    Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
+};
 use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::task::{SessionId, TaskInfo};
 use mandoline_proto::pb;
 use prost::Message;
 
@@ -175,6 +179,30 @@ fn snapshots_are_written_and_read_as_ever() {
     info.labels.insert("mandoline-key-texts".into(), "private".into());
     state.apply(Command::Register { job: job("c"), info, stopped: None }).unwrap();
     check_snapshot(&state, "snapshot-key-texts");
+    state.apply(Command::EnableFeature { feature: Feature::Consent }).unwrap();
+    divide_a_moving_slice(&mut state);
+    check_snapshot(&state, "snapshot-consent");
+}
+
+/// Makes a job with two pieces of a slice that wait for their owner's consent.
+fn divide_a_moving_slice(state: &mut ClusterState) {
+    let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(job("d")) };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    let mut from = None;
+    for name in ["old", "new"] {
+        let mut info =
+            TaskInfo::new(name.parse().unwrap(), 1, format!("{name}:1").parse().unwrap());
+        info.labels.insert("mandoline-finish-within".into(), "300".into());
+        state.apply(Command::Register { job: job("d"), info, stopped: None }).unwrap();
+        let to = Some(SessionId(state.last_session));
+        let plan = move_all(state.jobs[&job("d")].assignment.generation, from, to);
+        state.apply(Command::ApplyPlan { job: job("d"), plan }).unwrap();
+        from = to;
+    }
+    let id = HandOffId { began: state.jobs[&job("d")].assignment.generation, first: SliceKey::MIN };
+    for step in [HandOffStep::Finish, HandOffStep::Divide { at: SliceKey(7) }] {
+        state.apply(Command::HandOff { job: job("d"), steps: vec![(id, step)] }).unwrap();
+    }
 }
 
 /// Makes each kind of record: specs, a session, a change, a move, and a deleted job.
@@ -194,16 +222,17 @@ fn record_changes(state: &mut ClusterState) {
     else {
         unreachable!()
     };
+    let plan = move_all(Generation { incarnation: 1, number: 2 }, None, Some(session));
+    apply(Command::ApplyPlan { job: job("a"), plan });
+}
+
+fn move_all(base: Generation, from: Option<SessionId>, to: Option<SessionId>) -> Plan {
     let none = Load::ZERO;
     let even = Ratio::percent(100);
     let slice = Slice::FULL;
     let reason = Reason::First;
-    let to = Some(session);
-    let step =
-        Edit::Move(Move { slice, from: None, to, reason, load: none, before: none, after: none });
-    let base = Generation { incarnation: 1, number: 2 };
-    let plan = Plan { base, edits: vec![step], imbalance: (even, even), total: none, patience: 0 };
-    apply(Command::ApplyPlan { job: job("a"), plan });
+    let step = Edit::Move(Move { slice, from, to, reason, load: none, before: none, after: none });
+    Plan { base, edits: vec![step], imbalance: (even, even), total: none, patience: 0 }
 }
 
 fn check_snapshot(state: &ClusterState, name: &str) {

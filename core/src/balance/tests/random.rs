@@ -113,7 +113,7 @@ fn steps(prng: &mut SplitMix64, assignment: &Assignment) -> Vec<(HandOffId, Hand
         let Some(transit) = assigned.transit.as_deref() else { continue };
         let act = match (transit.step, assigned.replicas.is_exclusive()) {
             _ if one_in(prng, 9) => HandOffStep::Abort,
-            (HandOffPhase::Preparing, true) => HandOffStep::Release,
+            (HandOffPhase::Preparing, true) | (HandOffPhase::Finishing, _) => HandOffStep::Release,
             (HandOffPhase::Preparing, false) => HandOffStep::Switch,
             (HandOffPhase::Releasing, _) => HandOffStep::Lapsed,
         };

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::consent::OwnerAnswer;
 
 pub(super) const LEASE: Duration = Duration::from_secs(5);
 
@@ -127,9 +128,18 @@ impl Stage {
     }
 
     pub(super) fn register(&mut self, task: u64) -> SessionId {
+        self.register_with(task, BTreeMap::new())
+    }
+
+    pub(super) fn register_with(
+        &mut self,
+        task: u64,
+        labels: BTreeMap<String, String>,
+    ) -> SessionId {
         let name = format!("t{task}");
         let address = format!("h:{task}");
         let info = TaskInfo::new(name.parse().unwrap(), task, address.parse().unwrap());
+        let info = TaskInfo { labels, ..info };
         self.agree(Command::Register { job: kv(), info, stopped: None });
         let session = SessionId(self.state.last_session);
         self.happen(LeaderEvent::Connected { job: kv(), session });
@@ -188,6 +198,10 @@ impl Stage {
         let id = transit.id;
         self.happen(match transit.step {
             HandOffPhase::Preparing => LeaderEvent::Ready { job, session: transit.to, id },
+            HandOffPhase::Finishing => {
+                let answer = OwnerAnswer::Clear;
+                LeaderEvent::Answered { job, session: transit.from.unwrap(), id, answer }
+            }
             HandOffPhase::Releasing => {
                 LeaderEvent::Acknowledged { job, session: transit.from.unwrap(), id }
             }

@@ -145,7 +145,7 @@ fn who_is_to_take_and_is_away_by_then_does_not_get_it() {
         stage.happen(LeaderEvent::Disconnected { job: kv(), session: B });
         match step {
             HandOffPhase::Preparing => stage.pass(10_000, &[B]),
-            HandOffPhase::Releasing => {
+            HandOffPhase::Finishing | HandOffPhase::Releasing => {
                 stage.transits().iter().for_each(|transit| stage.answer(*transit));
             }
         }

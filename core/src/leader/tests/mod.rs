@@ -4,6 +4,7 @@
 mod exclusive_job;
 mod leases;
 mod handoffs;
+mod consent;
 mod pauses;
 mod deletion;
 mod replaced;

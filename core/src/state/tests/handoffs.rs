@@ -24,6 +24,44 @@ fn an_owner_is_asked_before_its_slice_is_anothers() {
 }
 
 #[test]
+fn the_pieces_of_a_divided_slice_move_one_by_one_and_merge_again() {
+    check_with(
+        &[Feature::Consent],
+        Exclusive,
+        "",
+        "join a finishing | - #0
+         join b finishing | - #0
+         - -> a           | a@4 #4
+         a -> b           | a@4 #4, preparing for b
+         divide 80        | stale
+         finish           | a@4 #4, finishing for b
+         divide 00        | stale
+         divide 80        | 00: a@4 #4, finishing for b; 80: a@4 #4, finishing for b
+         divide c0        | stale
+         release          | 00: a@4 #4, releasing for b; 80: a@4 #4, finishing for b
+         acknowledged a   | 00: b@5 #5; 80: a@4 #4, finishing for b
+         80: release      | 00: b@5 #5; 80: a@4 #4, releasing for b
+         80: lapsed       | 00: b@5 #5; 80: b@5 #5
+         merge            | b@5 #5",
+    );
+}
+
+#[test]
+fn without_its_feature_a_label_changes_no_hand_off() {
+    check(
+        Exclusive,
+        "",
+        "join a finishing | - #0
+         join b finishing | - #0
+         - -> a           | a@4 #4
+         a -> b           | a@4 #4, preparing for b
+         finish           | stale
+         release          | a@4 #4, releasing for b
+         acknowledged a   | b@5 #7",
+    );
+}
+
+#[test]
 fn an_act_fits_the_step_that_it_needs_and_changes_nothing_elsewhere() {
     // The result of each step without a hand-off, in the preparing phase, and in the releasing
     // phase.

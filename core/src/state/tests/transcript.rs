@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use super::*;
+use crate::consent::FINISH_WITHIN;
 use crate::key_hash::SliceKey;
 
 /// Applies the commands in `text` to a job with these tasks, and checks the result of each. Tasks
@@ -83,7 +84,11 @@ impl Scene {
         };
         let words: Vec<&str> = line.split_whitespace().collect();
         let id = |first| HandOffId { began: Generation { incarnation: 1, number: began }, first };
-        let step = |act| Command::HandOff { job: kv(), steps: vec![(id(SliceKey(0)), act)] };
+        let step_at = |at: &str, act| Command::HandOff {
+            job: kv(),
+            steps: vec![(id(key(at.trim_end_matches(':'))), act)],
+        };
+        let step = |act| step_at("00", act);
         let job = kv();
         let command = match words[..] {
             [from, "->", to] => self.change(self.step(Slice::FULL, from, to)),
@@ -94,6 +99,10 @@ impl Scene {
             ["split", at] => self.change(Edit::Split { at: key(at), low: Load::ZERO }),
             ["merge"] => self.change(Edit::Merge(Slice::FULL)),
             ["join", name] => Command::Register { job, info: process(name), stopped: None },
+            ["join", name, "finishing"] => {
+                let labels = [(FINISH_WITHIN.to_owned(), "300".to_owned())].into();
+                Command::Register { job, info: TaskInfo { labels, ..process(name) }, stopped: None }
+            }
             ["again", name] => {
                 let stopped = Some(self.session(name));
                 Command::Register { job, info: process(name), stopped }
@@ -103,6 +112,10 @@ impl Scene {
             ["end", name] => {
                 Command::EndSession { job, session: self.session(name), reason: EndReason::Lost }
             }
+            ["finish"] => step(HandOffStep::Finish),
+            ["divide", at] => step(HandOffStep::Divide { at: key(at) }),
+            [at, "release"] => step_at(at, HandOffStep::Release),
+            [at, "lapsed"] => step_at(at, HandOffStep::Lapsed),
             ["release"] => step(HandOffStep::Release),
             ["acknowledged", by] => step(HandOffStep::Acknowledged { by: self.session(by) }),
             ["lapsed"] => step(HandOffStep::Lapsed),

@@ -157,7 +157,7 @@ impl SimulatedAssigner {
         for action in actions {
             match action {
                 AttachedAction::Reply(message) => {
-                    ground.send(id, HERE, StreamMessage::Leader(message))
+                    ground.send(id, HERE, StreamMessage::Leader(message));
                 }
                 AttachedAction::Grant(request) => {
                     Self::grant(
@@ -168,11 +168,11 @@ impl SimulatedAssigner {
                     );
                 }
                 AttachedAction::Resync => {
-                    self.hub.subscribe(ground, id, None, self.applied.assignment())
+                    self.hub.subscribe(ground, id, None, self.applied.assignment());
                 }
                 AttachedAction::Tell(event) => self.tell_leader(ground, event),
                 AttachedAction::Drain(drain) => {
-                    self.propose(ground, Arc::new(drain), ProposalOrigin::Drain(id))
+                    self.propose(ground, Arc::new(drain), ProposalOrigin::Drain(id));
                 }
                 AttachedAction::Leave(leave) => {
                     self.propose(ground, Arc::new(leave), ProposalOrigin::Nobody);

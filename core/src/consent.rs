@@ -1,0 +1,41 @@
+//! An owner's consent to a move.
+//!
+//! A lease limits only an owner that is silent. An owner with the label [`FINISH_WITHIN`] gets the
+//! phase `Finishing` before each release: its lease is renewed as usual while it finishes its work,
+//! and it answers when it is done (`docs/internals/protocol.md`, section 3).
+
+use std::time::Duration;
+
+use crate::assignment::Assignment;
+use crate::hand_off::Transit;
+use crate::key_hash::SliceKey;
+use crate::task::TaskInfo;
+
+/// The label with the seconds that a task may take to finish its work on a moving slice.
+pub const FINISH_WITHIN: &str = "mandoline-finish-within";
+/// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
+pub const CUTS_MAX: usize = 4_096;
+
+/// An owner's answer to a hand-off in the phase `Finishing`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OwnerAnswer {
+    /// The owner has finished its work on the whole slice, and begins no more.
+    Clear,
+    /// Only some of the keys can go yet. So a new slice should begin at each of these keys.
+    Divide(Vec<SliceKey>),
+    /// The owner cannot finish in time, so the slice should stay.
+    Decline,
+}
+
+/// Returns how long a task may take to finish its work, if it asks for that.
+pub fn finish_within(task: &TaskInfo) -> Option<Duration> {
+    let seconds: u32 = task.labels.get(FINISH_WITHIN)?.parse().ok()?;
+    Some(Duration::from_secs(seconds.into()))
+}
+
+/// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
+/// the label too, because earlier versions cannot follow a slice that is divided on its way.
+pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Duration> {
+    let limit = |session| finish_within(&assignment.tasks.get(&session)?.info);
+    limit(transit.to).and(limit(transit.from?)).filter(|_| assignment.is_exclusive())
+}

@@ -1,0 +1,37 @@
+//! Remembers the slices whose owners have declined a move, so that the planner takes other keys.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::assignment::Assignment;
+use crate::slice::Slice;
+use crate::task::{SessionId, TaskPhase};
+use crate::time::Time;
+
+/// How long such a slice stays: twice as long as an owner may take by default. So a key that is
+/// always busy spends most of its time outside of hand-offs.
+const STAYS_FOR: Duration = Duration::from_secs(600);
+
+/// The declined moves of a job, the oldest first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DeclinedMoves(VecDeque<(Time, Slice, SessionId)>);
+
+impl DeclinedMoves {
+    /// Records that an owner keeps a slice.
+    pub(super) fn note(&mut self, now: Time, slice: Slice, owner: SessionId) {
+        let expired = self.0.partition_point(|(until, ..)| *until <= now);
+        self.0.drain(..expired);
+        self.0.push_back((now + STAYS_FOR, slice, owner));
+    }
+
+    /// Returns the indexes of the slices that stay. None stays with a task that drains.
+    pub(super) fn staying(&self, now: Time, assignment: &Assignment) -> Vec<u32> {
+        let serves =
+            |owner| assignment.tasks.get(owner).is_some_and(|it| it.phase == TaskPhase::Serving);
+        let recent = self.0.iter().filter(|(until, _, owner)| now < *until && serves(owner));
+        let parts = recent.flat_map(|(_, slice, owner)| {
+            assignment.slices.touching(*slice).filter(|(_, it)| it.replicas.of(*owner).is_some())
+        });
+        parts.map(|(part, _)| assignment.slices.index_of(part.first()) as u32).collect()
+    }
+}

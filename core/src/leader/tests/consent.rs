@@ -1,0 +1,208 @@
+//! Hand-offs that wait for the owner's consent.
+
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
+use super::exclusive_job::{Stage, spec};
+use super::*;
+use crate::consent::{FINISH_WITHIN, OwnerAnswer};
+use crate::feature::Feature;
+
+const A: SessionId = SessionId(1);
+const B: SessionId = SessionId(2);
+const MINUTE: u64 = 60_000;
+
+/// Returns a job whose tasks have these values of the label.
+fn job(features: &[Feature], labels: &[Option<&str>]) -> Stage {
+    let mut state = ClusterState::default();
+    for feature in features {
+        state.apply(Command::EnableFeature { feature: *feature }).unwrap();
+    }
+    state.apply(Command::ApplyJob { spec: spec(), if_version: None }).unwrap();
+    let mut stage = Stage::of(state);
+    for (task, label) in (1..).zip(labels) {
+        join(&mut stage, task, *label);
+    }
+    stage.hand_over_all();
+    stage
+}
+
+fn consenting(tasks: usize) -> Stage {
+    job(&[Feature::Consent], &vec![Some("300"); tasks])
+}
+
+fn join(stage: &mut Stage, task: u64, label: Option<&str>) -> SessionId {
+    let labels = label.map(|seconds| (FINISH_WITHIN.to_owned(), seconds.to_owned()));
+    stage.register_with(task, labels.into_iter().collect())
+}
+
+/// Lets the next owners prepare for all slices on their way.
+fn prepare_all(stage: &mut Stage) {
+    let preparing = stage.transits().into_iter().filter(|it| it.step == HandOffPhase::Preparing);
+    preparing.for_each(|transit| stage.answer(transit));
+}
+
+fn phases(stage: &Stage) -> BTreeSet<HandOffPhase> {
+    stage.transits().iter().map(|transit| transit.step).collect()
+}
+
+fn answer(stage: &mut Stage, session: SessionId, id: HandOffId, answer: OwnerAnswer) {
+    stage.happen(LeaderEvent::Answered { job: kv(), session, id, answer });
+}
+
+/// Cuts a key out of its hand-off, and returns the hand-off of the key.
+fn cut_out(stage: &mut Stage, key: SliceKey) -> Transit {
+    let transit = |stage: &Stage| *stage.assignment().get(key).1.transit.as_deref().unwrap();
+    let Transit { id, from, .. } = transit(stage);
+    answer(stage, from.unwrap(), id, OwnerAnswer::Divide(vec![key, key.next().unwrap()]));
+    transit(stage)
+}
+
+/// Completes all hand-offs but that of one key.
+fn hand_over_all_but(stage: &mut Stage, busy: Transit) {
+    while let Some(other) = stage.transits().into_iter().find(|transit| transit.id != busy.id) {
+        stage.answer(other);
+    }
+}
+
+fn owner(stage: &Stage, key: SliceKey) -> SessionId {
+    stage.assignment().get(key).1.replicas.as_slice()[0].session
+}
+
+/// Returns a key in the middle of a slice on its way.
+fn moving_key(stage: &Stage) -> SliceKey {
+    stage.assignment().get(stage.transits()[0].id.first).0.middle().unwrap()
+}
+
+#[test]
+fn consent_needs_the_feature_and_the_label_of_both_tasks() {
+    use HandOffPhase::{Finishing, Releasing};
+    for (features, labels, expected) in [
+        (&[Feature::Consent][..], [Some("300"), Some("1")], Finishing),
+        (&[Feature::Consent], [Some("300"), None], Releasing),
+        (&[Feature::Consent], [None, Some("300")], Releasing),
+        (&[Feature::Consent], [Some("5m"), Some("300")], Releasing),
+        (&[], [Some("300"), Some("300")], Releasing),
+    ] {
+        let mut stage = job(features, &labels);
+        stage.drain(A);
+        prepare_all(&mut stage);
+        assert_eq!(phases(&stage), [expected].into(), "{features:?} {labels:?}");
+    }
+}
+
+#[test]
+fn a_busy_key_follows_its_neighbours_with_the_same_token() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    let key = moving_key(&stage);
+    let busy = cut_out(&mut stage, key);
+    hand_over_all_but(&mut stage, busy);
+    stage.pass(4 * MINUTE, &[]);
+    assert_eq!((owner(&stage, key), owner(&stage, key.next().unwrap())), (A, B));
+    assert_eq!((stage.slices_of(A), stage.drained.len()), (1, 0));
+
+    stage.hand_over_all();
+    assert_eq!(stage.drained, [A]);
+    let assignment = stage.assignment();
+    for key in [key.previous().unwrap(), key, key.next().unwrap()] {
+        assert_eq!(assignment.get(key).1.token, busy.id.began);
+    }
+}
+
+#[test]
+fn only_the_owner_answers_and_only_while_it_is_asked() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    let id = stage.transits()[0].id;
+    answer(&mut stage, A, id, OwnerAnswer::Clear);
+    assert_eq!(phases(&stage), [HandOffPhase::Preparing].into());
+
+    prepare_all(&mut stage);
+    let before = stage.assignment();
+    let outside = before.get(id.first).0.last().next().unwrap();
+    answer(&mut stage, B, id, OwnerAnswer::Clear);
+    answer(&mut stage, A, id, OwnerAnswer::Divide(vec![id.first, outside]));
+    answer(&mut stage, A, id, OwnerAnswer::Divide(Vec::new()));
+    assert_eq!(stage.assignment(), before);
+}
+
+#[test]
+fn an_owner_that_lives_and_does_not_answer_keeps_its_slice() {
+    let mut stage = consenting(1);
+    join(&mut stage, 2, Some("300"));
+    prepare_all(&mut stage);
+    let key = moving_key(&stage);
+    stage.pass(3 * MINUTE, &[]);
+    let busy = cut_out(&mut stage, key);
+    stage.pass(4 * MINUTE - 1, &[]);
+    assert!(stage.transits().contains(&busy));
+    stage.pass(1, &[]);
+    assert!(!stage.transits().contains(&busy), "a division does not extend the time");
+    assert_eq!(owner(&stage, key), A);
+}
+
+#[test]
+fn a_silent_owner_loses_its_slices_after_one_lease() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    stage.pass(5_100, &[A]);
+    assert_eq!((stage.slices_of(A), stage.transits().len()), (0, 0));
+}
+
+#[test]
+fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
+    for drains in [false, true] {
+        let mut stage = consenting(1);
+        join(&mut stage, 2, Some("300"));
+        prepare_all(&mut stage);
+        let key = moving_key(&stage);
+        let busy = cut_out(&mut stage, key);
+        hand_over_all_but(&mut stage, busy);
+        answer(&mut stage, A, busy.id, OwnerAnswer::Decline);
+        let slice = Slice::new(key, key).unwrap();
+        stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+        let is_moving = |stage: &Stage| stage.assignment().get(key).1.transit.is_some();
+        stage.pass(9 * MINUTE, &[]);
+        assert!(!is_moving(&stage) && owner(&stage, key) == A);
+        if drains {
+            stage.drain(A);
+        } else {
+            stage.pass(2 * MINUTE, &[]);
+        }
+        assert!(is_moving(&stage), "drains: {drains}");
+    }
+}
+
+#[test]
+fn rollouts_with_busy_keys_leave_no_debris() {
+    let mut prng = SplitMix64::seed_from_u64(1);
+    let mut stage = consenting(3);
+    // No balancing round falls between the restarts of a rollout.
+    for rollout in 0..20 {
+        for task in 1..=3 {
+            let session = *stage.assignment().tasks.keys().next().unwrap();
+            stage.drain(session);
+            prepare_all(&mut stage);
+            for _ in 0..300 {
+                let key = SliceKey(prng.next_u64());
+                if owner(&stage, key) == session {
+                    cut_out(&mut stage, key);
+                }
+            }
+            // Steps gather while a command is in progress, which saves thousands of generations.
+            stage.smooth = false;
+            stage.hand_over_all();
+            stage.smooth = true;
+            stage.agree(Command::EndSession { job: kv(), session, reason: EndReason::Left });
+            join(&mut stage, task, Some("300"));
+            stage.hand_over_all();
+        }
+        stage.pass(MINUTE, &[]);
+        stage.hand_over_all();
+        let count = stage.assignment().slices.count();
+        assert!(count < 3 * 100, "{count} slices after rollout {rollout}");
+    }
+}
