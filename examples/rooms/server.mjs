@@ -7,6 +7,8 @@ import { Server } from "@hocuspocus/server";
 import * as Y from "yjs";
 import * as store from "./store.mjs";
 
+const RETRY_AFTER_MS = 500;
+
 /** The fencing token with which each document was loaded. @type {WeakMap<Y.Doc, string>} */
 const tokens = new WeakMap();
 
@@ -25,7 +27,15 @@ const server = new Server({
     if (state.length > 0) Y.applyUpdate(document, state);
   },
   async onStoreDocument({ documentName, document }) {
-    await store.save(documentName, String(tokens.get(document)), Y.encodeStateAsUpdate(document));
+    // An error would end the process. While this retries, the document stays in memory.
+    for (;;) {
+      try {
+        return await store.save(documentName, String(tokens.get(document)), Y.encodeStateAsUpdate(document));
+      } catch (error) {
+        console.error(`cannot store ${documentName}, trying again: ${error}`);
+        await sleep(RETRY_AFTER_MS);
+      }
+    }
   },
   async onRequest({ request, response }) {
     if (request.url === "/_unload") {
@@ -49,7 +59,8 @@ const server = new Server({
  */
 async function unload(name) {
   const { hocuspocus } = server;
-  await hocuspocus.loadingDocuments.get(name);
+  // A document that fails to load has nothing to store.
+  await hocuspocus.loadingDocuments.get(name)?.catch(() => {});
   for (let document = hocuspocus.documents.get(name); document; document = hocuspocus.documents.get(name)) {
     hocuspocus.closeConnections(name);
     await hocuspocus.unloadDocument(document);

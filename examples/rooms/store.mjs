@@ -33,6 +33,7 @@ export async function load(name, token) {
 }
 
 /**
+ * Stores a document. An old token is no error, because the server retries after each error.
  * @param {string} name
  * @param {string} token
  * @param {Uint8Array} state

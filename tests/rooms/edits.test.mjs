@@ -4,6 +4,7 @@
 // writer here leaves for good when its socket closes.
 
 import assert from "node:assert/strict";
+import { renameSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { HocuspocusProvider, HocuspocusProviderWebsocket } from "@hocuspocus/provider";
@@ -74,17 +75,22 @@ const countEdits = (hook) =>
     // All stop together, so no server is left to take the documents.
     await Promise.all(["a", "b", "c"].map((name) => cluster.stop(name)));
 
-    process.env.STORE = env.STORE;
-    const store = await import(`../../examples/rooms/store.mjs?${env.STORE}`);
-    let [acknowledged, lost] = [0, 0];
-    for (const [name, made] of edits) {
-      const document = new Y.Doc();
-      Y.applyUpdate(document, await store.load(name, "f".repeat(32)));
-      acknowledged += made.length;
-      lost += made.filter((edit) => !document.getMap("edits").has(edit)).length;
-    }
-    return { acknowledged, lost };
+    return countLost(env.STORE, edits);
   });
+
+/** Returns the numbers of acknowledged edits, and of those that are not in the store. */
+async function countLost(folder, edits) {
+  process.env.STORE = folder;
+  const store = await import(`../../examples/rooms/store.mjs?${folder}`);
+  let [acknowledged, lost] = [0, 0];
+  for (const [name, made] of edits) {
+    const document = new Y.Doc();
+    Y.applyUpdate(document, await store.load(name, "f".repeat(32)));
+    acknowledged += made.length;
+    lost += made.filter((edit) => !document.getMap("edits").has(edit)).length;
+  }
+  return { acknowledged, lost };
+}
 
 test("no acknowledged edit is lost when servers join, drain, restart and stop", async (context) => {
   const { acknowledged, lost } = await countEdits(["--hook", "/_unload"]);
@@ -97,3 +103,18 @@ test("without the hook this test finds lost edits", async (context) => {
   context.diagnostic(`${lost} of ${acknowledged} acknowledged edits are lost`);
   assert.ok(lost > 0);
 });
+
+test("the server keeps a document while its store is away", () =>
+  withCluster("consistency: exclusive\n", async (cluster) => {
+    const [store, away] = [join(cluster.folder, "store"), join(cluster.folder, "away")];
+    const options = { gate: ["--key", "path:0", "--hook", "/_unload"], env: { STORE: store } };
+    await cluster.server("a", file("../../examples/rooms/server.mjs"), options);
+    const edits = [];
+    await visit((await cluster.proxy("path:0")).address, "notes", (edit) => {
+      if (edits.push(edit) === 1) renameSync(store, away);
+    });
+    await until("a failed write", () => cluster.log.includes("cannot store notes"));
+    renameSync(away, store);
+    await cluster.stop("a");
+    assert.deepEqual(await countLost(store, [["notes", edits]]), { acknowledged: EDITS_PER_VISIT, lost: 0 });
+  }));
