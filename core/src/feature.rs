@@ -42,7 +42,7 @@ pub enum Feature {
     CancelledMoves = 8,
     /// In a job with spill, a label marks the tasks with pinned or quarantined keys.
     SpillExemptions = 9,
-    /// Hand-offs that wait for the owner's consent: the steps `Finish` and `Divide`, and the token
+    /// Hand-offs that wait for the owner's consent: the steps `AskConsent` and `Divide`, and the token
     /// of their slices.
     Consent = 10,
 }

@@ -74,7 +74,7 @@ pub struct Transit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandOffStep {
     /// The owner is asked for its consent, because the next task is ready or its time is over.
-    Finish,
+    AskConsent,
     /// The slice is cut in two. Both pieces go on in the phase `Finishing`.
     Divide {
         /// The first key of the second piece.
@@ -98,7 +98,7 @@ pub enum HandOffStep {
 impl fmt::Display for HandOffStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Finish => "finish",
+            Self::AskConsent => "ask consent",
             Self::Divide { .. } => "divide",
             Self::Release => "release",
             Self::Acknowledged { .. } => "acknowledged",

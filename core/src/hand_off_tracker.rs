@@ -68,14 +68,14 @@ impl HandOffTracker {
     /// The preparing phase lasts for `prepare` at most. The releasing phase lasts until the owner's
     /// right to the slice has certainly ended: one lease from when this leader first saw the phase.
     /// That is no earlier than the start of its leadership, and no earlier than the release was
-    /// applied. `has_consent` tells whether `Feature::Consent` is on.
+    /// applied. `allows_consent` tells whether `Feature::Consent` is on.
     pub(crate) fn sync(
         &mut self,
         now: Time,
         assignment: &Assignment,
         prepare: Duration,
         margin: Margin,
-        has_consent: bool,
+        allows_consent: bool,
     ) {
         let mut old = std::mem::take(&mut self.seen);
         // From the end, so that the pieces of a divided slice still find it.
@@ -83,7 +83,7 @@ impl HandOffTracker {
             let assigned = assignment.slices.value_at(index);
             let Some(transit) = assigned.transit.as_deref().copied() else { continue };
             let slice = assignment.slices.slice_at(index);
-            let consent = consent_within(assignment, &transit).filter(|_| has_consent);
+            let consent = consent_within(assignment, &transit).filter(|_| allows_consent);
             let deadline = match transit.step {
                 HandOffPhase::Preparing => now + prepare,
                 HandOffPhase::Finishing => finishing_deadline(&old, transit.id)
@@ -94,7 +94,7 @@ impl HandOffTracker {
                 }
             };
             let after_preparing = match consent {
-                Some(_) => HandOffStep::Finish,
+                Some(_) => HandOffStep::AskConsent,
                 None if assigned.replicas.is_exclusive() => HandOffStep::Release,
                 None => HandOffStep::Switch,
             };
@@ -266,7 +266,7 @@ impl TrackedHandOff {
         let phase = self.transit.step;
         match act {
             HandOffStep::Abort => true,
-            HandOffStep::Finish | HandOffStep::Switch => phase == HandOffPhase::Preparing,
+            HandOffStep::AskConsent | HandOffStep::Switch => phase == HandOffPhase::Preparing,
             HandOffStep::Divide { at } => {
                 phase == HandOffPhase::Finishing && self.slice.split_at(at).is_some()
             }

@@ -228,8 +228,8 @@ impl ClusterState {
                 self.apply_together(&job, (base, version), commands, origin.as_ref())
             }
             Command::HandOff { job, steps } => {
-                let has_consent = self.has(Feature::Consent);
-                self.job_mut(&job)?.hand_off(&steps, has_consent)
+                let allows_consent = self.has(Feature::Consent);
+                self.job_mut(&job)?.hand_off(&steps, allows_consent)
             }
             Command::EndHoldOff { incarnation } => self.end_hold_off(incarnation),
             Command::StoreLoads { job, base, loads } => {

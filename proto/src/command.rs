@@ -120,7 +120,7 @@ impl Field<pb::HandOffStep> for (HandOffId, HandOffStep) {
         let step =
             |act: pb::Act| pb::HandOffStep { id: self.0.to_wire(), act: act.into(), by: 0, at: 0 };
         match self.1 {
-            HandOffStep::Finish => step(pb::Act::Finish),
+            HandOffStep::AskConsent => step(pb::Act::AskConsent),
             HandOffStep::Divide { at } => pb::HandOffStep { at: at.0, ..step(pb::Act::Divide) },
             HandOffStep::Release => step(pb::Act::Release),
             HandOffStep::Acknowledged { by } => {
@@ -134,7 +134,7 @@ impl Field<pb::HandOffStep> for (HandOffId, HandOffStep) {
 
     fn from_wire(step: pb::HandOffStep) -> Result<Self, WireError> {
         let act = match step.act() {
-            pb::Act::Finish => HandOffStep::Finish,
+            pb::Act::AskConsent => HandOffStep::AskConsent,
             pb::Act::Divide => HandOffStep::Divide { at: read(step.at, "at")? },
             pb::Act::Release => HandOffStep::Release,
             pb::Act::Acknowledged => HandOffStep::Acknowledged { by: read(step.by, "by")? },

@@ -186,7 +186,7 @@ fn commands() -> Vec<Command> {
         Command::HandOff {
             job: job.clone(),
             steps: [
-                HandOffStep::Finish,
+                HandOffStep::AskConsent,
                 HandOffStep::Divide { at: SliceKey(11) },
                 HandOffStep::Release,
                 HandOffStep::Acknowledged { by: session },

@@ -278,9 +278,8 @@ impl Session {
                     self.wake_waiters();
                 }
             }
-            // The application finishes its work during the release, so the task consents at once.
-            SessionAction::Finish(began, slice) => self.ownership.steps.consent(began, slice),
-            SessionAction::Unseal(_) => {}
+            // The builder drops the label that asks for these.
+            SessionAction::Finish(..) | SessionAction::Unseal(_) => {}
             SessionAction::DropSlices(last, after) => {
                 self.fallback = None;
                 self.ownership.drop_slices(last, known, after);

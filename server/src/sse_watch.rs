@@ -290,9 +290,11 @@ fn task_json(task: &Task) -> Value {
 fn slice_json(slice: Slice, assigned: &SliceAssignment) -> Value {
     let replica = |replica: &Replica| json!({ "session": replica.session.0, "since": replica.since.to_string() });
     let transit = |transit: &Transit| {
+        // Callers know two phases, as on the wire.
+        let step = if assigned.is_releasing() { "releasing" } else { "preparing" };
         json!({
             "hand_off": transit.id.to_string(),
-            "step": transit.step.to_string(),
+            "step": step,
             "from": transit.from.map(|from| from.0),
             "to": transit.to.0,
         })

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
+use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
@@ -108,6 +109,8 @@ pub(super) fn job_findings(
         add(AlarmKind::StateLostByDrain, task, what, advice.to_owned());
     }
     let moving = slices().filter_map(|(slice, it)| Some((slice, it.transit.as_deref()?)));
+    // An owner may take minutes to finish its work.
+    let moving = moving.filter(|(_, transit)| transit.step != HandOffPhase::Finishing);
     for (slice, transit) in moving.take(MOVES_MAX) {
         let to = task(&transit.to);
         let phase = transit.step;

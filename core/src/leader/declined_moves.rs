@@ -11,24 +11,28 @@ use crate::time::Time;
 /// How long such a slice stays: twice as long as an owner may take by default. So a key that is
 /// always busy spends most of its time outside of hand-offs.
 const STAYS_FOR: Duration = Duration::from_secs(600);
+/// The same for a task that drains. An owner that declines at once must not fill the log.
+const STAYS_IN_DRAIN: Duration = Duration::from_secs(5);
 
-/// The declined moves of a job, the oldest first.
+/// The declined moves of a job with their times, the oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeclinedMoves(VecDeque<(Time, Slice, SessionId)>);
 
 impl DeclinedMoves {
     /// Records that an owner keeps a slice.
     pub(super) fn note(&mut self, now: Time, slice: Slice, owner: SessionId) {
-        let expired = self.0.partition_point(|(until, ..)| *until <= now);
+        let expired = self.0.partition_point(|(at, ..)| *at + STAYS_FOR <= now);
         self.0.drain(..expired);
-        self.0.push_back((now + STAYS_FOR, slice, owner));
+        self.0.push_back((now, slice, owner));
     }
 
-    /// Returns the indexes of the slices that stay. None stays with a task that drains.
+    /// Returns the indexes of the slices that stay.
     pub(super) fn staying(&self, now: Time, assignment: &Assignment) -> Vec<u32> {
-        let serves =
-            |owner| assignment.tasks.get(owner).is_some_and(|it| it.phase == TaskPhase::Serving);
-        let recent = self.0.iter().filter(|(until, _, owner)| now < *until && serves(owner));
+        let stays_for = |owner| match assignment.tasks.get(owner).map(|task| task.phase) {
+            Some(TaskPhase::Serving) => STAYS_FOR,
+            _ => STAYS_IN_DRAIN,
+        };
+        let recent = self.0.iter().filter(|(at, _, owner)| now < *at + stays_for(owner));
         let parts = recent.flat_map(|(_, slice, owner)| {
             assignment.slices.touching(*slice).filter(|(_, it)| it.replicas.of(*owner).is_some())
         });

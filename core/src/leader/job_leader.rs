@@ -98,13 +98,13 @@ impl JobLeader {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
-        let has_consent = state.has(Feature::Consent);
+        let allows_consent = state.has(Feature::Consent);
         self.hand_offs.sync(
             now,
             &job.assignment,
             job.spec.prepare_within,
             self.margin,
-            has_consent,
+            allows_consent,
         );
     }
 

@@ -16,11 +16,11 @@ use crate::state::{Applied, ApplyResult, CommandError, CommandReply};
 impl Job {
     /// Advances the hand-offs whose state matches the given steps. Each advances by one step at
     /// most, because tasks can only react to a state that an assignment has shown. The divisions
-    /// of a slice count as one step. `has_consent` tells whether `Feature::Consent` is on.
+    /// of a slice count as one step. `allows_consent` tells whether `Feature::Consent` is on.
     pub(super) fn hand_off(
         &mut self,
         steps: &[(HandOffId, HandOffStep)],
-        has_consent: bool,
+        allows_consent: bool,
     ) -> Applied {
         let now = self.assignment.generation.next();
         let mut changed: BTreeMap<Slice, SliceAssignment> = BTreeMap::new();
@@ -28,7 +28,8 @@ impl Job {
         for (id, step) in steps {
             let (slice, old) = self.assignment.get(id.first);
             let Some(transit) = old.transit.as_deref().filter(|it| it.id == *id) else { continue };
-            let needs_consent = has_consent && consent_within(&self.assignment, transit).is_some();
+            let needs_consent =
+                allows_consent && consent_within(&self.assignment, transit).is_some();
             if let (HandOffStep::Divide { at }, HandOffPhase::Finishing) = (*step, transit.step) {
                 if slice.split_at(at).is_some() {
                     cuts.entry(slice).or_default().insert(at);
@@ -77,11 +78,12 @@ fn after_step(
         ..old.clone()
     };
     // The pieces of a slice arrive one by one, and can merge again only with equal tokens. The
-    // token still grows, because the old owner's cannot change during a hand-off.
-    let token = if needs_consent { transit.id.began } else { now };
+    // old owner's token is smaller, unless the plan that began the hand-off also gave it the slice.
+    let began = transit.id.began;
+    let token = if needs_consent && old.token < began { began } else { now };
     Some(match (step, transit.step) {
         (HandOffStep::Abort, _) => aborted(old),
-        (HandOffStep::Finish, Preparing) if needs_consent => in_phase(Finishing),
+        (HandOffStep::AskConsent, Preparing) if needs_consent => in_phase(Finishing),
         (HandOffStep::Release, Preparing | Finishing) if exclusive => in_phase(Releasing),
         (HandOffStep::Switch, Preparing) if !exclusive => after_switch(old, transit, token),
         (HandOffStep::Acknowledged { by }, Releasing) if transit.from == Some(by) => {

@@ -7687,7 +7687,7 @@ pub enum Act {
     Lapsed = 3,
     Switch = 4,
     Abort = 5,
-    Finish = 6,
+    AskConsent = 6,
     Divide = 7,
 }
 impl Act {
@@ -7703,7 +7703,7 @@ impl Act {
             Self::Lapsed => "ACT_LAPSED",
             Self::Switch => "ACT_SWITCH",
             Self::Abort => "ACT_ABORT",
-            Self::Finish => "ACT_FINISH",
+            Self::AskConsent => "ACT_ASK_CONSENT",
             Self::Divide => "ACT_DIVIDE",
         }
     }
@@ -7716,7 +7716,7 @@ impl Act {
             "ACT_LAPSED" => Some(Self::Lapsed),
             "ACT_SWITCH" => Some(Self::Switch),
             "ACT_ABORT" => Some(Self::Abort),
-            "ACT_FINISH" => Some(Self::Finish),
+            "ACT_ASK_CONSENT" => Some(Self::AskConsent),
             "ACT_DIVIDE" => Some(Self::Divide),
             _ => None,
         }

@@ -6,7 +6,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::{DepartingSlice, IncomingSlice};
 use mandoline_core::session::SessionEvent;
@@ -100,11 +99,6 @@ impl HandOffSteps {
         }
     }
 
-    /// Consents to the move of a slice.
-    pub(crate) fn consent(&self, began: Generation, slice: Slice) {
-        self.run(SessionEvent::Sealed(began, vec![slice]), async {});
-    }
-
     /// Releases a slice as soon as it has no guards: see [`Self::release_drained`].
     pub(crate) fn release_when_drained(&mut self, going: DepartingSlice) {
         self.draining.insert(going.id, going);
@@ -194,6 +188,7 @@ mod tests {
     use std::time::Duration;
 
     use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
+    use mandoline_core::generation::Generation;
     use mandoline_core::hand_off::{HandOffPhase, Transit};
     use mandoline_core::key_hash::SliceKey;
     use mandoline_core::task::{SecretDigest, Task, TaskInfo};

@@ -13,7 +13,6 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::{Stream, StreamExt};
 use mandoline_access::tls_advice::describe;
 use mandoline_core::command::NodeId;
-use mandoline_core::consent::OwnerAnswer;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::session::{
     LeaderMessage, NewStream, Refusal, RefusalCode, StreamEvent, StreamId, TaskMessage,
@@ -117,7 +116,6 @@ impl LeaderStreams {
         let Some(connection) = &mut self.connection else { return };
         match message {
             TaskMessage::Ready(id) => connection.notify(HandOffNotice::Ready(id)),
-            TaskMessage::Answer(id, answer) => connection.notify(HandOffNotice::Answer(id, answer)),
             TaskMessage::Acknowledge(id) => connection.notify(HandOffNotice::Acknowledge(id)),
             TaskMessage::Resync => {
                 tracing::info!("Asking for the full assignment");
@@ -170,20 +168,18 @@ pub(super) struct LeaderConnection {
     replies: LeaderReplies,
     /// The parts of an assignment that has not arrived whole.
     assembler: Assembler,
-    /// The notices that wait for room in the queue. Each waits once, however often the session
-    /// repeats it.
+    /// The notices that wait for room in the queue. Each waits once, so there are at most two for
+    /// each slice.
     notices: BTreeSet<HandOffNotice>,
     /// Why a message could not be sent.
     failure: Option<String>,
 }
 
 /// A message about a hand-off. A task may have thousands at once.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HandOffNotice {
     /// The slice is released. These go first, since requests wait for them.
     Acknowledge(HandOffId),
-    /// The task consents to the move, in whole or in part, or declines it.
-    Answer(HandOffId, OwnerAnswer),
     /// The task is ready for the slice.
     Ready(HandOffId),
 }
@@ -225,7 +221,6 @@ impl LeaderConnection {
         {
             let message = match notice {
                 HandOffNotice::Acknowledge(id) => TaskMessage::Acknowledge(id),
-                HandOffNotice::Answer(id, answer) => TaskMessage::Answer(id, answer),
                 HandOffNotice::Ready(id) => TaskMessage::Ready(id),
             };
             permit.send(message.into());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
+use mandoline_core::consent::FINISH_WITHIN;
 use mandoline_core::generation::Generation;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::report::Size;
@@ -358,6 +359,8 @@ impl Builder {
         let address = address(&self.address, "the task's address")?;
         let mut info = TaskInfo::new(name, random_seed(), address);
         info.labels = std::mem::take(&mut self.labels).into_iter().collect();
+        // A slicelet gives no consent, so its slices would never move.
+        info.labels.remove(FINISH_WITHIN);
         info.capacity = self.capacity.map_or(Ok(Capacity::ONE), Capacity::new)?;
         info.revision = std::mem::take(&mut self.revision);
         info.prepares = self.calls.prepare.is_some() || self.movable.is_some();

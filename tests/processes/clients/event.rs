@@ -81,7 +81,7 @@ fn transit(transit: &Value) -> pb::Transit {
         if transit["step"] == "releasing" { pb::Step::Releasing } else { pb::Step::Preparing };
     let from = session(&transit["from"]);
     let to = session(&transit["to"]);
-    pb::Transit { id: Some(id.into()), from, to, step: step.into() }
+    pb::Transit { id: Some(id.into()), from, to, step: step.into(), is_finishing: false }
 }
 
 fn generation(text: &Value) -> Option<pb::Generation> {

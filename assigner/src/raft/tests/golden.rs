@@ -200,7 +200,7 @@ fn divide_a_moving_slice(state: &mut ClusterState) {
         from = to;
     }
     let id = HandOffId { began: state.jobs[&job("d")].assignment.generation, first: SliceKey::MIN };
-    for step in [HandOffStep::Finish, HandOffStep::Divide { at: SliceKey(7) }] {
+    for step in [HandOffStep::AskConsent, HandOffStep::Divide { at: SliceKey(7) }] {
         state.apply(Command::HandOff { job: job("d"), steps: vec![(id, step)] }).unwrap();
     }
 }

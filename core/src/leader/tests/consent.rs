@@ -177,6 +177,20 @@ fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
 }
 
 #[test]
+fn a_drain_asks_again_for_a_declined_slice_but_not_at_once() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    let declined = stage.transits()[0];
+    hand_over_all_but(&mut stage, declined);
+    answer(&mut stage, A, declined.id, OwnerAnswer::Decline);
+    stage.pass(4_000, &[]);
+    assert_eq!(stage.transits(), []);
+    stage.pass(MINUTE, &[]);
+    assert!(stage.transits().iter().any(|transit| transit.from == Some(A)));
+}
+
+#[test]
 fn rollouts_with_busy_keys_leave_no_debris() {
     let mut prng = SplitMix64::seed_from_u64(1);
     let mut stage = consenting(3);

@@ -34,7 +34,7 @@ fn the_pieces_of_a_divided_slice_move_one_by_one_and_merge_again() {
          - -> a           | a@4 #4
          a -> b           | a@4 #4, preparing for b
          divide 80        | stale
-         finish           | a@4 #4, finishing for b
+         ask              | a@4 #4, finishing for b
          divide 00        | stale
          divide 80        | 00: a@4 #4, finishing for b; 80: a@4 #4, finishing for b
          divide c0        | stale
@@ -55,7 +55,7 @@ fn without_its_feature_a_label_changes_no_hand_off() {
          join b finishing | - #0
          - -> a           | a@4 #4
          a -> b           | a@4 #4, preparing for b
-         finish           | stale
+         ask              | stale
          release          | a@4 #4, releasing for b
          acknowledged a   | b@5 #7",
     );

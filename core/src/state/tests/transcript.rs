@@ -112,7 +112,7 @@ impl Scene {
             ["end", name] => {
                 Command::EndSession { job, session: self.session(name), reason: EndReason::Lost }
             }
-            ["finish"] => step(HandOffStep::Finish),
+            ["ask"] => step(HandOffStep::AskConsent),
             ["divide", at] => step(HandOffStep::Divide { at: key(at) }),
             [at, "release"] => step_at(at, HandOffStep::Release),
             [at, "lapsed"] => step_at(at, HandOffStep::Lapsed),
