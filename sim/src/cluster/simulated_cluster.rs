@@ -62,7 +62,11 @@ pub fn run(
     flaw: Option<Flaw>,
 ) -> SeedRun {
     let mut prng = SplitMix64::seed_from_u64(seed);
-    let setup = ClusterSetup::draw(scenario, length, &mut prng);
+    let mut setup = ClusterSetup::draw(scenario, length, &mut prng);
+    // A release with consent finds no guards, so it would hide this flaw.
+    if flaw == Some(Flaw::AcknowledgesEarly) {
+        setup.finishing_tasks = 0;
+    }
     let mut world = SimulatedCluster::new(scenario, setup, prng, Trace::new(trace), flaw);
     world.run();
     let Environment { now, tally, violation, trace, .. } = world.environment;
