@@ -42,8 +42,8 @@ pub enum Feature {
     CancelledMoves = 8,
     /// In a job with spill, a label marks the tasks with pinned or quarantined keys.
     SpillExemptions = 9,
-    /// Hand-offs that wait for the owner's consent: the steps `AskConsent` and `Divide`, and the token
-    /// of their slices.
+    /// Hand-offs that wait for the owner's consent: the steps `AskConsent` and `Divide`, and the
+    /// token of their slices.
     Consent = 10,
 }
 

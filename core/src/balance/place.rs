@@ -56,8 +56,8 @@ pub(super) fn place(draft: &mut Draft<'_>) {
     }
 }
 
-/// Returns the cold neighbours that should leave their task together. An owner divides slices at its
-/// busy keys, and the pieces can merge only after one plan has moved them to one task.
+/// Returns the cold neighbours that should leave their task together. An owner divides slices at
+/// its busy keys, and the pieces can merge only after one plan has moved them to one task.
 fn leaving_runs(draft: &Draft<'_>) -> Vec<Range<usize>> {
     let assignment = &draft.round.assignment;
     let divides =

@@ -1,8 +1,8 @@
 //! An assigner node: its log, the state it has applied, the leader while it leads, and its
 //! subscribers.
 //!
-//! The counterpart of `assigner/src/leader_loop.rs` on the virtual clock. A follower redirects tasks
-//! to the leader, or relays them.
+//! The counterpart of `assigner/src/leader_loop.rs` on the virtual clock. A follower redirects
+//! tasks to the leader, or relays them.
 
 mod sessions;
 
