@@ -70,8 +70,9 @@ proxy:
   config:
     routes:
       - {job: kv, key: path:1}
-  # How long a proxy may take to stop before Kubernetes kills it. Keep it 20 s above `timeouts.grace` in `config`.
-  terminationGracePeriodSeconds: 30
+  # How long a proxy may take to stop before Kubernetes kills it. The chart sets `timeouts.grace`
+  # 20 s below it, so answers of five minutes finish. If `config` has its own, keep that distance.
+  terminationGracePeriodSeconds: 330
   service:
     # ClusterIP, NodePort or LoadBalancer.
     type: ClusterIP
@@ -101,7 +102,8 @@ agents: []
 
 # Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline. `hook`, `replicas` (3), `port` (of the
 # server on loopback; without it the server gets HOST and PORT), `health`, `args` (further options of `mandoline agent`),
-# `terminationGracePeriodSeconds` (60), `extraEnv` and `resources` are optional:
+# `terminationGracePeriodSeconds` (355; the chart sets the agent's grace 25 s below it), `extraEnv`
+# and `resources` are optional:
 # [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
 gates: []
 

@@ -15,6 +15,8 @@ data:
     routes:
     - job: kv
       key: path:1
+    timeouts:
+      grace: 310s
 ---
 # Source: mandoline/templates/proxy.yaml
 apiVersion: v1
@@ -47,7 +49,7 @@ spec:
         app: proxy
         mandoline: caller
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 330
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: proxy

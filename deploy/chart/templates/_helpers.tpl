@@ -48,6 +48,23 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{/*
+A gate's grace, from its pod's limit in seconds. After the grace, the last release may take 10 s,
+the end of the session 2.5 s, and the server's stop 10 s, so 25 s stay free. A limit below 30 s has
+no room for that. The drain then gets a quarter, up to 5 s, because storing the keys matters more.
+*/}}
+{{- define "mandoline.gateGrace" -}}
+{{ max (sub . 25) (min (div . 4) 5) 1 }}s
+{{- end }}
+
+{{/*
+A proxy's grace, from its pod's limit in seconds. The preStop hook takes 5 s, and the last logs and
+traces 3 s. 20 s stay free, but the proxy keeps as much of its default of 10 s as fits.
+*/}}
+{{- define "mandoline.proxyGrace" -}}
+{{ max (sub . 20) (min (sub . 9) 10) 1 }}s
+{{- end }}
+
 {{/* What a caller shows to assigners, and what it checks them by. */}}
 {{- define "mandoline.credentials" -}}
 {{- if .Values.access.enabled }}

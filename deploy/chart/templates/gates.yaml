@@ -1,4 +1,9 @@
 {{- range .Values.gates }}
+{{- $limit := .terminationGracePeriodSeconds | default 355 | int }}
+{{- $variables := list }}
+{{- range .extraEnv }}
+{{- $variables = append $variables .name }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -29,8 +34,7 @@ spec:
     metadata:
       labels: {app: {{ .job }}, mandoline: caller}
     spec:
-      # By default the drain has 25 s of it, the last release 10 s, and the server's stop 10 s.
-      terminationGracePeriodSeconds: {{ .terminationGracePeriodSeconds | default 60 | int }}
+      terminationGracePeriodSeconds: {{ $limit }}
       {{- include "mandoline.pod" (list $ dict) | nindent 6 }}
       containers:
         - name: server
@@ -62,6 +66,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: MANDOLINE_ASSIGNERS, value: '{{ include "mandoline.assigners" $ }}'}
             {{- include "mandoline.credentials" $ | trim | nindent 12 }}
+            {{- if not (has "MANDOLINE_GRACE" $variables) }}
+            # The drain's part of terminationGracePeriodSeconds. `--grace` in `args` overrides it.
+            - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}
+            {{- end }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -1,4 +1,10 @@
 {{- if .Values.proxy.enabled }}
+{{- $limit := .Values.proxy.terminationGracePeriodSeconds | default 30 | int }}
+{{- $config := deepCopy .Values.proxy.config }}
+{{- $timeouts := $config.timeouts | default dict }}
+{{- if not (hasKey $timeouts "grace") }}
+{{- $_ := set $config "timeouts" (set $timeouts "grace" (include "mandoline.proxyGrace" $limit)) }}
+{{- end }}
 # Proxies: clients ask http://proxy/kv/KEY, and each request goes to the task that owns its key.
 apiVersion: v1
 kind: ConfigMap
@@ -13,7 +19,7 @@ data:
     {{- end }}
     admin: {{ print (include "mandoline.anyAddress" .) ":7480" | toYaml }}
     assigners: [{{ include "mandoline.assigners" . | replace "," ", " }}]
-    {{- toYaml .Values.proxy.config | nindent 4 }}
+    {{- toYaml $config | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -56,7 +62,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ .Values.proxy.terminationGracePeriodSeconds | default 30 | int }}
+      terminationGracePeriodSeconds: {{ $limit }}
       {{- include "mandoline.pod" (list . .Values.proxy) | nindent 6 }}
       containers:
         - name: proxy
