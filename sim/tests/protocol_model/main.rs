@@ -12,12 +12,15 @@
 //!
 //! The code of `core` follows paths of the model. On paths of the full model both must agree at
 //! each step. On failing paths the code must refuse a step.
+//!
+//! The owner's consent has a model of its own, in `consent`.
 
 mod rule;
 mod agreed_state;
 mod model_state;
 mod model;
 mod replay;
+mod consent;
 
 use std::collections::BTreeMap;
 
