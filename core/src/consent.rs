@@ -13,6 +13,8 @@ use crate::task::TaskInfo;
 
 /// The label with the seconds that a task may take to finish its work on a moving slice.
 pub const FINISH_WITHIN: &str = "mandoline-finish-within";
+/// The label of a gate. A gate answers `Expect: 100-continue` as soon as it has admitted a request.
+pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
 /// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
 pub const CUTS_MAX: usize = 4_096;
 
@@ -31,6 +33,11 @@ pub enum OwnerAnswer {
 pub fn finish_within(task: &TaskInfo) -> Option<Duration> {
     let seconds: u32 = task.labels.get(FINISH_WITHIN)?.parse().ok()?;
     Some(Duration::from_secs(seconds.into()))
+}
+
+/// Returns true if a task has the label [`GATE`].
+pub fn is_gate(task: &TaskInfo) -> bool {
+    task.labels.contains_key(GATE.0)
 }
 
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have

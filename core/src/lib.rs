@@ -33,6 +33,8 @@ pub mod sketch;
 pub mod hand_off;
 pub mod assignment;
 pub mod consent;
+pub mod work_report;
+pub mod finishing;
 pub mod sockets;
 pub mod report;
 pub mod load_table;

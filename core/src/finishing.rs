@@ -1,0 +1,475 @@
+//! How an owner finishes its work on the slices that it is asked to give up.
+//!
+//! The owner takes a few slices at a time through these steps:
+//!
+//! 1. It closes the keys, so new work waits. Short requests end meanwhile.
+//! 2. It splits off the keys with longer requests, and opens them again. Each of them starts over
+//!    when its last request ends.
+//! 3. It tells sockets and other interruptible work to end.
+//! 4. The application stores the keys. Those that it keeps back open again, and are retried.
+//! 5. The keys are sealed, and the session gives its consent (`session::departures`).
+//!
+//! At the limit, a move for balance is declined. A drain cuts the work and stores the keys instead,
+//! and declines only if that fails.
+
+mod work_table;
+mod piece;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::finishing::piece::{Piece, Stage};
+use crate::finishing::work_table::{Work, WorkTable};
+use crate::generation::Generation;
+use crate::key_hash::{KeyText, SliceKey};
+use crate::slice::{Slice, difference, intersection, union};
+use crate::time::Time;
+use crate::work_report::{NAMED_KEYS_MAX, PendingWork, StayReason, StayingKey};
+
+pub use crate::finishing::piece::StoreId;
+pub use crate::finishing::work_table::WorkId;
+
+/// The most slices, and the most single keys, that are closed at a time. So a drain goes at the
+/// pace of the store, and the other keys are served meanwhile.
+const CLOSED_SLICES_MAX: usize = 8;
+const CLOSED_KEYS_MAX: usize = 64;
+/// The most keys that wait alone. Each adds two slices to the job.
+const SPLIT_KEYS_MAX: usize = 1_000;
+/// If more keys of one piece fail, the store is at fault and not the keys.
+const FAILED_KEYS_MAX: usize = 8;
+/// The longest that keys wait for the work on another key.
+const NEIGHBOUR_PATIENCE: Duration = Duration::from_millis(500);
+/// The longest that a key stays closed for its own work: half of what callers wait.
+const OWN_PATIENCE: Duration = Duration::from_secs(5);
+/// The time between two closings of a key whose requests overlap.
+const WINDOW_EVERY: Duration = Duration::from_secs(30);
+/// While the store fails, only one piece in this time may close its sockets.
+const TRIAL_EVERY: Duration = Duration::from_secs(5);
+
+/// An action for the shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FinishAction {
+    /// Let the application store these ranges, and call [`Finisher::stored`].
+    Store(StoreId, Vec<Slice>),
+    /// These ranges of the hand-offs of a generation are sealed.
+    Seal(Generation, Vec<Slice>),
+    /// This range should stay.
+    Decline(Generation, Slice),
+}
+
+/// What a move asks of the work on a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Demand {
+    /// Begin no more work.
+    Wait,
+    /// End the work that is interruptible.
+    End,
+    /// End all work.
+    Cut,
+}
+
+/// An owner's work, and the keys on which it is finishing that work.
+#[derive(Clone, Debug)]
+pub struct Finisher {
+    within: Duration,
+    may_divide: bool,
+    is_draining: bool,
+    /// The time at which a task that stops cuts its work.
+    deadline: Option<Time>,
+    work: WorkTable,
+    pieces: Vec<Piece>,
+    /// The calls under way. Their keys stay closed even if their hand-off ends.
+    stores: BTreeMap<StoreId, (Generation, Vec<Slice>)>,
+    last_store: StoreId,
+    sealed: Vec<(Slice, Generation)>,
+    /// The time of the next attempt that may close sockets, while the store fails.
+    next_trial: Option<Time>,
+    /// The ranges that take no work, in order. This is derived from the rest.
+    closed: Vec<(Slice, Generation, Demand)>,
+    has_new_demands: bool,
+}
+
+impl Finisher {
+    /// Creates a finisher that may take `within` for a slice. Without `may_divide`, a slice waits
+    /// until all its keys are quiet.
+    pub fn new(within: Duration, may_divide: bool) -> Self {
+        Self {
+            within,
+            may_divide,
+            is_draining: false,
+            deadline: None,
+            work: WorkTable::default(),
+            pieces: Vec::new(),
+            stores: BTreeMap::new(),
+            last_store: StoreId::default(),
+            sealed: Vec::new(),
+            next_trial: None,
+            closed: Vec::new(),
+            has_new_demands: false,
+        }
+    }
+
+    // --- Work.
+
+    /// Begins work on a key. If the key is closed, returns the generation of its hand-off.
+    pub fn begin_work(&mut self, now: Time, key: SliceKey) -> Result<WorkId, Generation> {
+        match self.closed_range(key) {
+            Some((_, began, _)) => Err(*began),
+            None => Ok(self.work.begin(now, key)),
+        }
+    }
+
+    /// Ends work. Returns true if a tick is due.
+    pub fn end_work(&mut self, now: Time, id: WorkId) -> bool {
+        self.work.end(id);
+        // The key has to close before its next request comes, which may be at once.
+        let waiting =
+            |piece: &Piece| piece.stage == Stage::Open && piece.only_key() == Some(id.key);
+        if let Some(index) = self.pieces.iter().position(waiting)
+            && self.work.lasting(&self.pieces[index].ranges).next().is_none()
+            && self.try_close(now, index)
+        {
+            self.find_closed();
+        }
+        self.closed_range(id.key).is_some()
+    }
+
+    /// Records that somebody begins or ceases to wait for [`Demand::End`]. Work with such a
+    /// listener is interruptible.
+    pub fn set_listening(&mut self, id: WorkId, is_listening: bool) {
+        let change = if is_listening { 1 } else { -1 };
+        self.work.change(id, |work| work.listeners = work.listeners.saturating_add_signed(change));
+    }
+
+    /// Records the text of a key, for as long as this work lasts.
+    pub fn name(&mut self, id: WorkId, text: KeyText) {
+        self.work.change(id, |work| work.text = Some(text));
+    }
+
+    /// Returns what a move asks of the work on a key.
+    pub fn demand(&self, key: SliceKey) -> Option<Demand> {
+        self.closed_range(key).map(|(_, _, demand)| *demand)
+    }
+
+    /// Returns true if a slice is sealed, and no work on it is left.
+    pub fn is_done(&self, slice: Slice) -> bool {
+        let sealed = self.sealed.iter().filter_map(|(range, _)| range.overlap(slice));
+        union(sealed) == [slice] && self.work.within(&[slice]).next().is_none()
+    }
+
+    // --- Moves.
+
+    /// Begins to finish the work on a slice whose hand-off began in this generation.
+    pub fn finish(&mut self, now: Time, began: Generation, slice: Slice) {
+        self.pieces.push(Piece::new(now, began, slice, now + self.within));
+    }
+
+    /// Forgets ranges whose hand-offs are over. They are in order. Their keys open with the next
+    /// tick.
+    pub fn unseal(&mut self, over: &[Slice]) {
+        self.pieces.iter_mut().for_each(|piece| piece.ranges = difference(&piece.ranges, over));
+        self.pieces.retain(|piece| !piece.ranges.is_empty());
+        let rest = |(range, began): (Slice, Generation)| {
+            difference(&[range], over).into_iter().map(move |range| (range, began))
+        };
+        self.sealed = std::mem::take(&mut self.sealed).into_iter().flat_map(rest).collect();
+    }
+
+    /// Says whether the task drains. Then it cuts work at the limit, so moves that were under way
+    /// get their whole time again.
+    pub fn set_draining(&mut self, now: Time, is_draining: bool) {
+        if is_draining && !self.is_draining {
+            self.pieces.iter_mut().for_each(|piece| piece.limit = now + self.within);
+        }
+        self.is_draining = is_draining;
+    }
+
+    /// Sets the time at which all moves cut their work, because the task stops.
+    pub const fn set_deadline(&mut self, deadline: Time) {
+        self.deadline = Some(deadline);
+    }
+
+    /// Takes the result of a store: the keys that the application has kept back.
+    pub fn stored(
+        &mut self,
+        now: Time,
+        id: StoreId,
+        mut kept: Vec<StayingKey>,
+        out: &mut Vec<FinishAction>,
+    ) {
+        self.stores.remove(&id);
+        let Some(index) = self.pieces.iter().position(|it| it.stage == Stage::Storing(id)) else {
+            return;
+        };
+        let piece = &mut self.pieces[index];
+        kept.retain(|it| piece.ranges.iter().any(|range| range.contains(it.key)));
+        kept.sort_by_key(|it| it.key);
+        kept.dedup_by_key(|it| it.key);
+        let failed = kept.iter().filter(|it| it.reason == StayReason::Unstored).count();
+        if failed > 0 {
+            self.next_trial.get_or_insert(now + TRIAL_EVERY);
+        } else if piece.had_sockets || !piece.kept.is_empty() {
+            // Other pieces may have no state, so their success says nothing about the store.
+            self.next_trial = None;
+        }
+        let keys: Vec<SliceKey> = kept.iter().map(|it| it.key).collect();
+        piece.kept = kept;
+        if failed <= FAILED_KEYS_MAX && self.split_off(index, &keys, |key| key.back_off(now)) {
+            self.seal(index, out);
+        } else {
+            self.pieces[index].back_off(now);
+        }
+    }
+
+    /// Takes the news that a store has failed as a whole.
+    pub fn store_failed(&mut self, now: Time, id: StoreId) {
+        self.stores.remove(&id);
+        self.next_trial.get_or_insert(now + TRIAL_EVERY);
+        for piece in self.pieces.iter_mut().filter(|it| it.stage == Stage::Storing(id)) {
+            // Its first key stands for those that the application has.
+            let key = piece.ranges[0].first();
+            piece.kept = vec![StayingKey { key, text: None, reason: StayReason::Unstored }];
+            piece.back_off(now);
+        }
+    }
+
+    /// Takes all steps that are due. Returns true if a demand has changed.
+    pub fn tick(&mut self, now: Time, out: &mut Vec<FinishAction>) -> bool {
+        // The steps add pieces.
+        let mut index = 0;
+        while index < self.pieces.len() {
+            while !self.pieces[index].ranges.is_empty() && self.step(now, index, out) {}
+            index += 1;
+        }
+        self.pieces.retain(|piece| !piece.ranges.is_empty());
+        self.next_trial.take_if(|_| self.pieces.is_empty());
+        self.find_closed();
+        std::mem::take(&mut self.has_new_demands)
+    }
+
+    /// Returns true if the work on some keys is not finished. Then `tick` has to be called.
+    pub const fn is_finishing(&self) -> bool {
+        !self.pieces.is_empty()
+    }
+
+    /// Returns the work that the moves wait for.
+    pub fn pending(&self) -> PendingWork {
+        let mut pending = PendingWork::default();
+        let mut named = BTreeMap::new();
+        for piece in &self.pieces {
+            for kept in &piece.kept {
+                let is_unstored = kept.reason == StayReason::Unstored;
+                pending.unstored_keys += u64::from(is_unstored);
+                pending.busy_keys += u64::from(!is_unstored);
+                named.insert((kept.reason, Time::ZERO, kept.key), &kept.text);
+            }
+            let mut last_key = None;
+            for (key, work) in self.work.lasting(&piece.ranges) {
+                pending.answers += 1;
+                if last_key.replace(key) != Some(key) {
+                    named.insert((StayReason::Answering, work.began, key), &work.text);
+                }
+            }
+        }
+        let first = named.into_iter().take(NAMED_KEYS_MAX);
+        let key = |((reason, _, key), text): (_, &Option<KeyText>)| StayingKey {
+            key,
+            text: text.clone(),
+            reason,
+        };
+        PendingWork { named: first.map(key).collect(), ..pending }
+    }
+
+    /// Takes the next step of a piece. Returns false if the piece has to wait.
+    fn step(&mut self, now: Time, index: usize, out: &mut Vec<FinishAction>) -> bool {
+        let piece = &self.pieces[index];
+        let is_late = piece.limit.min(self.deadline.unwrap_or(piece.limit)) <= now;
+        let must_go = self.is_draining || self.deadline.is_some();
+        match piece.stage {
+            Stage::Open if is_late && (piece.is_cut || !must_go) => {
+                let began = piece.began;
+                let ranges = std::mem::take(&mut self.pieces[index].ranges);
+                out.extend(ranges.into_iter().map(|range| FinishAction::Decline(began, range)));
+                false
+            }
+            Stage::Open if is_late && !self.has_room(piece) => false,
+            Stage::Open | Stage::Closing { .. } if is_late && must_go && !piece.is_cut => {
+                let piece = &mut self.pieces[index];
+                piece.is_cut = true;
+                piece.stage = Stage::Closing { patience: NEIGHBOUR_PATIENCE };
+                true
+            }
+            Stage::Closing { patience } if piece.is_cut => {
+                // Short requests need no cut.
+                let is_due =
+                    self.work.lasting(&piece.ranges).all(|(_, it)| outlasts(now, patience)(it));
+                if is_due {
+                    self.pieces[index].stage = Stage::Ending { until: now + OWN_PATIENCE };
+                }
+                is_due
+            }
+            Stage::Open => self.try_close(now, index),
+            Stage::Closing { patience } => self.await_lasting_work(now, index, patience),
+            Stage::Ending { until } => self.await_all_work(now, index, until <= now, out),
+            Stage::Storing(_) => false,
+        }
+    }
+
+    /// Closes an open piece, if the attempt may succeed.
+    fn try_close(&mut self, now: Time, index: usize) -> bool {
+        let piece = &self.pieces[index];
+        let Some(patience) = self.patience_for(now, piece) else { return false };
+        let has_sockets = self.work.within(&piece.ranges).any(|(_, it)| it.is_interruptible());
+        let awaits_trial = has_sockets && self.next_trial.is_some_and(|trial| now < trial);
+        if awaits_trial || !piece.has_paused(now, has_sockets) || !self.has_room(piece) {
+            return false;
+        }
+        if has_sockets {
+            self.next_trial = self.next_trial.map(|_| now + TRIAL_EVERY);
+        }
+        let piece = &mut self.pieces[index];
+        piece.had_sockets |= has_sockets;
+        piece.stage = Stage::Closing { patience };
+        if patience == OWN_PATIENCE {
+            piece.next_window = now + WINDOW_EVERY;
+        }
+        true
+    }
+
+    /// Returns how long a piece should wait for its lasting work. `None`: it should stay open.
+    fn patience_for(&self, now: Time, piece: &Piece) -> Option<Duration> {
+        if piece.only_key().is_none() {
+            let slow = self.work.keys_with(&piece.ranges, outlasts(now, NEIGHBOUR_PATIENCE));
+            return self.may_split_off(slow.len()).then_some(NEIGHBOUR_PATIENCE);
+        }
+        let Some((_, oldest)) = self.work.lasting(&piece.ranges).next() else {
+            return Some(NEIGHBOUR_PATIENCE);
+        };
+        // The earlier requests have ended and others have come, so the key may never be quiet.
+        let is_overlapping = oldest.began > piece.opened;
+        let is_short = now.since(oldest.began) < OWN_PATIENCE;
+        (is_overlapping && is_short && piece.next_window <= now).then_some(OWN_PATIENCE)
+    }
+
+    fn await_lasting_work(&mut self, now: Time, index: usize, patience: Duration) -> bool {
+        let slow = self.work.keys_with(&self.pieces[index].ranges, outlasts(now, patience));
+        let is_split = self.split_off(index, &slow, |key| key.open(now));
+        let piece = &mut self.pieces[index];
+        if !is_split {
+            // A single key has to close as soon as it is quiet.
+            if piece.only_key().is_some() {
+                piece.open(now);
+            } else {
+                piece.back_off(now);
+            }
+            return false;
+        }
+        let is_quiet = self.work.lasting(&piece.ranges).next().is_none();
+        if is_quiet {
+            let patience =
+                if piece.only_key().is_some() { OWN_PATIENCE } else { NEIGHBOUR_PATIENCE };
+            piece.stage = Stage::Ending { until: now + patience };
+        }
+        is_quiet
+    }
+
+    fn await_all_work(
+        &mut self,
+        now: Time,
+        index: usize,
+        is_overdue: bool,
+        out: &mut Vec<FinishAction>,
+    ) -> bool {
+        let in_use = self.work.keys_with(&self.pieces[index].ranges, |_| true);
+        if !in_use.is_empty() && !is_overdue {
+            return false;
+        }
+        let ending = Stage::Ending { until: now + OWN_PATIENCE };
+        let is_split = self.split_off(index, &in_use, |key| key.stage = ending);
+        let piece = &mut self.pieces[index];
+        if is_split {
+            self.last_store.0 += 1;
+            piece.stage = Stage::Storing(self.last_store);
+            self.stores.insert(self.last_store, (piece.began, piece.ranges.clone()));
+            out.push(FinishAction::Store(self.last_store, piece.ranges.clone()));
+        } else if piece.is_cut && self.deadline.is_some() {
+            // The keys cannot stay, and their release gives the work one more lease.
+            self.seal(index, out);
+        } else {
+            piece.back_off(now);
+        }
+        false
+    }
+
+    /// Makes pieces of some keys of a piece. Returns false if that is not possible.
+    fn split_off(&mut self, index: usize, keys: &[SliceKey], prepare: impl Fn(&mut Piece)) -> bool {
+        if keys.is_empty() {
+            return true;
+        }
+        if self.pieces[index].only_key().is_some() || !self.may_split_off(keys.len()) {
+            return false;
+        }
+        let mut split = self.pieces[index].split_off(keys);
+        split.iter_mut().for_each(prepare);
+        self.pieces.append(&mut split);
+        true
+    }
+
+    fn may_split_off(&self, keys: usize) -> bool {
+        let alone = || self.pieces.iter().filter(|piece| piece.only_key().is_some()).count();
+        keys == 0 || (self.may_divide && alone() + keys <= SPLIT_KEYS_MAX)
+    }
+
+    fn has_room(&self, piece: &Piece) -> bool {
+        let is_key = piece.only_key().is_some();
+        let is_rival = |it: &&Piece| {
+            it.stage != Stage::Open && !it.ranges.is_empty() && it.only_key().is_some() == is_key
+        };
+        let most = if is_key { CLOSED_KEYS_MAX } else { CLOSED_SLICES_MAX };
+        // The store of an earlier hand-off may still run.
+        let is_apart =
+            |(_, ranges): &(_, Vec<Slice>)| intersection(ranges, &piece.ranges).is_empty();
+        self.pieces.iter().filter(is_rival).nth(most - 1).is_none()
+            && self.stores.values().all(is_apart)
+    }
+
+    fn seal(&mut self, index: usize, out: &mut Vec<FinishAction>) {
+        let piece = &mut self.pieces[index];
+        let ranges = std::mem::take(&mut piece.ranges);
+        self.sealed.extend(ranges.iter().map(|range| (*range, piece.began)));
+        out.push(FinishAction::Seal(piece.began, ranges));
+    }
+
+    fn find_closed(&mut self) {
+        let mut closed = Vec::new();
+        for piece in &self.pieces {
+            let demand = match piece.stage {
+                Stage::Open | Stage::Storing(_) => continue,
+                Stage::Closing { .. } => Demand::Wait,
+                Stage::Ending { .. } if piece.is_cut => Demand::Cut,
+                Stage::Ending { .. } => Demand::End,
+            };
+            closed.extend(piece.ranges.iter().map(|range| (*range, piece.began, demand)));
+        }
+        for (began, ranges) in self.stores.values() {
+            closed.extend(ranges.iter().map(|range| (*range, *began, Demand::End)));
+        }
+        closed.extend(self.sealed.iter().map(|(range, began)| (*range, *began, Demand::Cut)));
+        closed.sort_unstable_by_key(|(range, ..)| range.first());
+        self.has_new_demands |= closed != self.closed;
+        self.closed = closed;
+    }
+
+    fn closed_range(&self, key: SliceKey) -> Option<&(Slice, Generation, Demand)> {
+        let after = self.closed.partition_point(|(range, ..)| range.first() <= key);
+        self.closed[..after].last().filter(|(range, ..)| range.contains(key))
+    }
+}
+
+/// Returns the test for lasting work that is older than `patience`.
+fn outlasts(now: Time, patience: Duration) -> impl Fn(&Work) -> bool {
+    move |work| !work.is_interruptible() && now.since(work.began) >= patience
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,117 @@
+//! Keys that leave together: the quiet part of a slice, or one key that was split off.
+
+use std::time::Duration;
+
+use crate::backoff::Backoff;
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
+use crate::slice::{Slice, difference};
+use crate::time::Time;
+use crate::work_report::StayingKey;
+
+/// The pauses between attempts. The longest one is short beside the time that a stop has.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
+/// The pause before a second attempt that closes sockets. It triples with each failure, so clients
+/// reconnect at most five times within five minutes.
+const SOCKET_PAUSE: Duration = Duration::from_secs(5);
+
+/// The number of a call that stores keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StoreId(pub(super) u64);
+
+/// The steps of an attempt. Only an open piece takes new work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Open,
+    /// It waits for lasting work, unless that is older than this.
+    Closing {
+        patience: Duration,
+    },
+    /// Its remaining work is told to end by this time.
+    Ending {
+        until: Time,
+    },
+    Storing(StoreId),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Piece {
+    /// The generation of its hand-off.
+    pub(super) began: Generation,
+    /// Sorted, without overlap. A piece without keys is done.
+    pub(super) ranges: Vec<Slice>,
+    pub(super) limit: Time,
+    pub(super) stage: Stage,
+    /// The time at which the last attempt ended.
+    pub(super) opened: Time,
+    /// The attempts that have failed.
+    pub(super) failures: u32,
+    /// Whether the attempt cuts lasting work. It is the last one.
+    pub(super) is_cut: bool,
+    /// Whether an attempt has closed sockets.
+    pub(super) had_sockets: bool,
+    /// The earliest time to close a key whose requests overlap.
+    pub(super) next_window: Time,
+    /// The keys that the last store has kept back.
+    pub(super) kept: Vec<StayingKey>,
+}
+
+impl Piece {
+    pub(super) fn new(now: Time, began: Generation, slice: Slice, limit: Time) -> Self {
+        Self {
+            began,
+            ranges: vec![slice],
+            limit,
+            stage: Stage::Open,
+            opened: now,
+            failures: 0,
+            is_cut: false,
+            had_sockets: false,
+            next_window: now,
+            kept: Vec::new(),
+        }
+    }
+
+    /// Returns its key, if it has only one.
+    pub(super) fn only_key(&self) -> Option<SliceKey> {
+        match self.ranges[..] {
+            [range] if range.first() == range.last() => Some(range.first()),
+            _ => None,
+        }
+    }
+
+    /// Makes a piece of each of these keys, which are in order.
+    pub(super) fn split_off(&mut self, keys: &[SliceKey]) -> Vec<Self> {
+        let ranges: Vec<Slice> = keys.iter().filter_map(|key| Slice::new(*key, *key)).collect();
+        self.ranges = difference(&self.ranges, &ranges);
+        let mut kept = std::mem::take(&mut self.kept);
+        kept.sort_by_key(|it| it.key);
+        let one = |range: Slice| {
+            let found = kept.binary_search_by_key(&range.first(), |it| it.key);
+            let kept = found.map(|index| kept[index].clone()).into_iter().collect();
+            Self { ranges: vec![range], kept, ..*self }
+        };
+        ranges.into_iter().map(one).collect()
+    }
+
+    pub(super) const fn open(&mut self, now: Time) {
+        self.stage = Stage::Open;
+        self.opened = now;
+    }
+
+    /// Opens the piece after a failed attempt.
+    pub(super) const fn back_off(&mut self, now: Time) {
+        self.open(now);
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Returns true if the pause after the last failed attempt is over.
+    pub(super) fn has_paused(&self, now: Time, has_sockets: bool) -> bool {
+        let Some(pauses) = self.failures.checked_sub(1) else { return true };
+        let pause = match has_sockets {
+            true => SOCKET_PAUSE * 3_u32.pow(pauses.min(3)),
+            false => BACKOFF.after(pauses),
+        };
+        self.opened + pause <= now
+    }
+}

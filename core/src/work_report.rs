@@ -1,0 +1,143 @@
+//! What a task tells the leader about its work: what its moves wait for, and what it has lost.
+//!
+//! The leader decides nothing by these reports. It shows them to operators, and raises alarms.
+
+use std::time::Duration;
+
+use crate::key_hash::{KeyText, SliceKey};
+
+/// The most waiting keys that a report names. They fit a line.
+pub const NAMED_KEYS_MAX: usize = 3;
+/// The most keys with losses that a report names, 2 KB on the wire.
+pub const HARMED_KEYS_MAX: usize = 256;
+
+/// Why a key cannot move yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StayReason {
+    /// Its state could not be stored.
+    Unstored,
+    /// The application says that its work on the key goes on.
+    Busy,
+    /// A request is under way.
+    Answering,
+}
+
+/// A key that cannot move yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StayingKey {
+    /// The key.
+    pub key: SliceKey,
+    /// Its text, for operators.
+    pub text: Option<KeyText>,
+    /// Why it stays.
+    pub reason: StayReason,
+}
+
+impl StayingKey {
+    /// Creates a key with its text.
+    pub fn new(key: &[u8], reason: StayReason) -> Self {
+        Self { key: SliceKey::of(key), text: Some(KeyText::new(key)), reason }
+    }
+}
+
+/// The work that a task's moves wait for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PendingWork {
+    /// The requests under way.
+    pub answers: u64,
+    /// The keys that the application calls busy.
+    pub busy_keys: u64,
+    /// The keys whose state could not be stored.
+    pub unstored_keys: u64,
+    /// Some of the keys.
+    pub named: Vec<StayingKey>,
+}
+
+/// The work that a task has lost since it started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Losses {
+    /// The keys whose state was not stored.
+    pub keys: u64,
+    /// The answers that were cut.
+    pub answers: u64,
+    /// The time since the latest loss.
+    pub age: Duration,
+    /// The keys of the latest losses, the oldest first.
+    pub harmed: Vec<SliceKey>,
+}
+
+/// A task's report of its work.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkReport {
+    /// The work that its moves wait for.
+    pub pending: PendingWork,
+    /// The keys that a crash would lose.
+    pub loaded_keys: u64,
+    /// The work that it has lost.
+    pub losses: Losses,
+}
+
+impl PendingWork {
+    /// Describes the work, such as `3 answers (ann, bob)`. Returns `None` if there is none. Without
+    /// `shows_texts`, keys are named by their hashes.
+    pub fn describe(&self, shows_texts: bool) -> Option<String> {
+        let part = |(count, reason, one, many): (u64, StayReason, &str, &str)| {
+            let name = |it: &StayingKey| match it.text.as_ref().filter(|_| shows_texts) {
+                Some(text) => String::from_utf8_lossy(text.as_bytes()).escape_debug().to_string(),
+                None => it.key.to_string(),
+            };
+            let named = self.named.iter().filter(|it| it.reason == reason);
+            let names = named.map(name).collect::<Vec<_>>().join(", ");
+            let names = if names.is_empty() { names } else { format!(" ({names})") };
+            (count > 0).then(|| format!("{count} {}{names}", if count == 1 { one } else { many }))
+        };
+        let parts = [
+            (
+                self.unstored_keys,
+                StayReason::Unstored,
+                "key that cannot be stored",
+                "keys that cannot be stored",
+            ),
+            (self.busy_keys, StayReason::Busy, "busy key", "busy keys"),
+            (self.answers, StayReason::Answering, "answer", "answers"),
+        ];
+        let parts: Vec<String> = parts.into_iter().filter_map(part).collect();
+        (!parts.is_empty()).then(|| parts.join(", and "))
+    }
+}
+
+impl Losses {
+    /// Returns true if nothing was lost.
+    pub const fn is_empty(&self) -> bool {
+        self.keys == 0 && self.answers == 0
+    }
+
+    /// Records the loss of the state of keys.
+    pub fn add_keys(&mut self, keys: &[SliceKey]) {
+        self.keys += keys.len() as u64;
+        self.name(keys);
+    }
+
+    /// Records cut answers, with their keys as far as they are known.
+    pub fn add_answers(&mut self, count: u64, keys: &[SliceKey]) {
+        self.answers = self.answers.saturating_add(count);
+        self.name(keys);
+    }
+
+    fn name(&mut self, keys: &[SliceKey]) {
+        self.harmed.extend(keys.iter().take(HARMED_KEYS_MAX));
+        self.harmed.drain(..self.harmed.len().saturating_sub(HARMED_KEYS_MAX));
+    }
+}
+
+/// Describes losses as the predicate of a sentence, such as `cut 3 answers`.
+pub fn describe_losses(keys: u64, answers: u64) -> String {
+    let plural = |count| if count == 1 { "" } else { "s" };
+    let lost = format!("lost the state of {keys} key{}", plural(keys));
+    let cut = format!("cut {answers} answer{}", plural(answers));
+    match (keys, answers) {
+        (_, 0) => lost,
+        (0, _) => cut,
+        _ => format!("{lost} and {cut}"),
+    }
+}
