@@ -43,6 +43,7 @@ pub mod assignment;
 pub mod task_secret;
 pub mod task;
 pub mod session;
+pub mod work_report;
 pub mod transfer;
 pub mod job;
 pub mod update;

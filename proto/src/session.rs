@@ -93,7 +93,9 @@ fn attach(message: pb::Attach) -> Result<ReceivedOpening, WireError> {
 impl From<TaskMessage> for pb::SessionRequest {
     fn from(message: TaskMessage) -> Self {
         let request = match message {
-            TaskMessage::Heartbeat(request) => Request::Heartbeat(pb::Heartbeat { request }),
+            TaskMessage::Heartbeat(request) => {
+                Request::Heartbeat(pb::Heartbeat { request, work: None })
+            }
             TaskMessage::Report(report) => Request::Report(<&Report>::into(&report)),
             TaskMessage::Health(report) => Request::Health((&report).into()),
             TaskMessage::Ready(id) => Request::Ready(id.into()),
@@ -101,7 +103,7 @@ impl From<TaskMessage> for pb::SessionRequest {
             TaskMessage::Acknowledge(id) => Request::Acknowledge(id.into()),
             TaskMessage::Resync => Request::Resync(pb::Resync {}),
             TaskMessage::Drain { hurry } => Request::Drain(pb::Drain { hurry }),
-            TaskMessage::Leave { crashed } => Request::Leave(pb::Leave { crashed }),
+            TaskMessage::Leave { crashed } => Request::Leave(pb::Leave { crashed, work: None }),
             TaskMessage::Disconnected => Request::Disconnected(pb::Disconnected {}),
         };
         Self { request: Some(request) }
@@ -115,7 +117,7 @@ pub fn task_message(
 ) -> Result<TaskMessage, WireError> {
     let newer = || WireError::new("request", "is unknown to this version of the assigner");
     Ok(match message.request.ok_or_else(newer)? {
-        Request::Heartbeat(pb::Heartbeat { request }) => TaskMessage::Heartbeat(request),
+        Request::Heartbeat(pb::Heartbeat { request, .. }) => TaskMessage::Heartbeat(request),
         Request::Report(measured) => TaskMessage::Report(Box::new(report(session, measured)?)),
         Request::Health(health) => TaskMessage::Health(health.try_into()?),
         Request::Ready(id) => TaskMessage::Ready(read(id, "ready")?),
@@ -126,7 +128,7 @@ pub fn task_message(
         Request::Acknowledge(id) => TaskMessage::Acknowledge(read(id, "acknowledge")?),
         Request::Resync(pb::Resync {}) => TaskMessage::Resync,
         Request::Drain(pb::Drain { hurry }) => TaskMessage::Drain { hurry },
-        Request::Leave(pb::Leave { crashed }) => TaskMessage::Leave { crashed },
+        Request::Leave(pb::Leave { crashed, .. }) => TaskMessage::Leave { crashed },
         Request::Disconnected(pb::Disconnected {}) => TaskMessage::Disconnected,
         Request::Register(_) | Request::Attach(_) => {
             return Err(WireError::new("request", "this stream already has a session"));

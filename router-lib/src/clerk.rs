@@ -13,6 +13,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
 use mandoline_core::replica_choice::Locality;
@@ -33,6 +34,7 @@ use crate::clerk::router::next_turn;
 use crate::clerk::state::{LastContact, initial_state};
 use crate::counters::{CostError, thousandths};
 use crate::key_texts;
+use crate::last_requests::RequestCounter;
 use crate::replica_choice::TaskHealthTable;
 use crate::runtime_thread::spawn_shared;
 use crate::snapshot::{NoTask, SendReceipt, Snapshot, Target};
@@ -98,6 +100,9 @@ struct ClerkInner {
     /// `stop`.
     updates: Option<JoinHandle<()>>,
 }
+
+/// The pause before a caller asks again for a key that its owner is storing.
+const CLOSED_KEY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns true if an assignment shows the slice of a key settled. It must be newer than `told`,
 /// the generation in the releasing task's answer. It must not show the slice as being released.
@@ -269,6 +274,12 @@ impl Clerk {
         })
     }
 
+    /// Returns a counter for requests to a task, so that its agent waits for them before it stops
+    /// the server. `None` without [`Builder::report_offered`].
+    pub fn request_counter(&self, task: SessionId) -> Option<RequestCounter> {
+        Some(self.inner.offered.as_ref()?.requests.add(task))
+    }
+
     /// Records the text of an offered key. If the key is hot, `mandoline hot` shows its first 64
     /// bytes, so leave out secret keys. Calls `text` only for a sample of the requests.
     pub fn name_offered(&self, key: SliceKey, text: impl FnOnce() -> Option<Vec<u8>>) {
@@ -358,9 +369,16 @@ impl Clerk {
         patience: Duration,
     ) -> Result<Target<SnapshotGuard>, WaitMovedError> {
         self.refresh(told);
-        let settled = self.wait_until(|newest| is_settled(newest, key, told));
+        let settled = async {
+            let newest = self.wait_until(|newest| is_settled(newest, key, told)).await;
+            let transit = newest.get(key).1.transit.as_deref();
+            // The owner has closed the key for a moment, and may open it without a new assignment.
+            if transit.is_some_and(|it| it.step == HandOffPhase::Finishing && told < it.id.began) {
+                tokio::time::sleep(CLOSED_KEY_PAUSE).await;
+            }
+        };
         match tokio::time::timeout(patience, settled).await {
-            Ok(_) => Ok(self.route_at(key)?),
+            Ok(()) => Ok(self.route_at(key)?),
             Err(_) => {
                 let state = self.state();
                 Err(WaitMovedError::TimedOut { key, told, waited: patience, state })

@@ -3,22 +3,25 @@
 //! A guard does not hold the slice: when the lease ends, the slice is lost despite all guards. A
 //! regular hand-off does wait for the guards, so keep them only as long as the work takes. Work
 //! without an end, such as a socket, waits for [`Guard::leaving`] and then drops its guard.
+//!
+//! With `Builder::finish_within`, a guard delays only the move of its own key, and for minutes.
 
 use std::fmt;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mandoline_core::finishing::{Demand, Finisher, WorkId};
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::key_hash::{KeyText, SliceKey};
 use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
 
 use crate::counters::CostError;
 use crate::gate::{CloseReason, Gate};
 use crate::owned_slices::OwnedSlices;
-use crate::owned_slices::view::OwnershipView;
+use crate::owned_slices::view::{OwnershipView, before};
 use crate::sync::lock;
 
 /// The longest timer before the next look at the clock. The clock counts suspend, and timers do
@@ -30,6 +33,8 @@ const MAX_TIMER: Duration = Duration::from_millis(500);
 pub struct Guard {
     owned: Arc<OwnedSlices>,
     hold: Mutex<GuardHold>,
+    /// Its entry in the task's finisher.
+    work: Option<WorkId>,
     key: SliceKey,
     session: SessionId,
     since: Generation,
@@ -93,7 +98,9 @@ impl Guard {
             let Some(holdings) = view.holdings() else {
                 return Self::take_affinity(owned, &view, key, thousandths);
             };
-            let Some(holding) = holdings.at(index) else { return Err(owned_elsewhere(&view, key)) };
+            let Some(holding) = holdings.of(index, key) else {
+                return Err(owned_elsewhere(&view, key));
+            };
             if let Some((id, _)) = holding.release {
                 let generation = view.assignment().generation;
                 return Err(NotOwner::InTransit { id, generation });
@@ -101,9 +108,10 @@ impl Guard {
             let gate = holding.gates.own();
             match gate.enter() {
                 Ok(()) => {
-                    let guard = Self {
+                    let mut guard = Self {
                         owned: Arc::clone(owned),
                         hold: Mutex::new(GuardHold::Gate(Arc::clone(gate))),
+                        work: None,
                         key,
                         session: holdings.lease_end.session,
                         since: holding.since,
@@ -113,6 +121,14 @@ impl Guard {
                     // too.
                     if !holdings.lease_end.may_serve(u64::MAX) {
                         return Err(NotOwner::NoLease { generation: view.assignment().generation });
+                    }
+                    if let Some(work) = &owned.work {
+                        let begun = work.finisher().begin_work(work.now(), key);
+                        guard.work = Some(begun.map_err(|began| closed(&view, key, began))?);
+                        // The key may have moved and opened since this view was read.
+                        if !guard.still_owned() {
+                            continue;
+                        }
                     }
                     view.count(index, key, thousandths);
                     return Ok(guard);
@@ -149,7 +165,7 @@ impl Guard {
         let since = own.since;
         let token = assigned.token;
         let hold = Mutex::new(GuardHold::Checked(view.assignment().generation));
-        Ok(Self { owned: Arc::clone(owned), hold, key, session, since, token })
+        Ok(Self { owned: Arc::clone(owned), hold, work: None, key, session, since, token })
     }
 
     /// Returns true if the key is still owned, without a break since the guard was taken. Check it
@@ -196,25 +212,70 @@ impl Guard {
         }
     }
 
-    /// Returns true if the key's slice is being released, or if the key is no longer owned. A
-    /// release can be aborted, so this may become false again.
+    /// Returns true if the key is about to move, or is no longer owned. A move can be called off,
+    /// so this may become false again.
+    ///
+    /// With `Builder::finish_within`, a move waits for a guard that only asks this. So a socket has
+    /// to wait in [`Guard::leaving`].
     pub fn is_leaving(&self) -> bool {
-        let is_released = |view: &OwnershipView| {
-            view.holding(self.key).is_some_and(|(_, holding)| holding.release.is_some())
-        };
-        !self.still_owned() || is_released(&self.owned.view())
+        !self.still_owned()
+            || self.is_released()
+            || self.owned.demand(self.key) >= Some(Demand::End)
+    }
+
+    fn is_released(&self) -> bool {
+        self.owned.view().holding(self.key).is_some_and(|(_, holding)| holding.release.is_some())
     }
 
     /// Waits until the key is leaving, possibly for ever. Then end the work and drop the guard: no
-    /// task serves the slice while its release waits for a guard.
+    /// task serves the key meanwhile.
+    ///
+    /// With `Builder::finish_within`, a move ends the guards that wait here once the key has no
+    /// others. So call this only for work that may end at any time, such as a socket.
     pub async fn leaving(&self) {
+        let _listener = Listener::new(self);
+        self.until(|| self.is_leaving()).await;
+    }
+
+    /// Waits until work that should finish has to be cut, possibly for ever: a drain has reached
+    /// its limit, a release has used half of its time, or the key is lost. In an affinity job no
+    /// move cuts work.
+    pub async fn overdue(&self) {
+        if matches!(*lock(&self.hold), GuardHold::Checked(_)) {
+            return std::future::pending().await;
+        }
+        let is_cut = || !self.still_owned() || self.owned.demand(self.key) == Some(Demand::Cut);
         loop {
-            // The end of a lease publishes a view, too. So thousands of sockets need no timers.
+            self.until(|| is_cut() || self.is_released()).await;
+            // The other half is for the store.
+            let half = self.time_left().unwrap_or_default() / 2;
+            let waited = tokio::time::timeout(half, self.until(|| is_cut() || !self.is_released()));
+            if waited.await.is_err() || is_cut() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for a condition on the views and demands. The end of a lease publishes a view, too. So
+    /// thousands of sockets need no timers.
+    async fn until(&self, is_met: impl Fn() -> bool) {
+        loop {
             let changed = self.owned.changed.notified();
-            if self.is_leaving() {
+            if is_met() {
                 return;
             }
             changed.await;
+        }
+    }
+
+    /// Records the text of the key, so that a drain can name the keys that it waits for.
+    pub fn name(&self, text: &[u8]) {
+        self.change_work(|finisher, id| finisher.name(id, KeyText::new(text)));
+    }
+
+    fn change_work(&self, change: impl FnOnce(&mut Finisher, WorkId)) {
+        if let Some((work, id)) = self.owned.work.as_ref().zip(self.work) {
+            change(&mut work.finisher(), id);
         }
     }
 
@@ -259,6 +320,29 @@ impl Guard {
     }
 }
 
+/// Marks a guard as interruptible, for as long as this lives.
+struct Listener<'a>(&'a Guard);
+
+impl<'a> Listener<'a> {
+    fn new(guard: &'a Guard) -> Self {
+        guard.change_work(|finisher, id| finisher.set_listening(id, true));
+        Self(guard)
+    }
+}
+
+impl Drop for Listener<'_> {
+    fn drop(&mut self) {
+        self.0.change_work(|finisher, id| finisher.set_listening(id, false));
+    }
+}
+
+/// Returns the refusal of a key that is closed for its move. The key may open again without a new
+/// assignment, so callers must not wait for one.
+fn closed(view: &OwnershipView, key: SliceKey, began: Generation) -> NotOwner {
+    let id = HandOffId { began, first: view.assignment().get(key).0.first() };
+    NotOwner::InTransit { id, generation: before(began) }
+}
+
 fn owned_elsewhere(view: &OwnershipView, key: SliceKey) -> NotOwner {
     NotOwner::Elsewhere { owner: view.other_owner(key), generation: view.refusing_generation(key) }
 }
@@ -266,7 +350,11 @@ fn owned_elsewhere(view: &OwnershipView, key: SliceKey) -> NotOwner {
 impl Drop for Guard {
     fn drop(&mut self) {
         let hold = self.hold.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if matches!(hold, GuardHold::Gate(gate) if gate.leave()) {
+        let mut is_awaited = matches!(hold, GuardHold::Gate(gate) if gate.leave());
+        if let Some((work, id)) = self.owned.work.as_ref().zip(self.work) {
+            is_awaited |= work.finisher().end_work(work.now(), id);
+        }
+        if is_awaited {
             self.owned.drained.notify_one();
         }
     }

@@ -77,6 +77,7 @@ mod counters;
 mod key_texts;
 mod hot;
 mod sockets;
+mod last_requests;
 pub mod spill;
 mod runtime_thread;
 pub mod clerk;
@@ -100,6 +101,7 @@ pub mod http;
 pub mod testing;
 
 pub use clerk::{Clerk, Router};
+pub use last_requests::{RequestCounter, RequestUnderWay};
 pub use mandoline_core::assignment::Assignment;
 pub use mandoline_core::generation::Generation;
 pub use mandoline_core::hand_off::HandOffId;

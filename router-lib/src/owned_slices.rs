@@ -8,17 +8,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
 use mandoline_core::assignment::{Assignment, Replica};
+use mandoline_core::finishing::Demand;
 use mandoline_core::hand_off::HandOffId;
+use mandoline_core::key_hash::SliceKey;
 use mandoline_core::lease::HeldSlice;
 use mandoline_core::report::Size;
 use mandoline_core::session::AfterSession;
 use mandoline_core::slice::{Slice, difference, intersection, union};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
+use mandoline_core::work_report::WorkReport;
 use tokio::sync::Notify;
 
 use crate::owned_slices::current_view::CurrentView;
 use crate::owned_slices::holdings::Holdings;
+use crate::owned_slices::key_work::{KeyWork, WorkLedger};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::misrouting::Misrouting;
 use crate::owned_slices::pending_holdings::{Announcement, PendingHoldings, StagedAction};
@@ -33,6 +37,7 @@ pub(crate) mod view;
 mod current_view;
 pub(crate) mod pending_holdings;
 mod misrouting;
+pub(crate) mod key_work;
 pub(crate) mod load_report;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -61,11 +66,15 @@ pub(crate) struct OwnedSlices {
     pub(crate) meter: Option<SliceMeter>,
     pub(crate) sockets: SocketTable,
     pub(crate) misrouting: Mutex<Misrouting>,
+    /// The guards key by key, if the task finishes its work before a move.
+    pub(crate) work: Option<KeyWork>,
+    pub(crate) ledger: Mutex<WorkLedger>,
     /// The lost slices that the application has yet to release, in an affinity job.
     lost: Mutex<Vec<Slice>>,
     /// The next holdings, in an exclusive job.
     pending: Mutex<PendingHoldings>,
-    /// Wakes at each new view; `drained` wakes at the last guard of a closed gate.
+    /// Wakes at each new view or demand. `drained` wakes at the last guard of a closed gate, and at
+    /// each guard of a closed key.
     pub(crate) changed: Notify,
     pub(crate) drained: Notify,
 }
@@ -81,6 +90,8 @@ impl OwnedSlices {
             meter: None,
             sockets: SocketTable::default(),
             misrouting: Mutex::default(),
+            work: None,
+            ledger: Mutex::default(),
             lost: Mutex::default(),
             pending: Mutex::default(),
             changed: Notify::new(),
@@ -91,6 +102,22 @@ impl OwnedSlices {
     /// Returns the current view, for one lookup.
     pub(crate) fn view(&self) -> arc_swap::Guard<Arc<OwnershipView>> {
         self.view.load()
+    }
+
+    /// Returns what a move asks of the work on a key, before the key's release.
+    pub(crate) fn demand(&self, key: SliceKey) -> Option<Demand> {
+        self.work.as_ref()?.finisher().demand(key)
+    }
+
+    /// Returns true if a slice is sealed, and has no guard left.
+    pub(crate) fn has_finished(&self, slice: Slice) -> bool {
+        self.work.as_ref().is_some_and(|work| work.finisher().is_done(slice))
+    }
+
+    /// Returns the report for the leader, unless the task has nothing to do with such reports.
+    pub(crate) fn work_report(&self) -> Option<WorkReport> {
+        let pending = self.work.as_ref().map(|work| work.finisher().pending());
+        lock(&self.ledger).report(pending)
     }
 
     /// Installs a new assignment or session, and announces new and lost slices. One caller at a

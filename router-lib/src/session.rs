@@ -14,17 +14,21 @@ use mandoline_core::session::{
     DrainStage, LeaderMessage, NewStream, OpeningRequest, SessionAction, SessionEvent,
     SessionSettings, StreamEvent, TaskMessage, TaskSession, TaskSessionConfig,
 };
+use mandoline_core::slice::Slice;
 use mandoline_core::task::Address;
 use mandoline_core::time::Time;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::session::{leader_message, opening_message};
+use mandoline_proto::work_report::report_place;
 use tokio::time::{Instant, sleep};
 
+use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::load_report::ReportPeriod;
 use crate::session::cluster_check::ClusterCheck;
 use crate::session::fallback_watch::FallbackWatch;
+use crate::session::finish_driver::FinishDriver;
 use crate::session::leader_link::{LeaderStreams, LinkEvent, dial};
 use crate::session::ownership::Ownership;
 use crate::session::runtime_probe::RuntimeProbe;
@@ -36,6 +40,7 @@ mod cluster_check;
 pub(crate) mod leader_link;
 pub(crate) mod transfer_driver;
 pub(crate) mod installer;
+pub(crate) mod finish_driver;
 pub(crate) mod hand_off_steps;
 mod config;
 mod fallback_watch;
@@ -57,6 +62,7 @@ pub(crate) struct Session {
     /// The watch of other sources, while the leader sends no updates.
     fallback: Option<FallbackWatch>,
     ownership: Ownership,
+    finisher: FinishDriver,
     probe: Option<RuntimeProbe>,
     reports: ReportPeriod,
     log: SessionLog,
@@ -78,6 +84,7 @@ impl Session {
             clusters: ClusterCheck::default(),
             fallback: None,
             ownership: Ownership::new(&config),
+            finisher: FinishDriver::new(Arc::clone(&config.owned), config.calls.finish.clone()),
             probe: config.probe.clone().map(RuntimeProbe::new),
             reports: ReportPeriod::begin(&config.owned, Instant::now()),
             log: SessionLog::new(config.job.clone(), config.info.name.clone()),
@@ -101,7 +108,7 @@ impl Session {
                 biased;
                 () = control.stop.cancelled() => break,
                 () = sleep(until_due) => self.drive(TaskSession::tick),
-                () = owned.drained.notified() => self.ownership.steps.release_drained(&owned),
+                () = owned.drained.notified() => self.guards_ended(),
                 done = self.ownership.steps.next() => self.handle(done),
                 () = control.drain.notified() => self.drain(),
                 () = control.hurry.notified(), if is_draining => self.drain(),
@@ -109,6 +116,7 @@ impl Session {
                 () = self.reports.ended() => self.report_load(),
                 Ok(()) = health.changed() => self.report_health(),
                 event = self.link.next() => self.handle_link_event(event),
+                () = self.finisher.due() => self.finish_work(),
                 Some(Some(next)) = from_others => self.handle(SessionEvent::AssignedByOthers(next)),
             }
         }
@@ -137,7 +145,8 @@ impl Session {
         self.drive(|protocol, _, out| protocol.stop(out));
         self.ownership.finish().await;
         if let Some(connection) = self.link.connection {
-            connection.leave(control.has_crashed.load(Ordering::Relaxed)).await;
+            let crashed = control.has_crashed.load(Ordering::Relaxed);
+            connection.leave(with_work(TaskMessage::Leave { crashed }, &self.config.owned)).await;
         }
         self.config.state.send_replace(State::Stopped);
     }
@@ -146,6 +155,15 @@ impl Session {
 
     fn handle(&mut self, event: SessionEvent) {
         self.drive(|protocol, now, out| protocol.handle(now, event, out));
+    }
+
+    fn guards_ended(&mut self) {
+        self.ownership.steps.release_drained(&self.config.owned);
+        self.finisher.wake();
+    }
+
+    fn finish_work(&mut self) {
+        self.finisher.tick(&self.protocol).into_iter().for_each(|event| self.handle(event));
     }
 
     fn drain(&mut self) {
@@ -243,6 +261,9 @@ impl Session {
         let known = self.protocol.known();
         match action {
             SessionAction::Open(new) => self.open(new),
+            SessionAction::Send(beat @ TaskMessage::Heartbeat(_)) => {
+                self.link.send_request(with_work(beat, &self.config.owned));
+            }
             SessionAction::Send(message) => self.link.send(message),
             SessionAction::Close(stream) => self.link.close(stream),
             SessionAction::ProbeApplication => self.probe.iter_mut().for_each(RuntimeProbe::send),
@@ -278,9 +299,10 @@ impl Session {
                     self.wake_waiters();
                 }
             }
-            // The builder drops the label that asks for these.
-            SessionAction::Finish(..) | SessionAction::Unseal(_) => {}
+            SessionAction::Finish(began, slice) => self.finisher.finish(began, slice),
+            SessionAction::Unseal(keys) => self.finisher.unseal(keys),
             SessionAction::DropSlices(last, after) => {
+                self.finisher.unseal(Slice::FULL);
                 self.fallback = None;
                 self.ownership.drop_slices(last, known, after);
             }
@@ -335,4 +357,13 @@ impl Session {
     fn wake_waiters(&self) {
         self.config.state.send_modify(|_| ());
     }
+}
+
+/// Adds the task's report of its work to a message that has a place for it.
+fn with_work(message: TaskMessage, owned: &OwnedSlices) -> pb::SessionRequest {
+    let mut request = message.into();
+    if let Some(place) = report_place(&mut request) {
+        *place = owned.work_report().as_ref().map(Into::into);
+    }
+    request
 }

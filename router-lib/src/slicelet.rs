@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use crate::counters::{ONE_UNIT, ServedTotals, thousandths};
 use crate::key_texts;
 use crate::owned_slices::OwnedSlices;
-use crate::owned_slices::view::OwnershipView;
+use crate::owned_slices::view::{OwnershipView, before};
 use crate::session::{TaskControl, is_refusal};
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
@@ -47,7 +47,10 @@ mod task_port;
 mod background;
 mod builder;
 mod health;
+mod work;
 mod shutdown;
+
+pub use mandoline_core::work_report::{StayReason, StayingKey};
 
 pub use crate::counters::{COST_MAX_UNITS, CostError};
 pub use crate::guard::{Guard, NotOwner};
@@ -56,6 +59,7 @@ pub use crate::slicelet::builder::Builder;
 pub use crate::slicelet::error::{NotReady, NotReadyWithin, StartError};
 pub use crate::slicelet::health::Health;
 pub use crate::slicelet::shutdown::Shutdown;
+pub use crate::slicelet::work::LeaseTime;
 
 /// The wait of a registered task for its first slices before it counts as ready without any. The
 /// leader plans for an empty task at once.
@@ -152,14 +156,15 @@ impl Slicelet {
 
     /// Returns true if this task owns a slice key, such as a grouped one.
     pub fn owns_at(&self, key: SliceKey) -> bool {
-        self.owned.view().owns(key)
+        self.owned.view().owns(key) && self.owned.demand(key).is_none()
     }
 
     /// Returns true if this task is releasing a slice key and still owns it. It accepts no new work
     /// for the key then, but may store the key's state.
     pub fn is_releasing_at(&self, key: SliceKey) -> bool {
         self.owned.view().holding(key).is_some_and(|(lease_end, holding)| {
-            holding.release.is_some() && lease_end.may_serve(holding.limit())
+            (holding.release.is_some() || self.owned.demand(key).is_some())
+                && lease_end.may_serve(holding.limit())
         })
     }
 
@@ -183,7 +188,7 @@ impl Slicelet {
     pub fn acquire(&self, key: &[u8]) -> Result<Guard, NotOwner> {
         let place = SliceKey::of(key);
         self.name_at(place, key);
-        Guard::take(&self.owned, place, ONE_UNIT)
+        Guard::take(&self.owned, place, ONE_UNIT).inspect(|guard| guard.name(key))
     }
 
     /// Takes a guard for a slice key and another cost than one unit.
@@ -243,6 +248,10 @@ impl Slicelet {
     fn claim_thousandths(&self, key: SliceKey, thousandths: u64) -> Claim {
         let view = self.owned.view();
         if view.claim(key, thousandths) {
+            if self.owned.demand(key).is_some() {
+                let generation = before(view.assignment().generation);
+                return Claim::Elsewhere(Owner { address: None, generation });
+            }
             self.add_to_totals(&view, thousandths);
             return Claim::Mine;
         }

@@ -683,11 +683,64 @@ pub struct Attach {
     #[prost(bool, tag = "6")]
     pub takes_callers: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeat {
     /// The grant repeats this number.
     #[prost(uint64, tag = "1")]
     pub request: u64,
+    /// Only from tasks that finish their work before a move, or have lost some.
+    #[prost(message, optional, tag = "2")]
+    pub work: ::core::option::Option<WorkReport>,
+}
+/// What a task's moves wait for, and what the task has lost. It is for operators.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkReport {
+    #[prost(message, optional, tag = "1")]
+    pub pending: ::core::option::Option<PendingWork>,
+    /// The keys that a crash would lose.
+    #[prost(uint64, tag = "2")]
+    pub loaded_keys: u64,
+    #[prost(message, optional, tag = "3")]
+    pub losses: ::core::option::Option<Losses>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PendingWork {
+    /// The requests under way.
+    #[prost(uint64, tag = "1")]
+    pub answers: u64,
+    /// The keys that the application calls busy, and those that it could not store.
+    #[prost(uint64, tag = "2")]
+    pub busy_keys: u64,
+    #[prost(uint64, tag = "3")]
+    pub unstored_keys: u64,
+    /// The leader reads the first 3.
+    #[prost(message, repeated, tag = "4")]
+    pub named: ::prost::alloc::vec::Vec<StayingKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StayingKey {
+    #[prost(fixed64, tag = "1")]
+    pub key: u64,
+    /// The first 64 bytes of the key.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub text: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(enumeration = "StayReason", tag = "3")]
+    pub reason: i32,
+}
+/// The work that a process has lost since it started.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Losses {
+    /// The keys whose state was not stored, and the answers that were cut.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    #[prost(uint64, tag = "2")]
+    pub answers: u64,
+    /// The time since the latest loss.
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
+    /// The keys of the latest losses. The leader reads the first 256.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub harmed: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drain {
@@ -695,11 +748,14 @@ pub struct Drain {
     #[prost(bool, tag = "1")]
     pub hurry: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Leave {
     /// The task's server has died. An older leader takes this for an ordinary stop.
     #[prost(bool, tag = "1")]
     pub crashed: bool,
+    /// As in `Heartbeat`.
+    #[prost(message, optional, tag = "2")]
+    pub work: ::core::option::Option<WorkReport>,
 }
 /// The result of the latest health check of the task's server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -925,6 +981,16 @@ pub struct Offer {
     /// The caller's IP address. The node that the caller has reached overwrites it.
     #[prost(string, tag = "11")]
     pub caller_address: ::prost::alloc::string::String,
+    /// The caller's requests under way at drained tasks. The leader reads the first 256.
+    #[prost(message, repeated, tag = "12")]
+    pub last_requests: ::prost::alloc::vec::Vec<RequestCount>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestCount {
+    #[prost(uint64, tag = "1")]
+    pub task: u64,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
 }
 /// The leader has the load report. The next one is due after this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -945,6 +1011,38 @@ pub mod offer_reply {
         Taken(super::Taken),
         #[prost(message, tag = "2")]
         Redirect(super::Redirect),
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StayReason {
+    Unspecified = 0,
+    Unstored = 1,
+    Busy = 2,
+    Answering = 3,
+}
+impl StayReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STAY_REASON_UNSPECIFIED",
+            Self::Unstored => "STAY_REASON_UNSTORED",
+            Self::Busy => "STAY_REASON_BUSY",
+            Self::Answering => "STAY_REASON_ANSWERING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STAY_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "STAY_REASON_UNSTORED" => Some(Self::Unstored),
+            "STAY_REASON_BUSY" => Some(Self::Busy),
+            "STAY_REASON_ANSWERING" => Some(Self::Answering),
+            _ => None,
+        }
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3626,11 +3724,29 @@ pub struct JobStatus {
     /// At most one entry of each kind.
     #[prost(message, repeated, tag = "25")]
     pub incidents: ::prost::alloc::vec::Vec<Incidents>,
+    /// The processes that have lost work within the last 15 minutes, also those that are gone.
+    #[prost(message, repeated, tag = "26")]
+    pub losses: ::prost::alloc::vec::Vec<TaskLosses>,
 }
-/// The recent incidents of one kind: sessions that ended although their tasks did not leave.
+/// The work that a process has lost since it started.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskLosses {
+    #[prost(string, tag = "1")]
+    pub task: ::prost::alloc::string::String,
+    /// The keys whose state was not stored, and the answers that were cut.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+    #[prost(uint64, tag = "3")]
+    pub answers: u64,
+    /// The time since the latest loss.
+    #[prost(uint64, tag = "4")]
+    pub before_ms: u64,
+}
+/// The recent incidents of one kind: lost work, or sessions that ended although their tasks did not
+/// leave.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Incidents {
-    /// `task_lost` or `lease_ended`.
+    /// `task_lost`, `lease_ended` or `work_lost`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -3752,6 +3868,12 @@ pub struct TaskStatus {
     pub closing_sockets: u64,
     #[prost(uint64, tag = "11")]
     pub kept_sockets: u64,
+    /// The work that its moves wait for, such as `3 answers (ann, bob)`. Empty: there is none.
+    #[prost(string, tag = "12")]
+    pub waits_for: ::prost::alloc::string::String,
+    /// The requests that proxies still have under way there, once it is drained.
+    #[prost(uint64, tag = "13")]
+    pub last_requests: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}
@@ -3968,6 +4090,12 @@ pub struct ExplainKeyReply {
     /// Each metric of the job's spec. Empty without a leader.
     #[prost(message, repeated, tag = "11")]
     pub metrics: ::prost::alloc::vec::Vec<SliceMetric>,
+    /// The latest loss of work that may have hit the key, as a sentence. Empty: none is known.
+    #[prost(string, tag = "12")]
+    pub loss: ::prost::alloc::string::String,
+    /// What the key's owner waits for, while its hand-off is in the phase `finishing`.
+    #[prost(string, tag = "13")]
+    pub waits_for: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SliceMetric {

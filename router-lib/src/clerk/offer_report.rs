@@ -19,16 +19,18 @@ use mandoline_core::caller_reports::{
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
+use mandoline_core::task::{Address, SessionId};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::leader_client::LeaderClient;
 use mandoline_proto::pb;
 use mandoline_proto::task::caller_report_message;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::counters::{SliceCounters, per_second, redistribute};
 use crate::hot::HotKeyFinder;
+use crate::last_requests::RequestCounters;
 use crate::replica_choice::TaskHealthTable;
 use crate::snapshot::Snapshot;
 use crate::sockets::SocketTable;
@@ -41,12 +43,18 @@ const WINDOW_MAX: Duration = Duration::from_secs(3_600);
 /// may get the same refusal. Also those after a report of nothing, while there is nothing to
 /// report.
 const PERIODS_SKIPPED: u32 = 12;
+/// The time from a task's drain to the first report of its last requests. Its agent asks for them
+/// after half a second.
+const LAST_REQUESTS_AFTER: Duration = Duration::from_millis(150);
 
 /// The counts of the offered load.
 pub(crate) struct OfferCounters {
     view: ArcSwap<OfferView>,
     hot: HotKeyFinder,
     sockets: SocketTable,
+    pub(super) requests: RequestCounters,
+    /// Wakes the reporter at each assignment in which a task is drained.
+    has_drained_task: Notify,
 }
 
 struct OfferView {
@@ -66,7 +74,8 @@ impl OfferCounters {
     /// Makes counters at zero.
     pub(crate) fn new(snapshot: Arc<Snapshot>, sockets: SocketTable) -> Self {
         let view = ArcSwap::from_pointee(OfferView::new(snapshot));
-        Self { view, hot: HotKeyFinder::new(), sockets }
+        let requests = RequestCounters::default();
+        Self { view, hot: HotKeyFinder::new(), sockets, requests, has_drained_task: Notify::new() }
     }
 
     /// Counts a request as it is sent.
@@ -91,6 +100,9 @@ impl OfferCounters {
     pub(crate) fn install(&self, snapshot: Arc<Snapshot>) {
         let new = Arc::new(OfferView::new(snapshot));
         let old = self.view.swap(Arc::clone(&new));
+        if self.requests.install(new.snapshot.assignment()) {
+            self.has_drained_task.notify_one();
+        }
         let before = &old.snapshot.assignment().slices;
         let after = &new.snapshot.assignment().slices;
         // Read only if a slice was split, mostly around a hot key.
@@ -105,6 +117,27 @@ impl OfferCounters {
             }
             let counts = counts.into_iter().enumerate().filter(|(_, count)| *count > 0);
             counts.for_each(|(index, count)| to.add(index, count));
+        }
+    }
+
+    /// Returns the requests under way at each drained task that has any.
+    fn last_requests(&self) -> Vec<pb::RequestCount> {
+        let view = self.view.load();
+        let last =
+            self.requests.at_stopping(view.snapshot.assignment()).into_iter().take(AVOIDED_MAX);
+        last.map(|(SessionId(task), count)| pb::RequestCount { task, count }).collect()
+    }
+
+    /// Waits until a drained task has requests, and is not among those that were `reported`.
+    async fn has_new_last_requests(&self, reported: &[pb::RequestCount]) {
+        loop {
+            self.has_drained_task.notified().await;
+            // Most requests are over by then.
+            sleep(LAST_REQUESTS_AFTER).await;
+            let is_new = |it: &pb::RequestCount| reported.iter().all(|old| old.task != it.task);
+            if self.last_requests().iter().any(is_new) {
+                return;
+            }
         }
     }
 
@@ -163,17 +196,24 @@ impl OfferReporter {
     ) {
         let mut began = Instant::now();
         let mut skipped = 0_u32;
+        let mut reported = Vec::new();
+        let mut pause = Duration::MAX;
         loop {
-            tokio::select! {
+            // An agent waits for these reports. Their pauses double, so each report is in force
+            // until the next one comes.
+            pause = tokio::select! {
                 () = stop.cancelled() => return,
-                () = sleep(self.every) => {}
-            }
+                () = sleep(self.every.min(pause)) => pause.saturating_mul(2),
+                () = offered.has_new_last_requests(&reported) => LAST_REQUESTS_AFTER * 2,
+            };
             let now = Instant::now();
             let window = now.duration_since(began);
             began = now;
             let mut offer = offered.take(self.caller, window);
             let unreached = health.unreached();
+            reported = offered.last_requests();
             let is_idle = offer.slices.is_empty()
+                && reported.is_empty()
                 && offer.hot.is_empty()
                 && offer.avoided.is_empty()
                 && unreached.is_empty();
@@ -188,7 +228,11 @@ impl OfferReporter {
                 offer.window = (self.every * PERIODS_SKIPPED).min(WINDOW_MAX);
             }
             let unreached = unreached.iter().take(AVOIDED_MAX).map(|session| session.0).collect();
-            let offer = pb::Offer { unreached, ..caller_report_message(&self.job, &offer) };
+            let offer = pb::Offer {
+                unreached,
+                last_requests: reported.clone(),
+                ..caller_report_message(&self.job, &offer)
+            };
             let every = self.every;
             tokio::select! {
                 () = stop.cancelled() => return,

@@ -288,3 +288,17 @@ fn in_an_affinity_job_a_key_leaves_by_a_move_and_not_by_a_merge() {
     install(6, &[(0, A, 6, None)]);
     assert!(guard.is_leaving());
 }
+
+#[test]
+fn a_served_piece_keeps_its_guards_when_one_that_is_not_announced_merges_into_it() {
+    let mut scene = Scene::new();
+    scene.know(assignment(3, &[(0, A, 2, None), (0x100, B, 1, None)]));
+    scene.grant(3);
+    scene.owned.announce_changes(|_| ());
+    let guard = scene.take(7).unwrap();
+    scene.know(assignment(5, &[(0, A, 2, None)]));
+    assert!(guard.still_owned() && scene.take(8).is_ok() && scene.take(0x107).is_err());
+    scene.owned.announce_changes(|_| ());
+    assert!(guard.still_owned() && scene.take(0x107).is_ok());
+    assert_eq!(*scene.told.lock().unwrap(), ["added 0", "added 100"]);
+}

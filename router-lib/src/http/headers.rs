@@ -50,6 +50,16 @@ pub fn hops(headers: &HeaderMap) -> Option<u8> {
     Some(text.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
+/// Returns true if a response is a stream of server-sent events, without a known end.
+pub fn is_event_stream(headers: &HeaderMap) -> bool {
+    let media_type = |value: &HeaderValue| {
+        let name = value.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
+        name.trim_ascii().eq_ignore_ascii_case(b"text/event-stream")
+    };
+    headers.get(header::CONTENT_TYPE).is_some_and(media_type)
+        && !headers.contains_key(header::CONTENT_LENGTH)
+}
+
 /// Removes the hop-by-hop fields (RFC 9110, 7.6.1) and those named in `Connection`.
 #[inline]
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
+use mandoline_core::key_hash::SliceKey;
 use mandoline_core::lease::HeldSlice;
-use mandoline_core::slice::Slice;
+use mandoline_core::slice::{Slice, union};
 use mandoline_core::slice_map::SliceMap;
 
 use crate::gate::{Gate, Gates};
@@ -24,9 +25,17 @@ pub(crate) struct Holding {
     /// The hand-off that releases it, and the end of the ownership even with guards inside, in
     /// nanoseconds of the lease clock.
     pub(crate) release: Option<(HandOffId, u64)>,
+    /// The parts that the application has yet to hear of. Pieces of one hand-off arrive one by one,
+    /// and may merge before the last one is announced.
+    unannounced: Box<[Slice]>,
 }
 
 impl Holding {
+    /// Returns true if the application has heard of all its keys.
+    pub(super) fn is_announced(&self) -> bool {
+        self.unannounced.is_empty()
+    }
+
     /// Returns the end of the ownership of this slice, if it comes before the end of the lease.
     pub(crate) fn limit(&self) -> u64 {
         self.release.map_or(u64::MAX, |(_, limit)| limit)
@@ -47,7 +56,7 @@ const NOT_HELD: u32 = u32::MAX;
 
 impl Holdings {
     /// Takes over the holdings of an older view, with their guards. They must be held without a
-    /// break, and be `ready`.
+    /// break, and be `ready` at least in part.
     pub(crate) fn carry_over(
         lease_end: &Arc<LeaseEnd>,
         old: Option<(&Self, &Assignment)>,
@@ -59,14 +68,16 @@ impl Holdings {
         let mut holdings = Vec::with_capacity(held.len());
         let old = old.filter(|(old, _)| Arc::ptr_eq(&old.lease_end, lease_end));
         for HeldSlice { slice, since, token, release } in held {
-            if !ready.touching(*slice).all(|(_, known)| known == &Some(*since)) {
+            let unannounced = unannounced_parts(ready, *slice, *since);
+            if unannounced == [*slice] {
                 continue;
             }
             let gates = old.map(|(old, before)| old.gates_of(*slice, *since, before));
             let gates = gates.unwrap_or_else(Gates::open);
             let release = release.map(|(id, until)| (id, until.as_nanos()));
             by_slice[assignment.slices.index_of(slice.first())] = holdings.len() as u32;
-            holdings.push(Holding { since: *since, token: *token, gates, release });
+            let unannounced = unannounced.into();
+            holdings.push(Holding { since: *since, token: *token, gates, release, unannounced });
         }
         Self { lease_end: Arc::clone(lease_end), held: holdings, by_slice }
     }
@@ -87,8 +98,13 @@ impl Holdings {
     }
 
     /// Returns the holding at an index.
-    pub(crate) fn at(&self, index: usize) -> Option<&Holding> {
+    fn at(&self, index: usize) -> Option<&Holding> {
         self.held.get(self.by_slice[index] as usize)
+    }
+
+    /// Returns the holding of a key, whose slice has this index.
+    pub(crate) fn of(&self, index: usize, key: SliceKey) -> Option<&Holding> {
+        self.at(index).filter(|it| !it.unannounced.iter().any(|part| part.contains(key)))
     }
 
     /// Returns for each slice of the assignment whether it is held.
@@ -96,9 +112,9 @@ impl Holdings {
         self.by_slice.iter().map(|index| *index != NOT_HELD).collect()
     }
 
-    /// Returns true if the slice at an index accepts new work.
-    pub(crate) fn accepts(&self, index: usize) -> bool {
-        self.at(index).is_some_and(|holding| holding.release.is_none())
+    /// Returns true if a key, whose slice has this index, accepts new work.
+    pub(crate) fn accepts(&self, index: usize, key: SliceKey) -> bool {
+        self.of(index, key).is_some_and(|holding| holding.release.is_none())
             && self.lease_end.may_serve(u64::MAX)
     }
 
@@ -130,10 +146,20 @@ impl Holdings {
         let released = |holding: &&Holding| holding.release.is_some_and(|(own, _)| own == id);
         // A slice that is missing here is still being prepared, and cannot be passed on before
         // that.
-        self.iter().find(released).is_some_and(|holding| holding.gates.is_drained())
+        self.iter().find(released).is_some_and(|it| it.is_announced() && it.gates.is_drained())
     }
 
     fn iter(&self) -> impl Iterator<Item = &Holding> {
         self.held.iter()
     }
+}
+
+/// Returns the parts of a held slice that are not `ready`.
+pub(super) fn unannounced_parts(
+    ready: &SliceMap<Option<Generation>>,
+    slice: Slice,
+    since: Generation,
+) -> Vec<Slice> {
+    let parts = ready.touching(slice).filter(|(_, known)| **known != Some(since));
+    union(parts.filter_map(|(part, _)| part.overlap(slice)))
 }

@@ -10,7 +10,7 @@ use mandoline_core::session::{AfterSession, RetainedSlices, still_held};
 use mandoline_core::slice::{Slice, difference, union};
 use mandoline_core::slice_map::SliceMap;
 
-use crate::owned_slices::holdings::Holdings;
+use crate::owned_slices::holdings::{Holdings, unannounced_parts};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::view::OwnershipView;
 
@@ -155,10 +155,12 @@ impl PendingHoldings {
     /// Returns the held slices that are not announced yet.
     fn unannounced(&self) -> Vec<HeldSlice> {
         let Some(ready) = &self.ready else { return Vec::new() };
-        let is_ready = |held: &HeldSlice| {
-            ready.touching(held.slice).all(|(_, known)| known == &Some(held.since))
+        let parts = |held: &HeldSlice| {
+            let held = *held;
+            let parts = unannounced_parts(ready, held.slice, held.since);
+            parts.into_iter().map(move |slice| HeldSlice { slice, ..held })
         };
-        self.held.iter().filter(|held| !is_ready(held)).copied().collect()
+        self.held.iter().flat_map(parts).collect()
     }
 
     /// Removes the slices that have arrived by an assignment, and decides about their staged state.

@@ -82,12 +82,20 @@ impl OwnershipView {
     /// Returns the holding of a key, in an exclusive job.
     pub(crate) fn holding(&self, key: SliceKey) -> Option<(&LeaseEnd, &Holding)> {
         let holdings = self.holdings.as_ref()?;
-        Some((&holdings.lease_end, holdings.at(self.index_of(key))?))
+        Some((&holdings.lease_end, holdings.of(self.index_of(key), key)?))
     }
 
     /// Returns true if the task holds the key, even while the slice is being released.
     pub(crate) fn holds(&self, key: SliceKey) -> bool {
-        self.mine[self.index_of(key)]
+        match self.holdings {
+            None => self.mine[self.index_of(key)],
+            Some(_) => self.holding(key).is_some(),
+        }
+    }
+
+    /// Returns true if the application has heard of all keys of a slice, in an exclusive job.
+    pub(crate) fn holds_whole(&self, slice: Slice) -> bool {
+        self.holding(slice.first()).is_some_and(|(_, holding)| holding.is_announced())
     }
 
     /// Returns true if the task would own the key, had its lease not ended.
@@ -95,11 +103,11 @@ impl OwnershipView {
         self.lapsed.is_some_and(|lapsed| self.assignment().get(key).1.replicas.of(lapsed).is_some())
     }
 
-    /// Returns true if the slice at an index accepts new work.
-    fn accepts(&self, index: usize) -> bool {
+    /// Returns true if a key, whose slice has this index, accepts new work.
+    fn accepts(&self, index: usize, key: SliceKey) -> bool {
         match &self.holdings {
             None => self.mine[index],
-            Some(holdings) => holdings.accepts(index),
+            Some(holdings) => holdings.accepts(index, key),
         }
     }
 
@@ -121,14 +129,14 @@ impl OwnershipView {
 
     /// Returns true if the task owns `key`.
     pub(crate) fn owns(&self, key: SliceKey) -> bool {
-        self.accepts(self.index_of(key))
+        self.accepts(self.index_of(key), key)
     }
 
     /// Returns true if the task owns `key`. Counts the cost of the request in either case.
     pub(crate) fn claim(&self, key: SliceKey, thousandths: u64) -> bool {
         let index = self.slices.index_of(key);
         self.slices.counts.add(index, thousandths);
-        let mine = self.accepts(index);
+        let mine = self.accepts(index, key);
         if mine {
             // A misrouted request is counted by the right task later.
             self.hot.note(key, thousandths);
@@ -165,10 +173,8 @@ impl OwnershipView {
     pub(crate) fn refusing_generation(&self, key: SliceKey) -> Generation {
         let (_, assigned) = self.assignment().get(key);
         let own = self.session.and_then(|session| assigned.replicas.of(session));
-        own.filter(|_| !self.holds(key)).map_or(self.assignment().generation, |own| {
-            let Generation { incarnation, number } = own.since;
-            Generation { incarnation, number: number.saturating_sub(1) }
-        })
+        own.filter(|_| !self.holds(key))
+            .map_or(self.assignment().generation, |own| before(own.since))
     }
 
     /// Counts the owned slices.
@@ -181,6 +187,12 @@ impl OwnershipView {
         let Some(session) = self.session else { return Vec::new() };
         self.assignment().of(session).map(|(slice, replica)| (slice, replica.since)).collect()
     }
+}
+
+/// Returns the generation before another. Callers that are refused by it take the task for late, so
+/// they retry soon, and wait for no new assignment.
+pub(crate) const fn before(Generation { incarnation, number }: Generation) -> Generation {
+    Generation { incarnation, number: number.saturating_sub(1) }
 }
 
 /// The difference between two views, for the application's callbacks.

@@ -36,6 +36,8 @@ pub(crate) struct TaskControl {
     pub(crate) hurry: Notify,
     /// Cancelled when the slices have moved, or when no other task can take them.
     pub(crate) drained: CancellationToken,
+    /// Cancelled when the task waits no longer for its drain.
+    pub(crate) abandoned: CancellationToken,
     /// True if the session goes on after its drain, until `stop`.
     pub(crate) outlasts_drain: AtomicBool,
     /// The number of slices left behind because no other task could take them.

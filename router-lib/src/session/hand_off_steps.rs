@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::hand_off::HandOffId;
+use mandoline_core::hand_off::{HandOffId, HandOffPhase};
 use mandoline_core::lease::{DepartingSlice, IncomingSlice};
 use mandoline_core::session::SessionEvent;
 use mandoline_core::slice::Slice;
@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::owned_slices::OwnedSlices;
+use crate::session::finish_driver::FinishCallback;
 use crate::session::transfer_driver::{TransferDriver, moves_last_changes};
 use crate::transfer::pull::Origin;
 
@@ -25,6 +26,7 @@ pub(crate) type SliceCallback = Arc<dyn Fn(Slice) + Send + Sync>;
 #[derive(Clone, Default)]
 pub(crate) struct HandOffCallbacks {
     pub(crate) prepare: Option<SliceCallback>,
+    pub(crate) finish: Option<FinishCallback>,
     pub(crate) release: Option<SliceCallback>,
     pub(crate) resume: Option<SliceCallback>,
 }
@@ -85,7 +87,10 @@ impl HandOffSteps {
     /// Prepares the application for a slice: first by its callback, then by its state.
     pub(crate) fn prepare(&self, me: SessionId, coming: IncomingSlice, known: &Assignment) {
         let IncomingSlice { id, slice, from } = coming;
-        let call = run_callback(self.calls.prepare.clone(), slice);
+        // The application has prepared the whole slice, and its pieces may arrive at any moment.
+        let transit = known.get(id.first).1.transit.as_deref();
+        let is_piece = transit.is_some_and(|it| it.step == HandOffPhase::Finishing);
+        let call = run_callback(self.calls.prepare.clone().filter(|_| !is_piece), slice);
         let is_exclusive = known.is_exclusive();
         let old = from.and_then(|from| known.tasks.get(&from));
         let has_whole_state = is_exclusive || old.is_none_or(|task| moves_last_changes(task));
@@ -110,10 +115,13 @@ impl HandOffSteps {
             return;
         }
         let view = owned.view();
-        let is_drained =
-            |id: HandOffId| view.holdings().is_none_or(|holdings| holdings.is_drained(id));
+        let is_drained = |id: &HandOffId, going: &mut DepartingSlice| {
+            view.holdings().is_none_or(|holdings| holdings.is_drained(*id))
+                // The gate from before a division also counts the guards of the other pieces.
+                || (view.holds_whole(going.slice) && owned.has_finished(going.slice))
+        };
         let drained: Vec<DepartingSlice> =
-            self.draining.extract_if(.., |id, _| is_drained(*id)).map(|(_, going)| going).collect();
+            self.draining.extract_if(.., is_drained).map(|(_, going)| going).collect();
         drop(view);
         for going in drained {
             self.release(owned, going);
@@ -189,7 +197,7 @@ mod tests {
 
     use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
     use mandoline_core::generation::Generation;
-    use mandoline_core::hand_off::{HandOffPhase, Transit};
+    use mandoline_core::hand_off::Transit;
     use mandoline_core::key_hash::SliceKey;
     use mandoline_core::task::{SecretDigest, Task, TaskInfo};
     use mandoline_core::time::Time;

@@ -2,7 +2,7 @@
 //!
 //! The session's loop has a single branch for both, which asks for the next event.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -115,8 +115,9 @@ impl LeaderStreams {
     pub(super) fn send(&mut self, message: TaskMessage) {
         let Some(connection) = &mut self.connection else { return };
         match message {
-            TaskMessage::Ready(id) => connection.notify(HandOffNotice::Ready(id)),
-            TaskMessage::Acknowledge(id) => connection.notify(HandOffNotice::Acknowledge(id)),
+            TaskMessage::Acknowledge(id) => connection.notify(NoticeKind::Acknowledge, id, message),
+            TaskMessage::Answer(id, _) => connection.notify(NoticeKind::Answer, id, message),
+            TaskMessage::Ready(id) => connection.notify(NoticeKind::Ready, id, message),
             TaskMessage::Resync => {
                 tracing::info!("Asking for the full assignment");
                 self.send_request(message.into());
@@ -168,20 +169,20 @@ pub(super) struct LeaderConnection {
     replies: LeaderReplies,
     /// The parts of an assignment that has not arrived whole.
     assembler: Assembler,
-    /// The notices that wait for room in the queue. Each waits once, so there are at most two for
-    /// each slice.
-    notices: BTreeSet<HandOffNotice>,
+    /// The notices that wait for room in the queue. A newer one replaces an older one, so there are
+    /// at most three for each slice.
+    notices: BTreeMap<(NoticeKind, HandOffId), TaskMessage>,
     /// Why a message could not be sent.
     failure: Option<String>,
 }
 
-/// A message about a hand-off. A task may have thousands at once.
+/// The kind of a message about a hand-off. A task may have thousands at once, and sends those first
+/// for which requests wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum HandOffNotice {
-    /// The slice is released. These go first, since requests wait for them.
-    Acknowledge(HandOffId),
-    /// The task is ready for the slice.
-    Ready(HandOffId),
+enum NoticeKind {
+    Acknowledge,
+    Answer,
+    Ready,
 }
 
 impl LeaderConnection {
@@ -192,20 +193,20 @@ impl LeaderConnection {
         replies: LeaderReplies,
     ) -> Self {
         let assembler = Assembler::default();
-        let notices = BTreeSet::new();
+        let notices = BTreeMap::new();
         Self { stream, assigner, requests, replies, assembler, notices, failure: None }
     }
 
-    fn notify(&mut self, notice: HandOffNotice) {
-        self.notices.insert(notice);
+    fn notify(&mut self, kind: NoticeKind, id: HandOffId, notice: TaskMessage) {
+        self.notices.insert((kind, id), notice);
         self.send_notices();
     }
 
     /// Sends the last message, and waits a moment for the leader to end the stream.
-    pub(super) async fn leave(self, crashed: bool) {
+    pub(super) async fn leave(self, last: pb::SessionRequest) {
         let Self { requests, mut replies, .. } = self;
         let leave = async {
-            if requests.send(TaskMessage::Leave { crashed }.into()).await.is_ok() {
+            if requests.send(last).await.is_ok() {
                 drop(requests);
                 while let Some(Ok(_)) = replies.next().await {}
             }
@@ -217,12 +218,8 @@ impl LeaderConnection {
     fn send_notices(&mut self) {
         while self.requests.capacity() > RESERVED_REQUESTS
             && let Ok(permit) = self.requests.try_reserve()
-            && let Some(notice) = self.notices.pop_first()
+            && let Some((_, message)) = self.notices.pop_first()
         {
-            let message = match notice {
-                HandOffNotice::Acknowledge(id) => TaskMessage::Acknowledge(id),
-                HandOffNotice::Ready(id) => TaskMessage::Ready(id),
-            };
             permit.send(message.into());
         }
     }
@@ -367,7 +364,7 @@ mod tests {
         let mut link = LeaderConnection::new(StreamId(1), leader, requests, replies);
         let id = |n| HandOffId { began: Generation::ZERO, first: SliceKey(n) };
         for n in (0..1_000).chain(500..1_000) {
-            link.notify(HandOffNotice::Ready(id(n)));
+            link.notify(NoticeKind::Ready, id(n), TaskMessage::Ready(id(n)));
         }
         assert_eq!(link.requests.capacity(), RESERVED_REQUESTS);
         let read = async {

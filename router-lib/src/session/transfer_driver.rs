@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::lease::IncomingSlice;
 use mandoline_core::name::JobName;
@@ -25,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::owned_slices::pending_holdings::StagedAction;
-use crate::owned_slices::view::OwnershipView;
+use crate::owned_slices::view::{OwnershipView, before};
 use crate::owned_slices::{OwnedSlices, TransferStep};
 use crate::sync::lock;
 use crate::transfer::pull::{Import, Origin, Puller};
@@ -131,9 +130,7 @@ impl TransferDriver {
             let is_ready = view.holds(leaving.slice.first());
             if !is_ready {
                 // This hand-off is not over, but has yet to start.
-                let Generation { incarnation, number } = id.began;
-                let before = Generation { incarnation, number: number.saturating_sub(1) };
-                *known = before.min(*known);
+                *known = before(id.began).min(*known);
             }
             is_ready
         });
@@ -315,6 +312,7 @@ pub(crate) const fn moves_last_changes(task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use mandoline_core::generation::Generation;
     use std::future::pending;
     use std::io;
 

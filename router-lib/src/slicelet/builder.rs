@@ -1,5 +1,6 @@
 //! The configuration of a task, and the start of its session.
 
+use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use mandoline_core::report::Size;
 use mandoline_core::session::AfterSession;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_core::work_report::StayingKey;
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::hub::Hub;
@@ -24,6 +26,7 @@ use tonic::transport::{Certificate, CertificateDer, ServerTlsConfig};
 use crate::boot_clock::LeaseClock;
 use crate::counters::ServedTotals;
 use crate::disk_cache::{load_assignment, load_at_start};
+use crate::owned_slices::key_work::KeyWork;
 use crate::owned_slices::{OwnedSlices, SliceMeter, SlicesCallback};
 use crate::port_guard::{ClientCheck, PortGuard};
 use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
@@ -39,6 +42,10 @@ use crate::transfer::State as Movable;
 
 /// The default wait for slices to move away at a shutdown. Kubernetes kills a process after 30 s.
 const DEFAULT_GRACE: Duration = Duration::from_secs(25);
+/// The default time to finish work, as for a gate.
+const DEFAULT_FINISH_WITHIN: Duration = Duration::from_secs(300);
+/// The longest time to finish work. Longer ones would overflow clocks.
+const FINISH_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The configuration of a task.
 #[derive(Default)]
@@ -62,6 +69,8 @@ pub struct Builder {
     meter: Option<SliceMeter>,
     probe: Option<Handle>,
     grace: Option<Duration>,
+    finish_within: Option<Duration>,
+    clock: LeaseClock,
     connector: Connector,
     calls: HandOffCallbacks,
     movable: Option<Arc<dyn Movable>>,
@@ -193,6 +202,40 @@ impl Builder {
         self
     }
 
+    /// Lets the task finish its work before its keys move, for up to `limit`. For exclusive jobs.
+    ///
+    /// Without this, a move closes a whole slice, and its guards have one lease. With it, the lease
+    /// is renewed meanwhile. Keys without a guard move at once, and a key with a guard is served
+    /// until it has none. At the limit, a move for balance is called off, and a drain ends the wait
+    /// ([`Guard::overdue`](crate::slicelet::Guard::overdue)).
+    ///
+    /// The key's next task needs this too, and all assigners must know it. With [`Builder::state`],
+    /// a slice is served until none of its keys has a guard, and then moves whole.
+    pub fn finish_within(mut self, limit: Duration) -> Self {
+        self.finish_within = Some(limit.min(FINISH_WITHIN_MAX));
+        self
+    }
+
+    /// Calls this with ranges of keys that are about to move, once they have no guard: write their
+    /// data to storage. It turns [`Builder::finish_within`] on, with five minutes by default.
+    ///
+    /// Several calls may run at once. Meanwhile their keys are refused as in transit, and callers
+    /// retry. [`Slicelet::acquire_when_open`] waits instead.
+    ///
+    /// Return the keys that have to stay, or an error if all have to. They are served again, and
+    /// the call is repeated later. Keys may also stay after a call has succeeded.
+    ///
+    /// A move to a task without `finish_within` has no such call, so store in
+    /// [`Builder::on_release`] whatever is left.
+    pub fn on_finish(
+        mut self,
+        call: impl Fn(&[Slice]) -> io::Result<Vec<StayingKey>> + Send + Sync + 'static,
+    ) -> Self {
+        self.calls.finish = Some(Arc::new(call));
+        self.finish_within.get_or_insert(DEFAULT_FINISH_WITHIN);
+        self
+    }
+
     /// Calls this with an outgoing slice of an exclusive job, once no request is using it: write
     /// its data to storage. No task serves the slice meanwhile. If the hand-off is aborted,
     /// requests come again at once, even before this has returned.
@@ -262,9 +305,8 @@ impl Builder {
         transport: LeaderTransport,
         clock: LeaseClock,
     ) -> Result<(Slicelet, impl Future<Output = ()> + Send), StartError> {
-        let (slicelet, mut work) = self.prepare()?;
+        let (slicelet, mut work) = Self { clock, ..self }.prepare()?;
         work.session.transport = transport;
-        work.session.clock = clock;
         Ok((slicelet, work.run()))
     }
 
@@ -320,13 +362,17 @@ impl Builder {
         let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
         let mut owned = OwnedSlices::new(start, added, removed);
         owned.meter = self.meter;
+        // A transfer of state is about one fixed slice.
+        let may_divide = self.movable.is_none();
+        owned.work =
+            self.finish_within.map(|within| KeyWork::new(within, may_divide, self.clock.clone()));
         let session = SessionConfig {
             job,
             info,
             secret,
             assigners,
             transport: LeaderTransport::Network(self.connector),
-            clock: LeaseClock::default(),
+            clock: self.clock,
             owned: Arc::new(owned),
             probe: self.probe,
             started: control.stop.child_token(),
@@ -359,8 +405,15 @@ impl Builder {
         let address = address(&self.address, "the task's address")?;
         let mut info = TaskInfo::new(name, random_seed(), address);
         info.labels = std::mem::take(&mut self.labels).into_iter().collect();
-        // A slicelet gives no consent, so its slices would never move.
+        // With this label alone, the task's slices would never move.
         info.labels.remove(FINISH_WITHIN);
+        match self.finish_within.map(|within| within.as_secs_f64().ceil().to_string()) {
+            Some(_) if info.labels.len() >= LABELS_MAX => tracing::warn!(
+                task = %info.name,
+                "Task has too many labels, so its moves do not wait for its work; remove one"
+            ),
+            seconds => info.labels.extend(seconds.map(|it| (FINISH_WITHIN.to_owned(), it))),
+        }
         info.capacity = self.capacity.map_or(Ok(Capacity::ONE), Capacity::new)?;
         info.revision = std::mem::take(&mut self.revision);
         info.prepares = self.calls.prepare.is_some() || self.movable.is_some();

@@ -14,6 +14,8 @@ use crate::slicelet::Slicelet;
 /// The wait for the last callbacks and messages after the grace period. With the default grace
 /// period, a task ends within the 30 s after which Kubernetes kills it.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// A program may ask for a grace period without an end, which would overflow clocks.
+const GRACE_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The result of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +36,7 @@ impl Slicelet {
     /// requests when it returns, at most two seconds after the grace period. If a callback still
     /// blocks then, the session is abandoned, and the leader finds the task lost.
     pub async fn shutdown(&self) -> Shutdown {
-        let deadline = self.deadline();
-        self.control.drain.notify_one();
+        let deadline = self.begin_drain();
         let has_stopped = self.within_grace(deadline, self.stopped()).await;
         self.end(has_stopped).await
     }
@@ -45,14 +46,13 @@ impl Slicelet {
     /// store their state.
     pub async fn shutdown_with(&self, last: impl Future<Output = ()>) -> Shutdown {
         let control = &self.control;
-        let deadline = self.deadline();
         control.outlasts_drain.store(true, Ordering::Relaxed);
-        control.drain.notify_one();
+        let deadline = self.begin_drain();
         self.within_grace(deadline, control.drained.run_until_cancelled(self.stopped())).await;
         last.await;
         control.outlasts_drain.store(false, Ordering::Relaxed);
         control.drain.notify_one();
-        self.end(timeout_at(deadline, self.stopped()).await.is_ok()).await
+        self.end(self.until_drained(deadline, self.stopped()).await).await
     }
 
     /// Ends the session without a drain, because the server that this task stands for has died. The
@@ -73,20 +73,46 @@ impl Slicelet {
         self.control.hurry.notify_one();
     }
 
-    /// Returns the end of a grace period that begins now. A program may ask for one without an end.
+    /// Ends the wait of a shutdown for other tasks, as if the grace period were over.
+    pub fn abandon_drain(&self) {
+        self.control.abandoned.cancel();
+    }
+
+    /// Returns how long a shutdown lets work finish. The rest of the grace period is for storing
+    /// and moving the last keys: a tenth of it, and ten seconds at most.
+    pub fn work_grace(&self) -> Duration {
+        let grace = self.grace.min(GRACE_MAX);
+        grace - (grace / 10).min(Duration::from_secs(10))
+    }
+
+    /// Asks for the drain, and returns the end of the grace period.
+    fn begin_drain(&self) -> Instant {
+        if let Some(work) = &self.owned.work {
+            work.finisher().set_deadline(work.now() + self.work_grace());
+        }
+        self.control.drain.notify_one();
+        self.deadline()
+    }
+
+    /// Returns the end of a grace period that begins now.
     fn deadline(&self) -> Instant {
-        Instant::now() + self.grace.min(Duration::from_secs(u32::MAX.into()))
+        Instant::now() + self.grace.min(GRACE_MAX)
     }
 
     /// Waits for the end of a drain, and returns false at its deadline. A drain that still goes at
     /// its pace after half the grace period would not end in time.
     async fn within_grace(&self, deadline: Instant, ended: impl Future) -> bool {
         let mut ended = pin!(ended);
-        if tokio::time::timeout(self.grace / 2, &mut ended).await.is_ok() {
+        if self.until_drained(deadline - self.grace.min(GRACE_MAX) / 2, &mut ended).await {
             return true;
         }
         self.hurry_drain();
-        timeout_at(deadline, ended).await.is_ok()
+        self.until_drained(deadline, ended).await
+    }
+
+    async fn until_drained(&self, deadline: Instant, ended: impl Future) -> bool {
+        let ended = self.control.abandoned.run_until_cancelled(ended);
+        matches!(timeout_at(deadline, ended).await, Ok(Some(_)))
     }
 
     /// Ends the session after its drain, or in the middle of it.

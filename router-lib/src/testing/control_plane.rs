@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::balance;
 use mandoline_core::command::Command;
+use mandoline_core::feature::Feature;
 use mandoline_core::generation::Generation;
 use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
 use mandoline_core::load::Load;
@@ -62,6 +63,7 @@ impl ControlPlane {
         let job = spec.name.clone();
         let hub = Hub::new();
         let mut state = ClusterState::default();
+        state.features.insert(Feature::Consent);
         state.apply(Command::ApplyJob { spec, if_version: None })?;
         hub.publish(Arc::clone(&state.job(&job)?.assignment), None);
         let leader = Leader::new(Time::from_nanos(START_NANOS), &state);

@@ -142,3 +142,43 @@ async fn what_makes_no_sense_is_refused_by_name() {
     assert!(matches!(service.drain("kv-9").await, Err(Error::UnknownTask { .. })));
     assert!(matches!(TestService::builder("no name").start().await, Err(Error::Job(..))));
 }
+
+#[tokio::test]
+async fn an_owner_that_finishes_its_work_keeps_only_its_busy_and_unstored_keys() {
+    let service = TestService::builder("kv").tasks(0).exclusive().start().await.unwrap();
+    let store_works = Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let works = Arc::clone(&store_works);
+    let unstored = slicelet::StayingKey::new(b"unstored", slicelet::StayReason::Unstored);
+    let store = move |_: &[Slice]| match works.load(std::sync::atomic::Ordering::SeqCst) {
+        true => Ok(Vec::new()),
+        false => Ok(vec![unstored.clone()]),
+    };
+    let limit = 300 * SECOND;
+    let old = service.add("old", |it| it.finish_within(limit).on_finish(store)).await.unwrap();
+    let guard = old.acquire(b"busy").unwrap();
+    let new = service.add("new", |it| it.finish_within(limit)).await.unwrap();
+    let until = async |is_met: &dyn Fn() -> bool| {
+        for _ in 0..2_000 {
+            if is_met() {
+                return;
+            }
+            // The callback has a thread of its own.
+            tokio::time::sleep(SECOND / 1_000).await;
+            service.advance(SECOND / 10).await;
+        }
+        panic!("the old task waits for {:?}", old.waits_for());
+    };
+
+    old.ask_to_drain();
+    let neighbour = SliceKey::of(b"busy").next().unwrap();
+    until(&|| new.owns_at(neighbour) && old.owned() == 2).await;
+    service.advance(10 * SECOND).await;
+    assert!(guard.still_owned() && !guard.is_leaving() && old.owns(b"busy"));
+    let waits_for = old.waits_for().unwrap();
+    assert_eq!(waits_for, "1 key that cannot be stored (unstored), and 1 answer (busy)");
+
+    drop(guard);
+    until(&|| new.owns(b"busy")).await;
+    store_works.store(true, std::sync::atomic::Ordering::SeqCst);
+    until(&|| new.owns(b"unstored")).await;
+}

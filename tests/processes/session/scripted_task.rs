@@ -103,7 +103,7 @@ impl Raw {
     }
 
     pub(crate) async fn granted(&mut self, request: u64) {
-        self.say(Asked::Heartbeat(pb::Heartbeat { request })).await;
+        self.say(Asked::Heartbeat(pb::Heartbeat { request, work: None })).await;
         let granted = |reply: &Reply| match reply {
             Reply::Grant(grant) => (grant.request == request).then_some(()),
             _ => None,

@@ -55,7 +55,7 @@ async fn read_slowly(assigner: &str, index: usize) {
     let info = info(&format!("kv-{index}"), 1, &format!("10.0.0.1:{}", index + 1));
     let mut task = Raw::open(assigner, Some(register(info))).await.unwrap();
     for request in 1.. {
-        task.say(Asked::Heartbeat(pb::Heartbeat { request })).await;
+        task.say(Asked::Heartbeat(pb::Heartbeat { request, work: None })).await;
         if !matches!(task.next().await, Ok(Some(_))) {
             panic!("task {index} was cut off");
         }

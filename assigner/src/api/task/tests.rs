@@ -225,7 +225,9 @@ async fn a_task_learns_who_may_follow_its_job() {
     assert!(matches!(next(&mut replies).await, Reply::Attached(_)));
     *content.lock().unwrap() = callers("ann");
     file.reload();
-    requests.try_send(message(SessionMessage::Heartbeat(pb::Heartbeat { request: 1 }))).unwrap();
+    requests
+        .try_send(message(SessionMessage::Heartbeat(pb::Heartbeat { request: 1, work: None })))
+        .unwrap();
     loop {
         match next(&mut replies).await {
             Reply::Callers(told) => panic!("{told:?}"),

@@ -116,7 +116,7 @@ impl Fleet {
             spec: default_spec(),
             began: Instant::now(),
             turns: 0,
-            heartbeat: encode(Request::Heartbeat(pb::Heartbeat { request: 1 })),
+            heartbeat: encode(Request::Heartbeat(pb::Heartbeat { request: 1, work: None })),
             scratch: scratch(),
         }
     }

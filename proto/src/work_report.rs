@@ -1,0 +1,42 @@
+//! A task's report of its work. It travels with heartbeats and with the last message, where earlier
+//! versions ignore it.
+
+use bytes::Bytes;
+use mandoline_core::key_hash::KeyText;
+use mandoline_core::work_report::{
+    HARMED_KEYS_MAX, Losses, NAMED_KEYS_MAX, PendingWork, StayReason, StayingKey, WorkReport,
+};
+
+use crate::error::WireError;
+use crate::field::{Field, message, numbered, read, values};
+use crate::pb;
+use crate::pb::session_request::Request;
+
+values! {
+    KeyText as Bytes: it => Bytes::copy_from_slice(it.as_bytes()), it => Ok(Self::new(&it));
+}
+numbered!(StayReason = StayReason { Unstored, Busy, Answering });
+message!(StayingKey = StayingKey { key, text, reason });
+message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, named });
+message!(Losses = Losses { keys, answers, harmed; age = age_ms });
+message!(WorkReport = WorkReport { pending, loaded_keys, losses });
+
+/// Returns the place of the report in a request, if it has one.
+pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {
+    match &mut request.request {
+        Some(
+            Request::Heartbeat(pb::Heartbeat { work, .. }) | Request::Leave(pb::Leave { work, .. }),
+        ) => Some(work),
+        _ => None,
+    }
+}
+
+/// Takes the report out of a request.
+pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkReport, WireError>> {
+    let report = read(report_place(request)?.take()?, "work");
+    Some(report.map(|mut report: WorkReport| {
+        report.pending.named.truncate(NAMED_KEYS_MAX);
+        report.losses.harmed.truncate(HARMED_KEYS_MAX);
+        report
+    }))
+}

@@ -1,0 +1,72 @@
+//! What a task with state needs beside guards: the wait for a closed key, the time that its lease
+//! has left, and a way to tell operators of lost work.
+
+use std::time::Duration;
+
+use mandoline_core::key_hash::SliceKey;
+
+use crate::guard::{Guard, NotOwner};
+use crate::slicelet::Slicelet;
+use crate::sync::lock;
+
+/// The state of a task's lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTime {
+    /// The time until it ends, unless it is renewed.
+    pub left: Duration,
+    /// The job's `lease`.
+    pub length: Duration,
+}
+
+impl Slicelet {
+    /// Takes a guard as [`Slicelet::acquire_at`] does, but waits while the task is finishing its
+    /// work on the key. The key is refused only once it really moves.
+    pub async fn acquire_when_open(&self, key: SliceKey, cost: f64) -> Result<Guard, NotOwner> {
+        loop {
+            let changed = self.owned.changed.notified();
+            match self.acquire_at(key, cost) {
+                Err(NotOwner::InTransit { id, generation }) if generation < id.began => {
+                    tracing::debug!(%key, "Request waits while its key is closed");
+                    changed.await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns true if a move waits for this task to finish its work.
+    pub fn is_finishing(&self) -> bool {
+        self.owned.work.as_ref().is_some_and(|work| work.finisher().is_finishing())
+    }
+
+    /// Describes the work that moves wait for, such as `3 answers (ann, bob)`.
+    pub fn waits_for(&self) -> Option<String> {
+        self.owned.work.as_ref()?.finisher().pending().describe(true)
+    }
+
+    /// Returns the state of the lease. `None` if the task has none, as in an affinity job.
+    pub fn lease(&self) -> Option<LeaseTime> {
+        let view = self.owned.view();
+        let end = &view.holdings()?.lease_end;
+        let length = view.assignment().tasks.get(&end.session)?.lease?;
+        let left = end.time().since(end.now());
+        (!left.is_zero()).then_some(LeaseTime { left, length })
+    }
+
+    /// Says how many keys have state that only this task has. If the task crashes with any, the
+    /// alarm `work_lost` says so.
+    pub fn report_loaded_keys(&self, count: usize) {
+        lock(&self.owned.ledger).loaded_keys = count as u64;
+    }
+
+    /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.
+    pub fn report_lost_keys(&self, keys: &[SliceKey]) {
+        lock(&self.owned.ledger).add_lost_keys(keys);
+    }
+
+    /// Reports answers that a move or a stop has cut, with their keys as far as they are known.
+    /// That raises the alarm `work_lost`.
+    pub fn report_cut_answers(&self, count: u64, keys: &[SliceKey]) {
+        lock(&self.owned.ledger).add_cut_answers(count, keys);
+    }
+}
