@@ -67,6 +67,10 @@ named_enum! {
         KeysQuarantined = "keys_quarantined",
         /// A drain would lose the state of tasks.
         StateLostByDrain = "state_lost_by_drain",
+        /// A task has lost the state of keys, or has cut answers.
+        WorkLost = "work_lost",
+        /// Keys cannot move, because their task cannot store them.
+        StoreFailing = "store_failing",
         /// A slice is on its way for long.
         MoveStuck = "move_stuck",
         /// Callers do not read the newest assignment.
@@ -97,6 +101,7 @@ impl AlarmKind {
             Self::SlicesUnserved
             | Self::CallersLag
             | Self::TasksUnhealthy
+            | Self::StoreFailing
             | Self::TasksRelayed
             | Self::HomeWithoutTask
             | Self::DiskSlow

@@ -475,6 +475,7 @@ impl StatusPages for NodePages {
             }),
             callers: callers.remove(name).unwrap_or_default(),
             incidents: self.consensus.incidents().counts(name),
+            losses: self.node.work.counts(name),
         });
         with_process_metrics(&self.metrics.page(&node, jobs, &self.alarms.alarms()))
     }

@@ -50,37 +50,46 @@ impl IncidentKind {
     }
 }
 
-/// The end of a session whose task did not leave.
+/// A session that has ended against the will of its task.
 #[derive(Clone, Debug)]
 pub(crate) struct Incident {
     pub(crate) kind: IncidentKind,
     pub(crate) task: TaskName,
+    pub(crate) session: SessionId,
+    pub(crate) age: Duration,
+}
+
+/// The end of a session.
+#[derive(Clone, Debug)]
+pub(crate) struct SessionEnd {
+    /// `None` if the task has left, or was drained.
+    pub(crate) incident: Option<IncidentKind>,
+    pub(crate) task: TaskName,
     job: JobName,
     session: SessionId,
     /// By the leader's clock, so an entry that is applied again after a restart keeps its age.
-    at: WallTime,
+    pub(crate) at: WallTime,
 }
 
-impl Incident {
-    /// Returns the incident that an entry stands for, by the state before the entry.
+impl SessionEnd {
+    /// Returns the end that an entry stands for, by the state before the entry.
     pub(crate) fn of(entry: &LogEntry, state: &ClusterState) -> Option<Self> {
         let (job, session, process) = match &entry.command {
-            Command::EndSession { job, session, reason: EndReason::Lost } => (job, *session, None),
+            Command::EndSession { job, session, .. } => (job, *session, None),
             Command::Register { job, info, stopped } => (job, (*stopped)?, Some(info.incarnation)),
             _ => return None,
         };
         let assignment = &state.jobs.get(job)?.assignment;
         let task = assignment.tasks.get(&session)?;
-        // Operators may kill a drained task.
-        if task.phase == TaskPhase::Draining && assignment.has_nothing_for(session) {
-            return None;
-        }
-        let kind = match process == Some(task.info.incarnation) {
-            true => IncidentKind::LeaseEnded,
-            false => IncidentKind::TaskLost,
+        let incident = match entry.command {
+            Command::EndSession { reason, .. } if reason != EndReason::Lost => None,
+            // Operators may kill a drained task.
+            _ if task.phase == TaskPhase::Draining && assignment.has_nothing_for(session) => None,
+            _ if process == Some(task.info.incarnation) => Some(IncidentKind::LeaseEnded),
+            _ => Some(IncidentKind::TaskLost),
         };
         let at = entry.origin.as_ref()?.at;
-        Some(Self { kind, task: task.info.name.clone(), job: job.clone(), session, at })
+        Some(Self { incident, task: task.info.name.clone(), job: job.clone(), session, at })
     }
 
     fn age(&self, now: WallTime) -> Duration {
@@ -98,7 +107,7 @@ pub(crate) struct IncidentLog {
 #[derive(Debug, Default)]
 struct JobIncidents {
     /// Newest first.
-    recent: VecDeque<Incident>,
+    recent: VecDeque<SessionEnd>,
     counts: IncidentCounts,
 }
 
@@ -116,24 +125,23 @@ impl IncidentLog {
         Self { started, jobs: Arc::default() }
     }
 
-    /// Records an incident, unless its entry left the session in the state.
-    pub(crate) fn record(&self, incident: Incident, after: &ClusterState) {
-        let job = after.jobs.get(&incident.job);
-        if job.is_none_or(|job| job.assignment.tasks.contains_key(&incident.session)) {
+    /// Records the end of a session, unless its entry left the session in the state.
+    pub(crate) fn record(&self, end: SessionEnd, after: &ClusterState) {
+        let job = after.jobs.get(&end.job);
+        if job.is_none_or(|job| job.assignment.tasks.contains_key(&end.session)) {
             return;
         }
         let mut jobs = self.lock();
-        let JobIncidents { recent, counts } = jobs.entry(incident.job.clone()).or_default();
+        let JobIncidents { recent, counts } = jobs.entry(end.job.clone()).or_default();
         // Old entries would look like a burst in the metrics after each start.
-        if incident.at >= self.started {
-            match incident.kind {
-                IncidentKind::TaskLost => counts.tasks_lost += 1,
-                IncidentKind::LeaseEnded => counts.leases_ended += 1,
-            }
+        match end.incident.filter(|_| end.at >= self.started) {
+            Some(IncidentKind::TaskLost) => counts.tasks_lost += 1,
+            Some(IncidentKind::LeaseEnded) => counts.leases_ended += 1,
+            None => {}
         }
-        let kept = recent.partition_point(|older| older.age(incident.at) < SHOWN_FOR);
+        let kept = recent.partition_point(|older| older.age(end.at) < SHOWN_FOR);
         recent.truncate(kept.min(INCIDENTS_MAX - 1));
-        recent.push_front(incident);
+        recent.push_front(end);
     }
 
     /// Forgets the incidents of deleted jobs.
@@ -149,7 +157,18 @@ impl IncidentLog {
     pub(crate) fn within(&self, job: &JobName, time: Duration, now: WallTime) -> Vec<Incident> {
         let jobs = self.lock();
         let all = jobs.get(job).into_iter().flat_map(|job| &job.recent);
-        all.filter(|incident| incident.age(now) < time).cloned().collect()
+        let incident = |end: &SessionEnd| {
+            let SessionEnd { task, session, .. } = end.clone();
+            Some(Incident { kind: end.incident?, task, session, age: end.age(now) })
+        };
+        all.filter_map(incident).filter(|incident| incident.age < time).collect()
+    }
+
+    /// Returns the newest ends of a job's sessions, whatever their cause.
+    pub(crate) fn ends(&self, job: &JobName, most: usize, now: WallTime) -> Vec<SessionEnd> {
+        let jobs = self.lock();
+        let all = jobs.get(job).into_iter().flat_map(|job| &job.recent);
+        all.filter(|end| end.age(now) < SHOWN_FOR).take(most).cloned().collect()
     }
 
     /// Describes the recent incidents of a job, kind by kind.
@@ -157,7 +176,7 @@ impl IncidentLog {
         let recent = self.within(job, SHOWN_FOR, now);
         let summary = |kind: IncidentKind| {
             let incidents: Vec<_> = recent.iter().filter(|it| it.kind == kind).collect();
-            let before_ms = millis(incidents.first()?.age(now));
+            let before_ms = millis(incidents.first()?.age);
             let tasks = task_list(incidents.iter().map(|incident| incident.task.as_str()));
             let count = incidents.len() as u64;
             let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
@@ -185,7 +204,7 @@ pub(crate) fn task_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String 
 }
 
 /// Long enough for a person who was paged to reach a terminal.
-const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
+pub(crate) const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 /// A few for each task of the largest job. Beyond that, a job forgets its oldest incident.
 const INCIDENTS_MAX: usize = 4 * TASKS_MAX;
 /// The names that fit a line.
@@ -231,7 +250,7 @@ pub(crate) mod tests {
         for command in commands {
             let origin = Some(EntryOrigin { at: at(seconds), by: None });
             let entry = LogEntry { command, origin };
-            let incident = Incident::of(&entry, &state);
+            let incident = SessionEnd::of(&entry, &state);
             drop(state.apply(entry));
             if let Some(incident) = incident {
                 log.record(incident, &state);

@@ -7,6 +7,7 @@
 pub mod wall_clock;
 pub mod config;
 pub mod incidents;
+pub mod work_board;
 pub mod raft;
 mod peer_transport;
 pub mod sessions;

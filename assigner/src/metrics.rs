@@ -13,6 +13,7 @@ use tonic::Code;
 use crate::alarms::{Alarm, AlarmKind};
 use crate::incidents::IncidentCounts;
 use crate::leader_loop::RoundStats;
+use crate::work_board::LossCounts;
 
 /// The metrics of a node. Clones share their counters.
 #[derive(Clone, Debug)]
@@ -71,6 +72,8 @@ pub struct JobReading<'a> {
     pub callers: CallerTotals,
     /// Its incidents since this node started.
     pub incidents: IncidentCounts,
+    /// The work that its tasks have lost while this node led.
+    pub losses: LossCounts,
 }
 
 /// A brake that holds.
@@ -120,12 +123,14 @@ impl AssignerMetrics {
         let mut callers = Vec::new();
         let mut rounds = Vec::new();
         let mut incidents = Vec::new();
+        let mut losses = Vec::new();
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
             all.push((labels.clone(), reading.job));
             brakes.push((labels.clone(), reading.brake));
             rounds.push((labels.clone(), reading.round));
             incidents.push((labels.clone(), reading.incidents));
+            losses.push((labels.clone(), reading.losses));
             callers.push((labels, reading.callers));
         }
         record(&page, &JOBS, &all);
@@ -133,6 +138,7 @@ impl AssignerMetrics {
         record(&page, &BRAKES, &brakes);
         record(&page, &CHURN, &all);
         record(&page, &INCIDENTS, &incidents);
+        record(&page, &LOSSES, &losses);
         record(&page, &CALLERS, &callers);
         if let Some(days) = node.certificate_days {
             record(&page, &CERTIFICATE, &[(LabelSet::default(), days)]);
@@ -321,6 +327,20 @@ const INCIDENTS: [MetricRow<IncidentCounts>; 2] = [
     ),
 ];
 
+/// The lost work of each job. The leader counts it.
+const LOSSES: [MetricRow<LossCounts>; 2] = [
+    MetricRow::counter(
+        "mandoline_assigner_job_keys_lost",
+        "Keys whose state was not stored, as reported to this node.",
+        |counts| counts.keys,
+    ),
+    MetricRow::counter(
+        "mandoline_assigner_job_answers_cut",
+        "Answers that were cut, as reported to this node.",
+        |counts| counts.answers,
+    ),
+];
+
 /// The callers of each job.
 const CALLERS: [MetricRow<CallerTotals>; 5] = [
     MetricRow::gauge(
@@ -416,6 +436,7 @@ mod tests {
         let reading = JobReading {
             job: &job,
             incidents: IncidentCounts { tasks_lost: 2, leases_ended: 5 },
+            losses: LossCounts { keys: 14, answers: 16 },
             round,
             brake: Some(BrakeReading { missing: 6, held_for: Duration::from_secs(90) }),
             callers: CallerTotals {

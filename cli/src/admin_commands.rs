@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
+use futures_util::future::OptionFuture;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::node_address::NodeAddress;
@@ -16,7 +17,8 @@ use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs};
 use mandoline_terminal::status_output::{self, OutputArgs, job_name, similar_job, task_named};
 use serde_json::json;
-use tokio::time::Instant;
+
+use crate::drain::DrainWait;
 
 /// The output format, and the assigners to ask.
 #[derive(Debug, Args)]
@@ -84,12 +86,13 @@ pub(crate) enum TaskCommand {
     Drain {
         #[command(flatten)]
         which: TaskSelector,
-        /// Wait until the task has no slices; exits with 1 if it still has some after --within
+        /// Wait until the task can be stopped; exits with 1 if that takes longer than --within, or
+        /// if the task loses work
         #[arg(long)]
         wait: bool,
-        /// How long --wait waits
-        #[arg(long, default_value = "1m", value_name = "DURATION")]
-        within: HumanDuration,
+        /// How long --wait waits [default: 1m, plus the --finish-within of a gate]
+        #[arg(long, value_name = "DURATION")]
+        within: Option<HumanDuration>,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -229,7 +232,7 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
             return list_tasks(job.or(job_option), &ask).await;
         }
         TaskCommand::Drain { which, wait, within, ask } => {
-            return drain_task(&which, wait.then_some(within.0), &ask).await;
+            return drain_task(&which, wait, within.map(|it| it.0), &ask).await;
         }
         TaskCommand::MayRestart { which, ask } => return may_restart(&which, &ask).await,
         TaskCommand::BelieveLost { job, ask } => {
@@ -241,7 +244,9 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
             ask.output.print(&json, format!("confirmed as lost: {}\n", tasks.join(", ")));
         }
         TaskCommand::Undrain { which, ask } => {
-            let job = set_phase(&ask.client()?, &which, true).await?;
+            let client = ask.client()?;
+            let job = which.job(&client).await?;
+            set_phase(&client, &job, &which.name, true).await?;
             let json = json!({ "job": job, "task": which.name.as_str() });
             ask.output.print(&json, format!("task {} may get slices again\n", which.name));
         }
@@ -270,48 +275,34 @@ async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, U
     Ok(ExitCode::SUCCESS)
 }
 
-/// Drains a task. Waits for as long as `within` until it has no slices, if that is given.
+/// Drains a task, and may `wait` for the end of the drain.
 async fn drain_task(
     which: &TaskSelector,
+    wait: bool,
     within: Option<Duration>,
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
-    let job = set_phase(&client, which, false).await?;
-    let left = match within {
-        Some(within) => Some(wait_drained(&client, &job, &which.name, within).await?),
-        None => None,
-    };
     let name = &which.name;
+    let job = which.job(&client).await?;
+    let waiting = OptionFuture::from(wait.then(|| DrainWait::prepare(&client, &job, name)));
+    let waiting = waiting.await.transpose()?;
+    set_phase(&client, &job, name, false).await?;
+    let state = OptionFuture::from(waiting.map(|it| it.run(within))).await.transpose()?;
+    let state = state.as_ref();
     let json = json!({
         "job": job,
         "task": name.as_str(),
-        "slices": left.as_ref().map(|left| left.slices),
-        "sockets": left.as_ref().map(|left| left.closing_sockets + left.kept_sockets),
+        "slices": state.map(|it| it.task.slices),
+        "sockets": state.map(|it| it.task.closing_sockets + it.task.kept_sockets),
+        "waits_for": state.map(|it| &it.task.waits_for).filter(|it| !it.is_empty()),
+        "lost_keys": state.map(|it| it.lost_keys),
+        "cut_answers": state.map(|it| it.cut_answers),
     });
-    let text = match &left {
-        None => format!("task {name} is draining\n"),
-        Some(pb::TaskStatus { slices: slices @ 1.., .. }) => {
-            format!("task {name} still has {slices} slices\n")
-        }
-        Some(pb::TaskStatus { closing_sockets: sockets @ 1.., .. }) => {
-            format!("task {name} still has {sockets} sockets, which are being closed\n")
-        }
-        Some(pb::TaskStatus { kept_sockets: sockets @ 1.., .. }) => format!(
-            "task {name} is drained, but {sockets} sockets stay open until you stop it: `on_move: close` in their route would close them\n"
-        ),
-        Some(_) => format!("task {name} is drained: you can stop it\n"),
-    };
+    let text = state.map_or_else(|| format!("task {name} is draining\n"), |it| it.describe(name));
     ask.output.print(&json, text);
-    Ok(if left.is_none_or(|left| is_drained(&left)) {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(1)
-    })
-}
-
-const fn is_drained(task: &pb::TaskStatus) -> bool {
-    task.slices == 0 && task.closing_sockets == 0
+    let has_failed = state.is_some_and(|it| !it.has_succeeded());
+    Ok(ExitCode::from(u8::from(has_failed)))
 }
 
 /// Asks the restart gate.
@@ -370,40 +361,16 @@ pub(crate) async fn cluster(command: ClusterCommand) -> Result<ExitCode, UserErr
 /// The command that shows whether a change of the cluster took effect.
 const SHOW_NODES: &str = "mandoline cluster status";
 
-/// Drains a task, or cancels its drain. Returns the task's job.
+/// Drains a task, or cancels its drain.
 async fn set_phase(
-    client: &AssignerClient,
-    which: &TaskSelector,
-    undrain: bool,
-) -> Result<String, UserError> {
-    let name = which.name.as_str();
-    let job = which.job(client).await?;
-    let request = pb::DrainTaskRequest { job: job.clone(), task: name.to_owned(), undrain };
-    let look = format!("mandoline task list {job}");
-    client.change(request, &look, AdminStub::drain_task).await?;
-    Ok(job)
-}
-
-/// Waits until a task is drained, and returns what it has left at the end. A task that is gone has
-/// nothing.
-async fn wait_drained(
     client: &AssignerClient,
     job: &str,
     task: &TaskName,
-    within: Duration,
-) -> Result<pb::TaskStatus, UserError> {
-    let end = Instant::now() + within;
-    loop {
-        let jobs = client.status().await?.jobs;
-        let found = jobs.iter().find(|status| job_name(status) == job);
-        let left =
-            found.and_then(|job| task_named(job, task.as_str())).cloned().unwrap_or_default();
-        if is_drained(&left) || Instant::now() >= end {
-            return Ok(left);
-        }
-        // A person at a terminal notices no shorter delay.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    undrain: bool,
+) -> Result<(), UserError> {
+    let request = pb::DrainTaskRequest { job: job.to_owned(), task: task.to_string(), undrain };
+    let look = format!("mandoline task list {job}");
+    client.change(request, &look, AdminStub::drain_task).await.map(drop)
 }
 
 /// Prints that the job does not exist, and returns the exit code.

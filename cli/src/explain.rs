@@ -93,6 +93,8 @@ fn as_json(job: &JobName, key: Option<&str>, reply: &pb::ExplainKeyReply) -> Val
         "metrics": reply.metrics.iter().map(|it| (&it.name, units(it.value))).collect::<Value>(),
         "owners": reply.owners.iter().map(owner).collect::<Vec<_>>(),
         "transit": transit,
+        "waits_for": (!reply.waits_for.is_empty()).then_some(&reply.waits_for),
+        "loss": (!reply.loss.is_empty()).then_some(&reply.loss),
         "last_move": reply.moves.first().map(move_json),
         "earlier_moves": reply.moves.iter().skip(1).map(move_json).collect::<Vec<_>>(),
         "balancer": reply.outlook.as_ref().map(outlook),
@@ -121,6 +123,8 @@ fn as_text(key: Option<&str>, reply: &pb::ExplainKeyReply, now: Duration) -> Str
     if !reply.next_task.is_empty() {
         rows.push(("next task", format!("{} ({})", reply.next_task, reply.hand_off)));
     }
+    let notes = [("waits for", reply.waits_for.clone()), ("loss", reply.loss.clone())];
+    rows.extend(notes.into_iter().filter(|(_, note)| !note.is_empty()));
     let balancer = match &reply.outlook {
         None => "unknown: the cluster has no leader that answers".to_owned(),
         Some(outlook) => {

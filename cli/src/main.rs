@@ -4,6 +4,7 @@
 mod shell_files;
 mod key_selector;
 mod logging;
+mod drain;
 mod admin_commands;
 mod pause;
 mod proxy;

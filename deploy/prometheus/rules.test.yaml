@@ -245,6 +245,28 @@ tests:
             exp_annotations: {summary: "A drain would lose the state of tasks", runbook: "docs/operations.md#state_lost_by_drain"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="work_lost",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="work_lost",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineWorkLost, exp_alerts: []}
+      - eval_time: 3m
+        alertname: MandolineWorkLost
+        exp_alerts:
+          - exp_labels: {severity: "page", alarm: "work_lost"}
+            exp_annotations: {summary: "A task has lost the state of keys or has cut answers", runbook: "docs/operations.md#work_lost"}
+  - interval: 1m
+    input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="store_failing",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="store_failing",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineStoreFailing, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineStoreFailing
+        exp_alerts:
+          - exp_labels: {severity: "page", alarm: "store_failing"}
+            exp_annotations: {summary: "Keys cannot move because their task cannot store them", runbook: "docs/operations.md#store_failing"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="move_stuck",instance="a"}', values: '0 0 1x15'}
       - {series: 'mandoline_assigner_alarms{alarm="move_stuck",instance="b"}', values: '0x18'}
     alert_rule_test:

@@ -157,6 +157,19 @@ groups:
         annotations:
           summary: A drain would lose the state of tasks
           runbook: docs/operations.md#state_lost_by_drain
+      - alert: MandolineWorkLost
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="work_lost"}) > 0
+        labels: {severity: page}
+        annotations:
+          summary: A task has lost the state of keys or has cut answers
+          runbook: docs/operations.md#work_lost
+      - alert: MandolineStoreFailing
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="store_failing"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: Keys cannot move because their task cannot store them
+          runbook: docs/operations.md#store_failing
       - alert: MandolineMoveStuck
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="move_stuck"}) > 0
         for: 10m

@@ -323,6 +323,7 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "suspect": task.suspect,
         "avoided_by": task.avoided_by,
         "sockets": task.closing_sockets + task.kept_sockets,
+        "waits_for": (!task.waits_for.is_empty()).then_some(&task.waits_for),
         "loses_by_drain": loses_by_drain(task),
     })
 }
@@ -474,6 +475,9 @@ fn phase_and_problems(phase: &str, task: &pb::TaskStatus) -> String {
     let mut standing = phase.to_owned();
     if task.suspect {
         standing += ", suspect";
+    }
+    if !task.waits_for.is_empty() {
+        standing += &format!(", waits for {}", task.waits_for);
     }
     match task.avoided_by {
         0 => {}

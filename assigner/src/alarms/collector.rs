@@ -14,7 +14,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::alarms::access_findings::access_findings;
 use crate::alarms::failing_tasks::{BrokenLinks, failing_tasks};
-use crate::alarms::job_findings::{caller_findings, job_findings, relay_findings, unstable_tasks};
+use crate::alarms::job_findings::{
+    caller_findings, job_findings, relay_findings, unstable_tasks, work_findings,
+};
 use crate::alarms::node_findings::{NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmWatch, Finding};
@@ -88,8 +90,13 @@ impl AlarmCollector {
         }));
         findings.extend(caller_findings(self.hub.lagging_watchers()));
         // Every node reports these, because leases mostly end while leaders come and go.
-        for job in state.jobs.keys() {
-            findings.extend(unstable_tasks(job, self.consensus.incidents(), wall_time()));
+        let incidents = self.consensus.incidents();
+        let work = &self.leader.work;
+        work.expire(|job| state.jobs.contains_key(job));
+        for (name, job) in &state.jobs {
+            findings.extend(unstable_tasks(name, incidents, wall_time()));
+            let losses = work.losses(name, incidents, wall_time());
+            findings.extend(work_findings(job, &losses, &work.pending(name)));
         }
         if leads {
             findings.extend(self.failing_tasks().await);

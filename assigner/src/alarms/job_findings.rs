@@ -12,12 +12,14 @@ use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::SessionId;
+use mandoline_core::work_report::PendingWork;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::incidents::{IncidentKind, IncidentLog, task_list};
 use crate::leader_loop::ActiveBrake;
 use crate::raft::{MemberStatus, RaftStatus};
+use crate::work_board::{LOSS_ADVICE, TaskLoss};
 
 /// The most moves that are watched. An alarm names one and the number of the others.
 const MOVES_MAX: usize = 1_000;
@@ -26,6 +28,8 @@ const MOVES_MAX: usize = 1_000;
 const UNSTABLE_FROM: usize = 3;
 /// The time in which those incidents count, and so the longest that the alarm outlasts its cause.
 const UNSTABLE_WITHIN: Duration = Duration::from_secs(120);
+/// How long a loss is an alarm. Monitoring sees it several times, and it stays on as an incident.
+const LOSS_ALARM_FOR: Duration = Duration::from_secs(120);
 
 /// Returns the findings about a job.
 pub(super) fn job_findings(
@@ -143,6 +147,27 @@ pub(super) fn unstable_tasks(job: &JobName, log: &IncidentLog, now: WallTime) ->
         Finding { kind: AlarmKind::TasksUnstable, about, detail: task.to_string(), what, advice }
     };
     tasks.into_iter().filter(|(_, kinds)| kinds.len() >= UNSTABLE_FROM).map(one).collect()
+}
+
+/// Returns a finding for each task that has just lost work, and for each that cannot store keys.
+pub(super) fn work_findings(
+    job: &Job,
+    losses: &[TaskLoss],
+    pending: &BTreeMap<SessionId, PendingWork>,
+) -> Vec<Finding> {
+    let finding = |kind, task: &TaskName, what, advice: &str| {
+        let about = AlarmSubject::Job(job.spec.name.clone());
+        Finding { kind, about, detail: task.to_string(), what, advice: advice.to_owned() }
+    };
+    let recent = losses.iter().filter(|loss| loss.age < LOSS_ALARM_FOR);
+    let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), LOSS_ADVICE));
+    let failing = |(session, work): (&SessionId, &PendingWork)| {
+        let task = &job.assignment.tasks.get(session).filter(|_| work.unstored_keys > 0)?.info.name;
+        let what = format!("{task} cannot store keys that should move, so they stay with it");
+        let advice = "check the store and the task's log. Do not stop the task, because it may have the only copy";
+        Some(finding(AlarmKind::StoreFailing, task, what, advice))
+    };
+    lost.chain(pending.iter().filter_map(failing)).collect()
 }
 
 /// Returns a finding for each region that is the home of keys and has no task, while other regions

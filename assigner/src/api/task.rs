@@ -55,6 +55,7 @@ use crate::api::task::session::SessionContext;
 use crate::leader_loop::LeaderHandle;
 use crate::raft::Consensus;
 use crate::sessions::Sessions;
+use crate::work_board::LastRequests;
 
 /// The timeout for the first message of a stream.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,6 +129,7 @@ impl TaskService {
     /// Hands a caller's load report to the leader, or names the leader.
     async fn receive_caller_report(&self, offer: pb::Offer) -> Result<CallerReportReply, Status> {
         let links = LinkReport::from(&offer);
+        let last_requests = LastRequests::from(&offer);
         let (job, report) = caller_report(offer)?;
         let SessionContext { consensus, leader, .. } = &*self.context;
         let role = consensus.role();
@@ -138,6 +140,7 @@ impl TaskService {
         let known = state.job(&job).map_err(|why| Status::not_found(why.to_string()))?;
         let report_every_ms = millis(known.spec.report_every);
         self.broken_links.record(job.clone(), links);
+        leader.work.record_requests(&job, last_requests);
         match leader.submit_caller_report(job, report).await {
             Some(Ok(())) => Ok(CallerReportReply::Taken(pb::Taken { report_every_ms })),
             Some(Err(error)) => Err(Status::resource_exhausted(error.to_string())),

@@ -27,6 +27,7 @@ use crate::leader_loop::changes::UnseenChanges;
 use crate::leader_loop::job_stats::{ActiveBrake, JobStats, RoundStats};
 use crate::raft::Consensus;
 use crate::sessions::Sessions;
+use crate::work_board::WorkBoard;
 
 /// The most requests in the queue of the loop. When the queue is full, sessions wait, and their
 /// tasks with them. The heartbeats of ten thousand tasks are a tenth of a second's work.
@@ -80,6 +81,8 @@ pub struct TaskMeasurement {
 pub struct LeaderHandle {
     requests: mpsc::Sender<LeaderRequest>,
     stats: Arc<JobStats>,
+    /// The reports of the tasks' work. The loop does not read them.
+    pub(crate) work: WorkBoard,
 }
 
 impl LeaderHandle {
@@ -102,7 +105,7 @@ impl LeaderHandle {
             stats: Arc::clone(&stats),
             leading: None,
         };
-        (Self { requests, stats }, leader_loop)
+        (Self { requests, stats, work: WorkBoard::default() }, leader_loop)
     }
 
     /// Sends an event to the loop, and waits while its queue is full.

@@ -29,7 +29,7 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 use tokio::time::timeout;
 
-use crate::incidents::{Incident, IncidentLog};
+use crate::incidents::{IncidentLog, SessionEnd};
 use crate::raft::disk::{DiskWrite, PART_BYTES, RaftDisk, SNAPSHOT_FORMAT, check_snapshot};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::record::{self, RecordKind};
@@ -167,7 +167,7 @@ impl StateMachine {
             let mut state = self.state.lock();
             let version = state.flags.version;
             let documents_version = state.documents.version;
-            let incident = Incident::of(&entry, &state);
+            let incident = SessionEnd::of(&entry, &state);
             let result = Arc::make_mut(&mut state).apply(entry);
             if let Some(incident) = incident {
                 self.state.incidents.record(incident, &state);

@@ -1,7 +1,9 @@
 //! Where a key is, how it came there, and what the balancer thinks of it.
 
+use mandoline_access::caller::Caller;
 use mandoline_core::assignment::Replica;
 use mandoline_core::balance::Round;
+use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::leader::NextRound;
 use mandoline_core::load::Load;
@@ -22,7 +24,9 @@ use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
 use crate::api::admin::leader_router::{LEADER_STATUS_TIMEOUT, ask_leader};
 use crate::api::admin::page_data::{move_json, round};
+use crate::api::admin::rights::sees_private_keys;
 use crate::api::admin::statuses::refused;
+use crate::wall_clock::wall_time;
 
 /// Explains a key. The leader answers; without it, this node tells what it knows.
 pub(super) async fn explain(
@@ -32,16 +36,30 @@ pub(super) async fn explain(
     let name = job_name(&request.get_ref().job)?;
     let pb::ExplainKeyRequest { key, slice_key, .. } = request.get_ref();
     let key = slice_key.map_or_else(|| SliceKey::of(key), SliceKey);
+    let shows_keys = sees_private_keys(&Caller::of(request.extensions()), name.as_str());
     let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, explain_key);
     if let Some(reply) = asked.await? {
         return Ok(reply);
     }
     let next = context.leader.next_round(name.clone()).await;
     let state = context.consensus.state();
+    let losses = context.leader.work.losses(&name, context.consensus.incidents(), wall_time());
+    let pending = context.leader.work.pending(&name);
     // The planner may take some milliseconds, and heartbeats run beside this.
     let explained = spawn_blocking(move || {
         let job = state.job(&name)?;
-        Ok::<_, CommandError>(reply(job, key, next.as_deref()))
+        let mut reply = reply(job, key, next.as_deref());
+        let was_at = |task: &str| {
+            reply.owners.iter().any(|owner| owner.task == task)
+                || reply.moves.iter().any(|past| past.from_task == task)
+        };
+        let loss = losses.iter().find_map(|it| it.describe_for(key, was_at(it.task.as_str())));
+        let transit = job.assignment.get(key).1.transit.as_deref();
+        let owner = transit.filter(|it| it.step == HandOffPhase::Finishing).and_then(|it| it.from);
+        let waits_for = owner.and_then(|owner| pending.get(&owner)?.describe(shows_keys));
+        reply.loss = loss.unwrap_or_default();
+        reply.waits_for = waits_for.unwrap_or_default();
+        Ok::<_, CommandError>(reply)
     });
     let explained = explained.await.map_err(|_| Status::internal("the planner panicked"))?;
     explained.map_err(|error| refused(&error))
@@ -89,6 +107,7 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
         moves: job.history.of(key).into_iter().map(|past| move_record(job, past)).collect(),
         outlook,
         metrics: round.map(|round| slice_metrics(round, key)).unwrap_or_default(),
+        ..pb::ExplainKeyReply::default()
     }
 }
 
@@ -118,6 +137,8 @@ pub(crate) fn explanation_json(reply: &pb::ExplainKeyReply) -> Value {
         "owners": reply.owners.iter().map(owner).collect::<Value>(),
         "next_task": reply.next_task,
         "hand_off": reply.hand_off,
+        "loss": reply.loss,
+        "waits_for": reply.waits_for,
         "balancer": reply.outlook.as_ref().map(|outlook| &outlook.text),
         "moves": reply.moves.iter().map(move_json).collect::<Value>(),
     })

@@ -3,30 +3,42 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mandoline_access::caller::Caller;
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::hints::Hint;
 use mandoline_core::load::Load;
+use mandoline_core::name::JobName;
 use mandoline_core::state::Job;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::task::{SessionId, Task, TaskPhase};
 use mandoline_core::time::Time;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
+use crate::api::admin::context::AdminContext;
+use crate::api::admin::rights::sees_private_keys;
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
-use crate::raft::Consensus;
 use crate::wall_clock::wall_time;
+use crate::work_board::loss_summary;
 
 /// Returns the status of a job, with the leader's measurements if they are known, else with the
 /// stored loads.
 pub(super) fn job_status(
-    consensus: &Consensus,
+    context: &AdminContext,
+    caller: &Caller,
     job: &Job,
     measured: &BTreeMap<SessionId, TaskMeasurement>,
     offered: &CallerTotals,
     brake: Option<&ActiveBrake>,
     hints: Vec<Hint>,
 ) -> pb::JobStatus {
+    let AdminContext { consensus, leader, .. } = context;
+    let name = &job.spec.name;
+    let pending = leader.work.pending(name);
+    let loaded_keys = leader.work.loaded_keys(name);
+    let last_requests = leader.work.last_requests(name);
+    let losses = leader.work.losses(name, consensus.incidents(), wall_time());
+    let shows_keys = sees_private_keys(caller, name.as_str());
     let mut carried: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
     let mut unserved = 0;
     for (_, assigned) in job.assignment.slices.iter() {
@@ -43,6 +55,11 @@ pub(super) fn job_status(
         let measure = measured.get(session);
         let metrics =
             measure.iter().flat_map(|measure| measure.metrics).take(job.spec.metrics.len());
+        let is_draining = task.phase == TaskPhase::Draining;
+        let unstored = loaded_keys.get(session).filter(|keys| is_draining && **keys > 0);
+        let waits_for = pending.get(session).and_then(|it| it.describe(shows_keys));
+        let waits_for =
+            waits_for.or_else(|| Some(format!("its hook to store {} of its keys", unstored?)));
         pb::TaskStatus {
             task: Some(task.as_ref().into()),
             slices,
@@ -55,13 +72,16 @@ pub(super) fn job_status(
             closing_sockets: measure.map_or(0, |measure| measure.sockets.closing),
             kept_sockets: measure.map_or(0, |measure| measure.sockets.kept),
             metrics: metrics.map(Load::milli).collect(),
+            waits_for: waits_for.unwrap_or_default(),
+            last_requests: last_requests.get(session).copied().unwrap_or_default(),
         }
     };
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
     pb::JobStatus {
         hints: hints.into_iter().map(hint).collect(),
         stale: consensus.role().borrow().leader_term().is_none(),
-        incidents: consensus.incidents().summaries(&job.spec.name, wall_time()),
+        incidents: incidents(context, name),
+        losses: losses.iter().map(Into::into).collect(),
         deleting: job.deleting,
         spec: Some((&job.spec).into()),
         version: job.version,
@@ -78,6 +98,14 @@ pub(super) fn job_status(
         brake: brake.map(|held| brake_status(job, held)),
         confined: job.quarantines.iter().map(pb::Confined::from).collect(),
     }
+}
+
+/// Describes the recent incidents of a job, and its lost work.
+pub(super) fn incidents(context: &AdminContext, job: &JobName) -> Vec<pb::Incidents> {
+    let log = context.consensus.incidents();
+    let mut incidents = log.summaries(job, wall_time());
+    incidents.extend(loss_summary(&context.leader.work.losses(job, log, wall_time())));
+    incidents
 }
 
 /// Returns the missing tasks of a job, with the reports of their callers.

@@ -70,6 +70,7 @@ pub(super) async fn get(
     request: Request<pb::GetJobRequest>,
 ) -> Result<pb::JobStatus, Status> {
     let name = job_name(&request.get_ref().name)?;
+    let caller = Caller::of(request.extensions());
     if let Ok(Some(status)) = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, get_job).await {
         return Ok(status);
     }
@@ -79,7 +80,7 @@ pub(super) async fn get(
     let brake = context.leader.brakes().remove(&name);
     let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
     let measured = context.leader.measurements(name).await;
-    Ok(job_status(&context.consensus, job, &measured, &offered, brake.as_ref(), hints))
+    Ok(job_status(context, &caller, job, &measured, &offered, brake.as_ref(), hints))
 }
 
 /// Lists all jobs.
@@ -103,14 +104,7 @@ pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb:
         let offered = offered.remove(name).unwrap_or_default();
         let measured = measured.remove(name).unwrap_or_default();
         let hints = hints.remove(name).unwrap_or_default();
-        jobs.push(job_status(
-            &context.consensus,
-            job,
-            &measured,
-            &offered,
-            brakes.get(name),
-            hints,
-        ));
+        jobs.push(job_status(context, caller, job, &measured, &offered, brakes.get(name), hints));
     }
     jobs
 }

@@ -32,15 +32,19 @@ use tonic::{Request, Status};
 use crate::api::admin::cluster_status::own_alarms;
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
+use crate::api::admin::job_status::incidents;
 use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
 use crate::api::admin::page_cache::PageAnswer;
 use crate::api::admin::rights::{reads, sees, sees_private_keys};
 use crate::api::admin::statuses::refused;
 use crate::heat_recorder::{busiest, slice_loads};
+use crate::incidents::{IncidentKind, SessionEnd};
 use crate::leader_loop::TaskMeasurement;
 use crate::raft::{MemberStatus, RaftRole};
 use crate::wall_clock::wall_time;
 
+/// The tasks that went away: enough for a rollout of a small job.
+const GONE_SHOWN: usize = 20;
 /// The timeout for the leader. A job with 300,000 slices takes it a tenth of a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for another node to say what is wrong with it.
@@ -126,7 +130,8 @@ async fn own_data(
         let next = context.leader.next_round(name.clone()).await;
         let measured = context.leader.measurements(name.clone()).await;
         let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
-        let incidents = context.consensus.incidents().summaries(&name, wall_time());
+        let incidents = incidents(context, &name);
+        let gone = context.consensus.incidents().ends(&name, GONE_SHOWN, wall_time());
         let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
         let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
         let columns = context.heat.columns_after(&name, heat_after);
@@ -155,6 +160,7 @@ async fn own_data(
         page["job"] = described.map_err(|error| refused(&error))?;
         page["job"]["heat"] = heat;
         page["job"]["callers"] = callers.into();
+        page["job"]["gone"] = gone.iter().map(gone_task).collect();
         page["job"]["incidents"] = incidents.iter().map(incident).collect();
     }
     let cost = began.elapsed();
@@ -255,6 +261,11 @@ fn pause(pause: &Pause) -> Value {
 
 fn hint(hint: &Hint) -> Value {
     json!({ "name": hint.kind.to_string(), "what": hint.what, "advice": hint.advice })
+}
+
+fn gone_task(end: &SessionEnd) -> Value {
+    let why = end.incident.map_or("stopped, or was drained", IncidentKind::predicate);
+    json!({ "name": end.task.as_str(), "why": why, "at": end.at.as_millis() })
 }
 
 fn incident(incidents: &pb::Incidents) -> Value {

@@ -14,11 +14,13 @@ use mandoline_core::session::{
 };
 use mandoline_core::sockets::asks_to_close;
 use mandoline_core::state::{ApplyResult, ClusterState};
+use mandoline_core::work_report::WorkReport;
 use mandoline_distributor::hub::Subscription;
 use mandoline_proto::error::WireError;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::session::task_message;
+use mandoline_proto::work_report::take_work_report;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -155,11 +157,17 @@ impl SessionConnection {
     // --- Events.
 
     /// Handles a message of the task.
-    async fn handle_request(&mut self, request: pb::SessionRequest) {
+    async fn handle_request(&mut self, mut request: pb::SessionRequest) {
+        let work = take_work_report(&mut request);
         let message = match task_message(self.session.id(), request) {
             Ok(message) => message,
             Err(error) => return self.warn(&error),
         };
+        match work {
+            Some(Ok(work)) => self.record_work(work, matches!(message, TaskMessage::Leave { .. })),
+            Some(Err(error)) => self.warn(&error),
+            None => {}
+        }
         match &message {
             TaskMessage::Heartbeat(_) => self.warn_of_old_agent(),
             TaskMessage::Health(_) => self.unchecked_heartbeats = None,
@@ -180,6 +188,18 @@ impl SessionConnection {
         let mut actions = Vec::new();
         self.session.receive(message, &mut actions);
         self.perform(actions).await;
+    }
+
+    fn record_work(&self, mut report: WorkReport, is_last: bool) {
+        if is_last {
+            // A task that leaves has counted its losses itself.
+            report = WorkReport { losses: report.losses, ..WorkReport::default() };
+        }
+        let state = self.context.consensus.state();
+        let job = state.jobs.get(self.session.job());
+        if let Some(task) = job.and_then(|job| job.assignment.tasks.get(&self.session.id())) {
+            self.context.leader.work.record(self.session.job(), task, report);
+        }
     }
 
     /// Sends the task its newest grant, and what else has changed.

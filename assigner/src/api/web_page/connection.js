@@ -21,7 +21,7 @@
  *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds?: Round[],
  *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[], callers?: number | null,
  *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[],
- *   incidents?: Hint[]}} Job
+ *   incidents?: Hint[], gone?: {name: string, why: string, at: number}[]}} Job
  * @typedef {{cluster: string | null, leader: number | null, at: number, nodes: Node[], jobs: JobLine[],
  *   pauses: Pause[], alarms: Alarm[], job?: Job}} ClusterData
  * @typedef {{node: number, data: ClusterData}} News

@@ -9,6 +9,7 @@ import { AlarmList, jobState } from "./overview.js";
 /**
  * @typedef {import("./connection.js").ClusterData} ClusterData
  * @typedef {{hash: string, slice: string, load: number, share: number, next_task: string, hand_off: string,
+ *   loss?: string, waits_for?: string,
  *   owners: {task: string, address: string, since: number}[], balancer: string | null, moves: import("./connection.js").Move[]}} Explanation
  */
 
@@ -55,6 +56,8 @@ class KeySearch {
       ["Hash and slice", `${found.hash} in ${found.slice}`],
     ];
     if (found.next_task) facts.splice(2, 0, ["Next task", `${found.next_task} (${found.hand_off})`]);
+    if (found.waits_for) facts.push(["Its task waits for", found.waits_for]);
+    if (found.loss) facts.push(["Loss", found.loss]);
     const list = facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
     const story =
       found.moves.length > 0
@@ -95,6 +98,8 @@ export class JobView {
     this.hotSection = section("Hot keys", { class: "wide", hidden: "" }, this.hot.element);
     this.incidents = element("ul");
     this.incidentSection = section("Incidents", { class: "wide", hidden: "" }, this.incidents);
+    this.gone = new Table("Within the last 15 minutes", ["Task", "Why", "Ago#"]);
+    this.goneSection = section("Tasks that went away", { class: "wide", hidden: "" }, this.gone.element);
     this.hints = element("ul");
     this.hintSection = section("Hints", { class: "wide", hidden: "" }, this.hints);
     this.rounds = new RoundList(name);
@@ -115,6 +120,7 @@ export class JobView {
         this.legend,
       ),
       section("Load of the tasks", { class: "wide" }, this.curve, this.band, this.busiest, this.tasks.element, places),
+      this.goneSection,
       this.hotSection,
       this.rounds.element,
     ];
@@ -153,6 +159,9 @@ export class JobView {
         began ? length(Math.max(data.at - began, 0) / 1_000) : "unknown",
       ]),
     );
+    const gone = job.gone ?? [];
+    this.goneSection.hidden = gone.length === 0;
+    this.gone.update(gone.map(({ name, why, at }) => [name, why, length(Math.max(data.at - at, 0) / 1_000)]));
     const hot = job.hot ?? [];
     this.hotSection.hidden = hot.length === 0;
     this.hot.update(hot.map(({ key, share, load, tasks }) => [key, percent(share), number(load), tasks.join(", ")]));

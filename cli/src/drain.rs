@@ -1,0 +1,160 @@
+//! The command `task drain --wait`: waits for a drain, shows what it waits for, and judges it.
+
+use std::time::Duration;
+
+use mandoline_core::consent::{FINISH_WITHIN, GATE};
+use mandoline_core::name::TaskName;
+use mandoline_core::user_error::UserError;
+use mandoline_core::work_report::describe_losses;
+use mandoline_proto::pb;
+use mandoline_terminal::assigner_client::AssignerClient;
+use mandoline_terminal::server_defaults::LINGER;
+use mandoline_terminal::status_output::{job_name, task_named};
+use tokio::time::{Instant, sleep};
+
+/// The default wait, beside the time that the task may take to finish its work.
+const WAIT: Duration = Duration::from_secs(60);
+/// A person at a terminal notices no shorter delay.
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// The time before the first line of progress, and between two lines.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// The state of a drain. A task that is gone has nothing left.
+#[derive(Default)]
+pub(crate) struct DrainState {
+    pub(crate) task: pb::TaskStatus,
+    /// What the task has lost since the drain began.
+    pub(crate) lost_keys: u64,
+    pub(crate) cut_answers: u64,
+}
+
+impl DrainState {
+    pub(crate) const fn has_succeeded(&self) -> bool {
+        self.is_over() && self.lost_keys == 0 && self.cut_answers == 0
+    }
+
+    const fn is_over(&self) -> bool {
+        let pb::TaskStatus { slices, closing_sockets, last_requests, waits_for, .. } = &self.task;
+        *slices == 0 && *closing_sockets == 0 && *last_requests == 0 && waits_for.is_empty()
+    }
+
+    /// Describes the state as a line.
+    pub(crate) fn describe(&self, name: &TaskName) -> String {
+        let losses = (self.lost_keys > 0 || self.cut_answers > 0)
+            .then(|| describe_losses(self.lost_keys, self.cut_answers));
+        let state = match &self.task {
+            pb::TaskStatus { slices: slices @ 1.., waits_for, .. } if waits_for.is_empty() => {
+                format!("still has {slices} slices")
+            }
+            pb::TaskStatus { slices: slices @ 1.., waits_for, .. } => {
+                format!("still has {slices} slices, and waits for {waits_for}")
+            }
+            pb::TaskStatus { waits_for, .. } if !waits_for.is_empty() => {
+                format!("waits for {waits_for}")
+            }
+            pb::TaskStatus { closing_sockets: sockets @ 1.., .. } => {
+                format!("still has {sockets} sockets, which are being closed")
+            }
+            pb::TaskStatus { last_requests: requests @ 1.., .. } => {
+                format!("still has {requests} requests under way")
+            }
+            pb::TaskStatus { kept_sockets: sockets @ 1.., .. } => format!(
+                "is drained, but {sockets} sockets stay open until you stop it: `on_move: close` in their route would close them"
+            ),
+            _ if losses.is_some() => "is drained".to_owned(),
+            _ => "is drained: you can stop it".to_owned(),
+        };
+        match losses {
+            Some(losses) => format!("task {name} {state}, but it {losses}: read its log\n"),
+            None => format!("task {name} {state}\n"),
+        }
+    }
+}
+
+/// The wait for one drain.
+pub(crate) struct DrainWait<'a> {
+    client: &'a AssignerClient,
+    job: &'a str,
+    task: &'a TaskName,
+    began: Instant,
+    /// The status before the drain. Tasks report their losses since they started.
+    before: pb::JobStatus,
+}
+
+impl<'a> DrainWait<'a> {
+    /// Call this before the drain begins.
+    pub(crate) async fn prepare(
+        client: &'a AssignerClient,
+        job: &'a str,
+        task: &'a TaskName,
+    ) -> Result<Self, UserError> {
+        let before = job_status(client, job).await?;
+        Ok(Self { client, job, task, began: Instant::now(), before })
+    }
+
+    /// Waits until the drain is over, or for `within`. By default that covers the task's own limit.
+    pub(crate) async fn run(self, within: Option<Duration>) -> Result<DrainState, UserError> {
+        let finish_within = self.finish_within();
+        let within = within.unwrap_or_else(|| WAIT + finish_within.unwrap_or_default());
+        let mut next_line = self.began + PROGRESS_EVERY;
+        let mut has_lingered = false;
+        loop {
+            let state = self.state().await?;
+            if self.began.elapsed() >= within || (state.is_over() && has_lingered) {
+                return Ok(state);
+            }
+            if state.task.slices == 0 && !std::mem::replace(&mut has_lingered, true) {
+                // Losses come with the next heartbeat, and proxies report their last requests.
+                let heartbeat = self.before.spec.as_ref().map_or(0, |spec| spec.heartbeat_ms);
+                let heartbeat = finish_within.map(|_| Duration::from_millis(heartbeat));
+                sleep(LINGER + heartbeat.unwrap_or_default()).await;
+                continue;
+            }
+            if next_line <= Instant::now() {
+                next_line += PROGRESS_EVERY;
+                eprint!("{}", state.describe(self.task));
+            }
+            sleep(ASK_EVERY).await;
+        }
+    }
+
+    fn finish_within(&self) -> Option<Duration> {
+        let task = task_named(&self.before, self.task.as_str())?;
+        let seconds: u32 = label(task, FINISH_WITHIN)?.parse().ok()?;
+        Some(Duration::from_secs(seconds.into()))
+    }
+
+    async fn state(&self) -> Result<DrainState, UserError> {
+        let job = job_status(self.client, self.job).await?;
+        let mut task = task_named(&job, self.task.as_str()).cloned().unwrap_or_default();
+        // A gate waits for its answers itself. Proxies also count those that only a slow client
+        // holds.
+        if label(&task, GATE.0).is_some() {
+            task.last_requests = 0;
+        }
+        let is_own = |it: &&pb::TaskLosses| it.task == self.task.as_str();
+        let is_new =
+            |it: &&pb::TaskLosses| u128::from(it.before_ms) < self.began.elapsed().as_millis();
+        let Some(now) = job.losses.iter().filter(is_own).find(is_new) else {
+            return Ok(DrainState { task, ..DrainState::default() });
+        };
+        // Larger counts are those of an earlier process of this name.
+        let is_start = |it: &&pb::TaskLosses| {
+            it.keys <= now.keys
+                && it.answers <= now.answers
+                && (it.keys, it.answers) != (now.keys, now.answers)
+        };
+        let start = self.before.losses.iter().find(is_own).filter(is_start);
+        let (keys, answers) = start.map_or((0, 0), |start| (start.keys, start.answers));
+        Ok(DrainState { task, lost_keys: now.keys - keys, cut_answers: now.answers - answers })
+    }
+}
+
+fn label<'a>(task: &'a pb::TaskStatus, name: &str) -> Option<&'a String> {
+    task.task.as_ref()?.info.as_ref()?.labels.get(name)
+}
+
+async fn job_status(client: &AssignerClient, job: &str) -> Result<pb::JobStatus, UserError> {
+    let jobs = client.status().await?.jobs;
+    Ok(jobs.into_iter().find(|status| job_name(status) == job).unwrap_or_default())
+}
