@@ -45,6 +45,7 @@ pub struct Proxy {
     pauses: PauseReporter,
     stop: CancellationToken,
     handed_over: CancellationToken,
+    patient: CancellationToken,
     // Stops the admin address, after the workers have ended.
     stopped: CancellationToken,
     threads: Vec<WorkerThread>,
@@ -108,6 +109,7 @@ impl Proxy {
             pauses: PauseReporter::new(Arc::clone(&pauses)),
             stop: stop.child_token(),
             handed_over: CancellationToken::new(),
+            patient: CancellationToken::new(),
             stopped: CancellationToken::new(),
             threads: Vec::with_capacity(workers),
             admin_thread: None,
@@ -122,6 +124,7 @@ impl Proxy {
             stop: ShutdownTokens {
                 stop: proxy.stop.clone(),
                 handed_over: proxy.handed_over.clone(),
+                patient: proxy.patient.clone(),
             },
         };
         for (n, ((sockets, counters), messages)) in
@@ -193,6 +196,12 @@ impl Proxy {
     /// Requests held by a pause then stay until it ends.
     pub fn handed_over(&self) -> CancellationToken {
         self.handed_over.clone()
+    }
+
+    /// Returns the token to cancel at a stop that lets long answers finish. Tunnels and event
+    /// streams that answer a GET do not prolong it.
+    pub fn patient(&self) -> CancellationToken {
+        self.patient.clone()
     }
 
     /// Stops after a handover to another process. The admin address closes at once.

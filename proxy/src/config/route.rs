@@ -78,7 +78,8 @@ pub struct RouteOptions {
     /// `connect-udp` are forbidden, because they would bypass the proxy.
     #[cfg_attr(test, schemars(extend("default" = ["websocket"])))]
     pub upgrades: Option<Vec<Upgrade>>,
-    /// Whether to `close` or `keep` a tunnel when its key moves. By default its task decides.
+    /// Whether to `close` or `keep` a tunnel when its key moves. `close_all` also ends the event
+    /// streams that answer a GET. By default its task decides.
     pub on_move: Option<OnMove>,
     /// Changes the path that tasks see.
     pub rewrite: Option<PathRewrite>,

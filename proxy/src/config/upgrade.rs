@@ -12,11 +12,13 @@ use crate::config::invalid_text::InvalidText;
 
 /// What happens to a tunnel when its task loses its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub enum OnMove {
     /// The proxy ends it, so the client reconnects to the new owner.
     Close,
+    /// The proxy also ends the event streams that answer a GET.
+    CloseAll,
     /// It stays open, and the task may end it.
     Keep,
 }

@@ -106,7 +106,7 @@ pub(crate) async fn run(
     worker: Rc<Worker>,
     doors: Vec<WorkerListener>,
     open_connections: Arc<AtomicUsize>,
-    ShutdownTokens { stop, handed_over }: ShutdownTokens,
+    ShutdownTokens { stop, handed_over, patient }: ShutdownTokens,
 ) {
     let connections = TaskTracker::new();
     let room = descriptors::for_clients();
@@ -155,9 +155,19 @@ pub(crate) async fn run(
         listening.drain().into_iter().for_each(|client| admit(&entrance, client));
     }
     connections.close();
+    let limit = async {
+        let until = Instant::now() + LAST_ANSWERS_WITHIN;
+        grace(&worker, &handed_over).await;
+        // The last bytes of an answer may still be on their way to its client.
+        let mut had_answers = patient.is_cancelled();
+        while had_answers && Instant::now() < until {
+            had_answers = worker.pool.has_answers();
+            sleep(ANSWERS_LOOK_EVERY).await;
+        }
+    };
     let is_over = tokio::select! {
         () = connections.wait() => true,
-        () = grace(&worker, &handed_over) => false,
+        () = limit => false,
     };
     if !is_over {
         warn!(
@@ -175,7 +185,14 @@ pub(crate) struct ShutdownTokens {
     pub(crate) stop: CancellationToken,
     /// Cancelled before `stop` if another process serves on the same sockets.
     pub(crate) handed_over: CancellationToken,
+    /// Cancelled with `stop` if answers may outlast the grace period.
+    pub(crate) patient: CancellationToken,
 }
+
+/// How long a patient stop waits for answers: a little longer than a gate does.
+const LAST_ANSWERS_WITHIN: Duration = Duration::from_secs(310);
+/// The interval at which it counts them.
+const ANSWERS_LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Waits for the end of the grace period.
 ///

@@ -4,6 +4,9 @@
 //! rejects the request by its head, nobody has to send the body (RFC 9110, 10.1.1). Other interim
 //! responses, such as `103 Early Hints`, are forwarded unchanged (RFC 9110, 15.2).
 //!
+//! A gate may let a request wait, and refuse it when its key has moved. So a body that is too long
+//! to be sent twice goes to a gate only after `100 Continue`, whether or not its client asks.
+//!
 //! Connections of HTTP/2 to a task show no interim responses.
 
 use std::borrow::Cow;
@@ -23,6 +26,15 @@ use crate::messages::interim_responses::InterimSender;
 /// Clients use the same timeout.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The other end of a connection, as far as interim responses go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InterimPeer {
+    Http1,
+    /// It always sends `100 Continue` or a final response, so the proxy waits without a timeout.
+    Gate,
+    Http2,
+}
+
 /// Forwards a task's interim responses.
 pub(crate) struct InterimRelay<'a> {
     body: &'a ClientBody,
@@ -33,15 +45,18 @@ pub(crate) struct InterimRelay<'a> {
 }
 
 impl<'a> InterimRelay<'a> {
-    /// Prepares the headers of a request for sending. `is_shared` is true for HTTP/2, and `limit`
-    /// is the timeout of the response.
+    /// Prepares the headers of a request for sending. `limit` is the timeout of the response.
     pub(crate) fn new(
         headers: &mut Cow<'_, HeaderMap>,
         body: &'a ClientBody,
-        is_shared: bool,
+        peer: InterimPeer,
         limit: Duration,
     ) -> Self {
-        let client = body.interims().filter(|_| !is_shared);
+        let client = body.interims().filter(|_| peer != InterimPeer::Http2);
+        if peer == InterimPeer::Gate && body.hold_back_if_long() {
+            headers.to_mut().insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+            return Self { body, client, continue_timeout: None };
+        }
         let expects = has_rare(headers, &header::EXPECT);
         let is_asked = expects && client.is_some() && body.hold_back();
         if expects && !is_asked {

@@ -15,6 +15,8 @@ use mandoline_input::yaml_file::log_warning;
 use mandoline_server::access_config::AccessConfig;
 use mandoline_server::port::FollowerPort;
 use mandoline_terminal::{ports, shutdown_signal};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tracing::info;
 
@@ -73,6 +75,7 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
         UserError::new("cannot share the sockets with the next process").because(error)
     })?;
     let proxy = Proxy::start_on(sockets, config, &stop).map_err(not_started)?;
+    be_patient_on_interrupt(proxy.patient())?;
     // The admin address answers already.
     let requests = proxy.reloader().reload_requests();
     kept.report_pauses(proxy.pauses());
@@ -116,6 +119,16 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     }
     eprintln!("proxy: stopped");
     Ok(ExitCode::SUCCESS)
+}
+
+/// Makes the stop by SIGINT let long answers finish. A restart needs the quick stop of SIGTERM,
+/// because new clients wait for the next process.
+fn be_patient_on_interrupt(patient: CancellationToken) -> Result<(), UserError> {
+    let mut interrupt = signal(SignalKind::interrupt())
+        .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
+    // It ends with the process.
+    drop(tokio::spawn(async move { interrupt.recv().await.inspect(|()| patient.cancel()) }));
+    Ok(())
 }
 
 /// The time to fetch the texts that the configuration names by URL, before the proxy starts without

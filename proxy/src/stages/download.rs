@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use mandoline::OpenSocket;
 use mandoline::http::grpc_end;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -130,6 +131,8 @@ pub(crate) struct Stream {
     // There if the answer goes into the cache.
     recording: Option<Box<Recording>>,
     stall: Option<Pin<Box<Sleep>>>,
+    // There if a move of its key ends the answer.
+    key_moved: Option<Pin<Box<dyn Future<Output = ()>>>>,
     // Why the answer breaks off.
     failure: Option<DownloadError>,
     ends_with_grpc_status: bool,
@@ -157,6 +160,7 @@ impl Stream {
             compression: None,
             recording,
             stall: None,
+            key_moved: None,
             failure: None,
             ends_with_grpc_status: false,
             moved: false,
@@ -178,6 +182,12 @@ impl Stream {
     /// a reset as `INTERNAL`, which it does not retry.
     pub(crate) const fn end_with_grpc_status(&mut self) {
         self.ends_with_grpc_status = true;
+    }
+
+    /// Ends the body cleanly when its key moves. Clients of event streams reconnect then, and drop
+    /// an event that is not complete.
+    pub(crate) fn end_when_moved(&mut self, socket: OpenSocket) {
+        self.key_moved = Some(Box::pin(async move { socket.moved().await }));
     }
 
     pub(super) const fn is_recorded(&self) -> bool {
@@ -254,6 +264,11 @@ impl Stream {
                 }
                 failure => Err(failure),
             }));
+        }
+        if self.key_moved.take_if(|moved| moved.as_mut().poll(context).is_ready()).is_some() {
+            self.exchange.record.outcome = self.outcome;
+            self.recording = None;
+            self.checkout = None;
         }
         let Some(checkout) = &mut self.checkout else { return Poll::Ready(None) };
         let mut frame = match checkout.poll_frame(context, &mut self.source) {

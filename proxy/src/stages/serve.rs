@@ -12,9 +12,10 @@ use http::response::Parts;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use mandoline::http::grpc_end;
+use mandoline::http::headers::is_event_stream;
 use mandoline::http::rejection::is_grpc;
 use mandoline::{OpenSocket, SliceKey, Task};
-use mandoline_core::sockets::{asks_to_close, has_moved};
+use mandoline_core::sockets::{asks_to_close, asks_to_end_streams, has_moved};
 use mandoline_http1::head::recycle;
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -339,9 +340,10 @@ fn pass_on_task(
     request: Box<IncomingRequest>,
     mut admitted: Box<Admitted>,
     keyed: &Keyed,
-    (response, checkout): Answer,
+    (response, mut checkout): Answer,
     recording: Option<Box<Recording>>,
 ) -> Response<Download> {
+    let is_subscription = request.head.method == Method::GET && is_event_stream(response.headers());
     let rest = request.body.rest(request.is_http2);
     let is_grpc_call = request.is_http2 && is_grpc(&request.head.headers);
     let is_head = request.head.method == Method::HEAD;
@@ -387,7 +389,14 @@ fn pass_on_task(
     } else {
         RequestOutcome::Answered
     };
+    // It is endless, so no stop must wait for it.
+    checkout.under_way.take_if(|_| is_subscription);
+    let place = keyed.key.zip(checkout.upstream.task.as_ref()).filter(|_| is_subscription);
+    let socket = place.and_then(|(key, task)| open_subscription(&admitted, key, task));
     let mut stream = Stream::new(body, checkout, worker, exchange, outcome, rest, recording);
+    if let Some(socket) = socket {
+        stream.end_when_moved(socket);
+    }
     if let Some(coding) = coding {
         stream.compress(coding);
     }
@@ -411,11 +420,25 @@ fn open_socket(
     // There the proxy chooses tasks that do not own the key on purpose.
     let may_spill = route.is_llm || assignment.spill.is_some();
     let closes = match route.options().on_move {
-        Some(OnMove::Close) => !(may_spill && has_moved(&assignment, key, task)),
+        Some(OnMove::Close | OnMove::CloseAll) => !(may_spill && has_moved(&assignment, key, task)),
         Some(OnMove::Keep) => false,
         None => is_websocket && asks_to_close(task) && !may_spill,
     };
     (closes || !route.is_llm).then(|| clerk.open_socket(key, Arc::clone(task), closes))
+}
+
+/// Records an event stream with the job's clerk, if a move of its key ends it.
+fn open_subscription(admitted: &Admitted, key: SliceKey, task: &Arc<Task>) -> Option<OpenSocket> {
+    let route = &admitted.route;
+    let clerk = &admitted.job.owners.clerk;
+    let assignment = clerk.assignment()?;
+    let may_spill = route.is_llm || assignment.spill.is_some();
+    let ends = match route.options().on_move {
+        Some(OnMove::CloseAll) => !(may_spill && has_moved(&assignment, key, task)),
+        Some(OnMove::Close | OnMove::Keep) => false,
+        None => asks_to_end_streams(task) && !may_spill,
+    };
+    ends.then(|| clerk.open_socket(key, Arc::clone(task), true))
 }
 
 /// Answers the request with an error of the proxy.

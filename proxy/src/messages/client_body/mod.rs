@@ -79,6 +79,15 @@ impl ClientBody {
         state.held_back
     }
 
+    /// Does the same for a body that may be too long to be kept for another try.
+    pub(crate) fn hold_back_if_long(&self) -> bool {
+        let Some(state) = &self.state else { return false };
+        let mut state = state.borrow_mut();
+        let fits = state.length.is_some_and(|length| length <= state.keeps_bytes as u64);
+        state.held_back = !fits && !state.ended;
+        state.held_back
+    }
+
     /// Lets the try under way have the body.
     pub(crate) fn let_go(&self) {
         if let Some(state) = &self.state {

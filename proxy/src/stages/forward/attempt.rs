@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use http::header::{HeaderMap, HeaderValue};
 use http::{Response, StatusCode, Version};
-use mandoline::Verdict;
 use mandoline::gateways::Region;
 use mandoline::http::headers::hops;
 use mandoline::http::verdict::verdict;
+use mandoline::{RequestCounter, Verdict};
+use mandoline_core::consent::is_gate;
 use mandoline_input::units::HumanDuration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -23,7 +24,7 @@ use tracing::{debug, warn};
 use crate::config::route::RouteOptions;
 use crate::hold::grpc_timeout::client_timeout;
 use crate::llm::first_token::has_no_token;
-use crate::messages::interim_relay::InterimRelay;
+use crate::messages::interim_relay::{InterimPeer, InterimRelay};
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::message::{self, Answer, ForwardedRequest};
@@ -79,6 +80,11 @@ pub(crate) async fn exchange(
                 unreached(error)
             })?,
         };
+        let counter = upstream.requests.get_or_init(|| {
+            admitted.job.owners.clerk.request_counter(upstream.task.as_ref()?.session)
+        });
+        let request = counter.as_ref().and_then(RequestCounter::begin);
+        checkout.under_way = Some(worker.pool.begin_answer(request));
         let answer = {
             let sent = pin!(send(forwarded, target, trace, &mut checkout, limit));
             within(forwarded, sent, limit, since).await
@@ -166,7 +172,7 @@ async fn send(
     }
     let upload = body.begin_upload().ok_or(AttemptError::Broken)?;
     let mut request = message::request(forwarded, target, trace, checkout, upload)?;
-    let relay = InterimRelay::new(&mut request.headers, body, checkout.is_shared(), limit);
+    let relay = InterimRelay::new(&mut request.headers, body, peer(checkout), limit);
     let mut sent = checkout.send(request);
     let mut interim = |interim| relay.forward(interim, worker.via(Version::HTTP_11));
     let answer = {
@@ -179,6 +185,14 @@ async fn send(
         Ok(response) if forwarded.is_inference => Box::pin(first_token(response, checkout)).await,
         answer => answer,
     })
+}
+
+fn peer(checkout: &Checkout) -> InterimPeer {
+    match &checkout.upstream.task {
+        _ if checkout.is_shared() => InterimPeer::Http2,
+        Some(task) if is_gate(&task.info) => InterimPeer::Gate,
+        _ => InterimPeer::Http1,
+    }
 }
 
 /// Waits until the body of a model's answer begins. Servers send the head while the request is

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline::RequestUnderWay;
 use mandoline_core::task::{Address, SessionId, Task};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
@@ -30,7 +31,7 @@ use crate::metrics::counters::{CounterId, Counters, TaskCounters};
 use crate::upstreams::pool::dial::{ConnectError, HttpVersion, TaskSocket};
 use crate::upstreams::pool::http1::Http1Connection;
 use crate::upstreams::pool::http2::Http2Connection;
-use crate::upstreams::pool::upstream::{Checkout, ResponseBody, Sender, Upstream};
+use crate::upstreams::pool::upstream::{AnswerUnderWay, Checkout, ResponseBody, Sender, Upstream};
 
 /// Connections to tasks, by session: a task that comes back is another one, and gets no old
 /// connection.
@@ -47,6 +48,8 @@ pub(crate) struct ConnectionPool {
     // Read buffers. Short responses all reuse one buffer, which stays in the processor's cache.
     buffers: Rc<BufferPool>,
     drivers: TaskTracker,
+    // Each answer under way has a share of this.
+    answers: Rc<()>,
 }
 
 /// A task that nothing was sent to for so long is forgotten, its counters too. Longer than any
@@ -88,7 +91,18 @@ impl ConnectionPool {
             writes,
             buffers: Default::default(),
             drivers,
+            answers: Rc::default(),
         }
+    }
+
+    /// Counts an answer as under way, for a stop of this proxy and for the `request` at its task.
+    pub(crate) fn begin_answer(&self, request: Option<RequestUnderWay>) -> AnswerUnderWay {
+        AnswerUnderWay { _worker: Rc::clone(&self.answers), _task: request }
+    }
+
+    /// Returns true if an answer is under way.
+    pub(crate) fn has_answers(&self) -> bool {
+        Rc::strong_count(&self.answers) > 1
     }
 
     /// Goes by other time-outs and limits, for connections that are opened from now on.

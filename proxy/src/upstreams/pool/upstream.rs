@@ -12,7 +12,7 @@ use http::header::HeaderValue;
 use http::{HeaderMap, Method, Response};
 use http_body::{Frame, SizeHint};
 use mandoline::http::verdict;
-use mandoline::{Call, Verdict};
+use mandoline::{Call, RequestCounter, RequestUnderWay, Verdict};
 use mandoline_core::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
@@ -56,6 +56,8 @@ pub(crate) struct Upstream {
     pub(crate) counters: Arc<TaskCounters>,
     /// Its requests over all workers, once somebody counts them.
     pub(crate) queue: OnceCell<Arc<TaskQueue>>,
+    /// This worker's requests there, for the task's agent.
+    pub(crate) requests: OnceCell<Option<RequestCounter>>,
 }
 
 struct Idle {
@@ -73,6 +75,13 @@ pub(crate) struct Checkout {
     pub(crate) judge: Option<Call>,
     /// When nobody waits for the rest of the answer any longer.
     pub(crate) until: Option<Instant>,
+    pub(crate) under_way: Option<AnswerUnderWay>,
+}
+
+/// Makes the stops of this proxy and of the task's agent wait, for as long as it lives.
+pub(crate) struct AnswerUnderWay {
+    pub(super) _worker: Rc<()>,
+    pub(super) _task: Option<RequestUnderWay>,
 }
 
 /// How a request is sent.
@@ -155,6 +164,7 @@ impl Upstream {
             looking: Mutex::default(),
             counters,
             queue: OnceCell::new(),
+            requests: OnceCell::new(),
         }
     }
 
@@ -207,7 +217,7 @@ impl Upstream {
 
     pub(crate) fn checkout(self: &Rc<Self>, sender: Sender, reused: bool) -> Box<Checkout> {
         let upstream = Rc::clone(self);
-        Box::new(Checkout { sender, upstream, reused, judge: None, until: None })
+        Box::new(Checkout { sender, upstream, reused, judge: None, until: None, under_way: None })
     }
 
     /// Keeps a connection for the next request, or closes it if there can be none.
