@@ -25,6 +25,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::hangup::{Hangup, Hangups};
+
 /// The running server.
 #[derive(Debug)]
 pub(crate) struct Child {
@@ -179,6 +181,8 @@ fn exit_code(status: ExitStatus) -> ExitCode {
 pub(crate) enum AgentSignal {
     /// SIGTERM or SIGINT: drain and stop.
     Stop,
+    /// The terminal has closed: drain and stop. Its shell may say so more than once.
+    TerminalClosed,
     /// A signal for the server, such as SIGHUP.
     Forward(Signal),
 }
@@ -191,7 +195,6 @@ pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
     let heard = [
         (SignalKind::terminate(), AgentSignal::Stop),
         (SignalKind::interrupt(), AgentSignal::Stop),
-        (SignalKind::hangup(), AgentSignal::Forward(Signal::HUP)),
         (SignalKind::quit(), AgentSignal::Forward(Signal::QUIT)),
         (SignalKind::user_defined1(), AgentSignal::Forward(Signal::USR1)),
         (SignalKind::user_defined2(), AgentSignal::Forward(Signal::USR2)),
@@ -202,6 +205,17 @@ pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
         let tell = tell.clone();
         drop(tokio::spawn(async move {
             while listener.recv().await.is_some() && tell.send(means).await.is_ok() {}
+        }));
+    }
+    if let Some(mut hangups) = Hangups::listen()? {
+        drop(tokio::spawn(async move {
+            let meaning = |hangup| match hangup {
+                Hangup::TerminalClosed => AgentSignal::TerminalClosed,
+                Hangup::Sent => AgentSignal::Forward(Signal::HUP),
+            };
+            while let Some(hangup) = hangups.next().await
+                && tell.send(meaning(hangup)).await.is_ok()
+            {}
         }));
     }
     Ok(told)

@@ -1,15 +1,16 @@
 //! The settings that all servers of an agent share, and the slicelet that they make of a server.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use mandoline::Slicelet;
+use mandoline_core::consent::GATE;
 use mandoline_core::hot_keys::PRIVATE_KEY_TEXTS;
 use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::sockets::CLOSE_ON_MOVE;
+use mandoline_core::sockets::{CLOSE_ON_MOVE, END_STREAMS_ON_MOVE};
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
@@ -48,6 +49,8 @@ pub(crate) struct AgentContext {
     pub(crate) healthy_within: Option<Duration>,
     pub(crate) gate: Option<Gate>,
     pub(crate) server_end: ServerEnd,
+    /// The requests that were under way when the wait for them ended.
+    pub(crate) cut_requests: AtomicU64,
     /// The number of listed servers.
     pub(crate) listed: AtomicUsize,
     /// The servers that are registered and not leaving.
@@ -79,9 +82,9 @@ pub(crate) struct TaskInfoArgs {
     revision: String,
     /// How long the agent waits for a server's slices to move to other tasks
     ///
-    /// Within this time it also waits for the WebSockets that proxies are closing, and logs how
-    /// many stay open. A drain that closes many sockets moves slice by slice, but after half of
-    /// this time the rest moves at once.
+    /// Within this time it also waits for requests under way, and for the WebSockets that proxies
+    /// are closing. A drain that closes many sockets moves slice by slice, but after half of this
+    /// time the rest moves at once. Without a leader, the agent waits for 8 s at most.
     #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
     pub(crate) grace: HumanDuration,
     /// What proxies do with a server's WebSockets when their key moves; a route's on_move wins
@@ -94,6 +97,8 @@ pub(crate) struct TaskInfoArgs {
 pub(crate) enum SocketsOnMove {
     /// Close them, so clients reconnect to the new owner
     Close,
+    /// Close them, and also end the event streams that answer a GET
+    CloseAll,
     /// Leave them open, so a room can be split over two servers
     Keep,
 }
@@ -173,19 +178,23 @@ impl AgentContext {
                 .probe(tokio::runtime::Handle::current());
         let labels = self.info.label.iter().chain(&entry.labels);
         let mut labels: BTreeMap<&str, &str> = labels.map(|it| (&*it.key, &*it.value)).collect();
-        match self.info.on_move {
-            SocketsOnMove::Keep => {}
-            // The last place is for the task's secret.
-            SocketsOnMove::Close if labels.len() + 1 >= LABELS_MAX => {
-                warn!(task = %entry.name, "Task has too many labels, so it runs as with --on-move keep");
+        let on_move = self.info.on_move;
+        let has_gate = self.gate.is_some();
+        let wanted = [
+            (CLOSE_ON_MOVE, on_move != SocketsOnMove::Keep),
+            (END_STREAMS_ON_MOVE, on_move == SocketsOnMove::CloseAll),
+            (RECOVERED, has_recovered),
+            (PRIVATE_KEY_TEXTS, has_gate),
+            (GATE, has_gate),
+        ];
+        // The last places are for the task's secret, and for a gate's time to finish its work.
+        let most = LABELS_MAX - 1 - usize::from(has_gate);
+        for ((label, value), _) in wanted.into_iter().filter(|(_, is_wanted)| *is_wanted) {
+            if labels.len() < most {
+                labels.insert(label, value);
+            } else {
+                warn!(task = %entry.name, label, "Task has too many labels, so it lacks one of the agent's");
             }
-            SocketsOnMove::Close => labels.extend([CLOSE_ON_MOVE]),
-        }
-        if has_recovered && labels.len() + 1 < LABELS_MAX {
-            labels.extend([RECOVERED]);
-        }
-        if self.gate.is_some() && labels.len() + 1 < LABELS_MAX {
-            labels.extend([PRIVATE_KEY_TEXTS]);
         }
         for (key, value) in labels {
             builder = builder.label(key, value);

@@ -14,20 +14,22 @@ mod server_entry;
 mod kubernetes;
 mod server_list;
 mod gate;
+mod hangup;
 mod child;
 mod context;
-mod last_sockets;
+mod admin;
+mod last_traffic;
 mod registrar;
 mod managed_servers;
 mod last_answers;
 
 use std::ffi::OsString;
 use std::future::pending;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
@@ -44,12 +46,14 @@ use mandoline_terminal::{ports, shutdown_signal};
 use rustix::process::{Signal, kill_process};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{error, info};
 
+use crate::admin::serve_admin;
 use crate::child::{AgentSignal, Child, ServerEnd, find_process, signals};
 use crate::context::{AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, TaskInfoArgs};
 use crate::gate::Gate;
 use crate::gate::options::{GateArgs, address_of, check_server_address, free_address};
+use crate::hangup::Hangups;
 use crate::kubernetes::KubernetesArgs;
 use crate::last_answers::wait_for_answers;
 use crate::managed_servers::{TasksAtEnd, register_all};
@@ -117,6 +121,9 @@ pub struct AgentArgs {
     assigners: Option<Vec<Address>>,
     #[command(flatten)]
     task: TaskInfoArgs,
+    /// Serve /metrics, /livez and /readyz at this address, without TLS [default: no such port]
+    #[arg(long, env = "MANDOLINE_AGENT_ADMIN", value_name = "IP:PORT")]
+    admin: Option<SocketAddr>,
     /// Send SIGTERM to this process after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     then_stop: Option<u32>,
@@ -134,9 +141,10 @@ pub struct AgentArgs {
     ///
     /// The server gets SIGTERM half a second after the drain, and SIGKILL after --stop-within. The
     /// exit code is 0 if that SIGTERM ended it, and 128 plus the signal's number if another signal
-    /// did. If the server ends by itself, its slices move away at once. An end with an error counts
-    /// as a crash, for the job's `grace` and for the quarantine. The agent passes on SIGHUP,
-    /// SIGQUIT, SIGUSR1 and SIGUSR2.
+    /// did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
+    /// server ends by itself, its slices move away at once. An end with an error counts as a crash,
+    /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
+    /// and SIGUSR2, but it drains if its terminal closes.
     ///
     /// If an agent without --gate gets SIGKILL, the server runs on. The agent reaps no
     /// grandchildren, so as the first process of a container it needs an init (`docker run
@@ -209,7 +217,8 @@ impl AgentArgs {
         }
         let server = self.servers.server.as_ref().expect("it was given or chosen");
         check_server_address(&server.address)?;
-        let gate = Gate::new(&self.gate, &server.address, server.grpc);
+        let gate =
+            Gate::new(&self.gate, &server.address, server.grpc, self.health.schedule(server.grpc));
         Ok(Some(GateSetup { gate, listener, chosen }))
     }
 }
@@ -230,14 +239,18 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
     let model_server = server.zip(args.finish_answers);
     let is_waiting = model_server.is_some();
+    let port = gate.as_ref().map(|it| it.gate.clone());
     // Callers may send requests until they hear of the drain.
     let last_requests = async {
         tokio::time::sleep(LINGER).await;
+        if let Some(gate) = port {
+            gate.close_connections().await;
+        }
         if let Some((server, HumanDuration(within))) = model_server {
             wait_for_answers(&server, within).await;
         }
     };
-    let setup = AgentContext {
+    let setup = Arc::new(AgentContext {
         job: args.job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
         connector: connector(&args.access.load()?),
@@ -247,9 +260,15 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         healthy_within: args.health.healthy_within.map(|HumanDuration(patience)| patience),
         gate: gate.as_ref().map(|it| it.gate.clone()),
         server_end: ServerEnd::default(),
+        cut_requests: AtomicU64::default(),
         listed: AtomicUsize::default(),
         serving: Mutex::default(),
-    };
+    });
+    if let Some(address) = args.admin {
+        let served = serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::clone(&setup));
+        // It ends with the process.
+        drop(tokio::spawn(served.inspect_err(|error| error!(%error, "Port for metrics failed"))));
+    }
     let then_stop = args.then_stop.map(find_process).transpose()?;
     let (servers, entries) =
         ServerSource::open(args.servers, args.kubernetes, args.name, &setup.health)?;
@@ -260,7 +279,13 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     };
     if args.command.is_empty() {
         let stop = shutdown_signal::on_signal()?;
-        if register_all(setup, servers, entries, every, stop).await? == TasksAtEnd::Registered {
+        if let Some(mut hangups) = Hangups::listen()? {
+            let stop = stop.clone();
+            drop(tokio::spawn(async move { hangups.next().await.inspect(|_| stop.cancel()) }));
+        }
+        if register_all(Arc::clone(&setup), servers, entries, every, stop).await?
+            == TasksAtEnd::Registered
+        {
             info!("Agent stopped; the next agent takes the tasks over");
             std::process::exit(0);
         }
@@ -272,7 +297,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
             kill_process(other, Signal::TERM).ok();
         }
         info!("Agent stopped");
-        return Ok(ExitCode::SUCCESS);
+        return Ok(exit_code(&setup, ExitCode::SUCCESS));
     }
     let told = signals()?;
     let child = match &gate {
@@ -287,12 +312,28 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         descriptors::raise();
         gate.run(listener, server_end.ended.clone()).await
     };
-    let registered = register_all(setup, servers, entries, every, stop.clone()).map_ok(drop);
+    let registered =
+        register_all(Arc::clone(&setup), servers, entries, every, stop.clone()).map_ok(drop);
     let within = args.stop_within.0;
-    tokio::select! {
-        ran = run_with_child(registered, last_requests, &stop, &server_end, child, told, within) => ran,
-        failure = gate => Err(failure),
+    let code = tokio::select! {
+        ran = run_with_child(registered, last_requests, &stop, &server_end, child, told, within) => ran?,
+        failure = gate => return Err(failure),
+    };
+    Ok(exit_code(&setup, code))
+}
+
+/// Returns the agent's exit code: that of its server, or 1 if the stop has lost work.
+fn exit_code(setup: &AgentContext, of_server: ExitCode) -> ExitCode {
+    let mut losses = setup.cut_requests.load(Ordering::Relaxed);
+    if let Some(gate) = &setup.gate {
+        // A second signal skips the last release.
+        gate.note_server_end();
+        losses += gate.counts().losses_in_stop.load(Ordering::Relaxed);
     }
+    if losses > 0 {
+        error!(losses, "Agent ends with keys that were not stored, or answers that were cut");
+    }
+    if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
 }
 
 /// Runs the agent with a child process. The task leaves before the agent stops the child, and also
@@ -330,6 +371,7 @@ async fn run_with_child(
             }
             Some(told) = told.recv() => match told {
                 AgentSignal::Forward(signal) => child.signal(signal),
+                AgentSignal::TerminalClosed => stop.cancel(),
                 AgentSignal::Stop if is_asked => {
                     info!("Second signal; skipping the drain");
                     return child.stop(ended, within).await;
@@ -378,6 +420,7 @@ mod tests {
             healthy_within: None,
             gate: None,
             server_end: ServerEnd::default(),
+            cut_requests: AtomicU64::default(),
             listed: AtomicUsize::default(),
             serving: Mutex::default(),
         }
@@ -424,6 +467,7 @@ mod tests {
             ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),
             ("--gate 127.0.0.1:1 --key first(cookie:s,client) -- x", "a proxy's client"),
             ("--gate 127.0.0.1:1 --key path:0/path:1 --hook /h -- x", "the grouped key"),
+            ("--gate 127.0.0.1:1 --key path:0 --finish-within 0s -- x", "give 1s to 24h"),
             ("--gate 127.0.0.1:1 --key path:0 --on-move keep -- x", "does not go with --gate"),
             ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),
             ("--gate 127.0.0.1:0 --key path:0 --for 192.0.2.1:1 -- x", "is not on loopback"),

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::context::AgentContext;
+use crate::gate::Gate;
 use crate::problems::is_new;
 use crate::registrar::{exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
@@ -27,7 +28,7 @@ use crate::server_list::ServerSource;
 /// Kubernetes keep their slices. Begins with `entries`, and reads the list again at the interval
 /// `every`.
 pub(crate) async fn register_all(
-    setup: AgentContext,
+    setup: Arc<AgentContext>,
     mut list: ServerSource,
     entries: Vec<ServerEntry>,
     every: Duration,
@@ -40,7 +41,7 @@ pub(crate) async fn register_all(
     }
     let (failures, mut failed) = mpsc::channel(1);
     let mut managed = ManagedServers {
-        setup: Arc::new(setup),
+        setup,
         is_list_complete: !matches!(list, ServerSource::Dns(_)),
         failures,
         servers: BTreeMap::new(),
@@ -87,8 +88,10 @@ async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
             Ok(Some(pb::Consistency::Exclusive)) if setup.gate.is_none() => {
                 return Err(exclusive_job_error(job));
             }
-            Ok(Some(pb::Consistency::Affinity)) if setup.gate.is_some() => {
-                warn!(%job, "Job is not exclusive, so a key's next server does not wait for this one to store it");
+            Ok(Some(pb::Consistency::Affinity))
+                if setup.gate.as_ref().is_some_and(Gate::has_hook) =>
+            {
+                warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");
                 return Ok(());
             }
             Ok(Some(_)) => return Ok(()),

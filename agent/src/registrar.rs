@@ -5,24 +5,28 @@
 //! so a server never has to forget a key that no other task has had.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mandoline::Generation;
 use mandoline::slicelet::{Health, Shutdown, Slicelet, State};
-use mandoline_core::name::JobName;
+use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_input::units::HumanDuration;
 use mandoline_proxy::services::health_check::HealthTracker;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use mandoline_terminal::server_defaults::GRACE;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::context::{AgentContext, LastCheck};
 use crate::gate::options::check_server_is_private;
-use crate::last_sockets::wait_for_sockets;
+use crate::last_traffic::{LEADER_WAIT, wait_for_traffic};
 use crate::server_entry::ServerEntry;
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
@@ -55,6 +59,15 @@ pub(crate) async fn keep_registered(
             biased;
             () = stop.cancelled() => break,
             (began, outcome) = checked => keeper.handle_check(began, outcome).await?,
+        }
+    }
+    if let Some(gate) = &keeper.setup.gate {
+        gate.begin_stop();
+        if keeper.setup.server_end.ended.is_cancelled() {
+            gate.note_server_end();
+        } else if keeper.slicelet.is_none() {
+            // In an affinity job, answers go on after an unhealthy server has left.
+            gate.release_rest(Instant::now() + keeper.setup.info.grace.0.min(GRACE.0)).await;
         }
     }
     match keeper.setup.server_end.is_crash() {
@@ -113,6 +126,7 @@ impl Registrar {
         let task = self.entry.name.clone();
         let address = self.entry.address.clone();
         let healthy = self.health.record(outcome.is_ok());
+        self.setup.gate.iter().for_each(|gate| gate.note_check(began, outcome.is_ok(), !healthy));
         if let Err(why) = &outcome {
             self.log_failure(why);
         }
@@ -236,19 +250,40 @@ impl Registrar {
             slicelet.hurry_drain();
         }
         let deadline = Instant::now() + setup.info.grace.0;
+        let cut_at = Instant::now() + slicelet.work_grace();
         let last = async {
-            let is_attached = matches!(slicelet.state(), State::Attached { .. });
-            match &setup.gate {
-                Some(gate) => gate.release_rest().await,
-                None if is_attached && cause == DrainCause::Stopped => {
-                    let client = setup.client();
-                    let closed = wait_for_sockets(&client, &setup.job, task, deadline);
-                    setup.server_end.ended.run_until_cancelled(closed).await;
+            let has_leader = match slicelet.state() {
+                State::Alone { since, .. } => {
+                    since.elapsed() < LEADER_WAIT && slicelet.generation() > Generation::ZERO
                 }
-                None => {}
+                State::Attached { .. } => true,
+                State::Stopped => false,
+            };
+            match (&setup.gate, cause) {
+                (Some(gate), DrainCause::Stopped) => gate.release_rest(cut_at).await,
+                (Some(gate), DrainCause::Unhealthy) if slicelet.owned() > 0 => {
+                    gate.release_rest(Instant::now()).await;
+                }
+                (None, DrainCause::Stopped) if has_leader => {
+                    let client = setup.client();
+                    let ended = wait_for_traffic(&client, &setup.job, task, &slicelet, deadline);
+                    if let Some(requests @ 1..) =
+                        setup.server_end.ended.run_until_cancelled(ended).await
+                    {
+                        warn!(%task, requests, "Requests are still under way; raise --grace to wait longer");
+                        setup.cut_requests.fetch_add(requests, Ordering::Relaxed);
+                        slicelet.report_cut_answers(requests, &[]);
+                    }
+                }
+                _ => {}
             }
         };
-        let mut shutdown = pin!(slicelet.shutdown_with(last));
+        let mut shutdown = Box::pin(async {
+            tokio::select! {
+                shutdown = slicelet.shutdown_with(last) => shutdown,
+                never = watch_drain(&slicelet, task) => match never {},
+            }
+        });
         let shutdown = match setup.server_end.ended.run_until_cancelled(&mut shutdown).await {
             Some(shutdown) => shutdown,
             None => {
@@ -268,6 +303,29 @@ impl Registrar {
             ),
         }
         self.last_session = None;
+    }
+}
+
+/// The time between two lines about a drain's progress.
+const LOG_PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// Logs what a drain waits for, and ends its wait if there is no leader.
+async fn watch_drain(slicelet: &Slicelet, task: &TaskName) -> Infallible {
+    let mut next_line = Instant::now() + LOG_PROGRESS_EVERY;
+    loop {
+        sleep(LEADER_WAIT / 16).await;
+        if matches!(slicelet.state(), State::Alone { since, .. } if since.elapsed() >= LEADER_WAIT)
+        {
+            warn!(%task, "No leader answers, so the task leaves without a drain");
+            slicelet.abandon_drain();
+            return pending().await;
+        }
+        if next_line <= Instant::now()
+            && let Some(waits_for) = slicelet.waits_for()
+        {
+            next_line = Instant::now() + LOG_PROGRESS_EVERY;
+            info!(%task, slices = slicelet.owned(), waits_for, "Drain waits for the server");
+        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! Decides whether a request may reach the server.
 
-use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +13,17 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_shield::spelling::plain_path;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
 use tracing::{debug, warn};
 
 use crate::gate::key_table::NamedKey;
-use crate::gate::registration::{CurrentRegistration, LAST_RELEASE, Registration};
 use crate::gate::release::{KeyUse, LoadedKeys};
+use crate::gate::state::{GateState, Pressure, ServerState};
 
 /// The longest wait for the hook, or for room among the keys. A proxy holds a request as long.
 const ADMIT_WITHIN: Duration = Duration::from_secs(10);
-
-/// The time for a release in an affinity job. No owner waits there, but the key may come back.
-const AFFINITY_RELEASE: Duration = Duration::from_secs(60);
 
 /// Why the gate answers a request itself.
 #[derive(Debug, thiserror::Error)]
@@ -42,15 +38,13 @@ pub(super) enum GateError {
     HookPath,
     #[error("the key is not UTF-8, so the server's hook could not name it")]
     KeyEncoding,
-    #[error("the server has not made room for this key in time: retry in a moment")]
+    #[error("the server is still storing this key, or has no room for it: retry in a moment")]
     Unloading,
     #[error("the server accepts no connection: retry in a moment")]
     Unreached(Generation),
     #[error("the server gave no valid answer; the request may have had an effect")]
     Broken,
-    #[error(
-        "this task lost the key before its server answered; the request may have had an effect"
-    )]
+    #[error("the key had to leave before its server answered; the request may have had an effect")]
     Cut,
 }
 
@@ -79,52 +73,64 @@ impl GateError {
     }
 }
 
-/// The right of a request to reach the server. A release waits until it is dropped.
+/// The right of a request to reach the server. A move of its key waits until it is dropped.
 pub(super) struct Admission {
     pub(super) key: SliceKey,
     pub(super) guard: Guard,
-    registration: Arc<Registration>,
+    pub(super) slicelet: Arc<Slicelet>,
+    pub(super) state: Arc<GateState>,
     /// In an affinity job two tasks may serve a key, so its answers may leave after a move.
-    is_exclusive: bool,
-    _key_use: Option<KeyUse>,
+    pub(super) is_exclusive: bool,
+    key_use: Option<KeyUse>,
     _request: TaskTrackerToken,
 }
 
 impl Admission {
-    pub(super) fn slicelet(&self) -> &Slicelet {
-        &self.registration.slicelet
-    }
-
     /// Returns true if bytes of the server may go to the caller.
     pub(super) fn may_answer(&self) -> bool {
         !self.is_exclusive || self.guard.still_owned()
     }
 
-    /// Waits until they may not.
-    pub(super) async fn lost(&self) {
-        if self.is_exclusive { self.guard.lost().await } else { pending().await }
-    }
-
-    /// Waits until sockets and endless streams have to end.
+    /// Waits until the request has to end, for one whose client comes back by itself. A move does
+    /// not wait for a request that waits here.
     pub(super) async fn leaving(&self) {
-        self.registration.ending.run_until_cancelled(self.guard.leaving()).await;
+        tokio::select! {
+            () = self.guard.leaving() => {}
+            () = self.state.until(|it| it.pressure() >= Pressure::Close) => {}
+        }
     }
 
-    /// Waits until the key has been leaving for half the time that its release has. The other half
-    /// is for the hook.
-    pub(super) async fn overdue(&self) {
+    /// Does the same, but only while the server answers its checks. Otherwise the request may be
+    /// what blocks the server, and would block the next one too.
+    pub(super) async fn leaving_sound_server(&self) {
         loop {
-            self.leaving().await;
-            let time = match self.is_exclusive {
-                true => self.guard.time_left().unwrap_or_default(),
-                false => AFFINITY_RELEASE,
-            };
-            let is_ending = self.registration.ending.is_cancelled();
-            sleep(if is_ending { time.min(LAST_RELEASE) } else { time } / 2).await;
-            // The release may have been aborted.
-            if is_ending || self.guard.is_leaving() {
-                return;
+            self.state.until(|it| it.server == ServerState::Answering).await;
+            tokio::select! {
+                biased;
+                () = self.state.until(|it| it.server != ServerState::Answering) => {}
+                () = self.leaving() => return,
             }
+        }
+    }
+
+    /// Waits until the request has to be cut.
+    pub(super) async fn overdue(&self) {
+        tokio::select! {
+            () = self.guard.overdue() => {}
+            () = self.state.until(|it| it.pressure() == Pressure::Cut) => {}
+        }
+    }
+
+    /// Records that the gate waits no longer for the request's handler.
+    pub(super) fn abandon(&self) {
+        self.key_use.iter().for_each(KeyUse::abandon);
+    }
+
+    /// Returns the refusal that makes the caller send the request again.
+    pub(super) fn refusal(&self) -> Rejection {
+        match self.slicelet.acquire_at(self.key, 0.0) {
+            Ok(_) => Rejection::NoLease { generation: self.slicelet.generation() },
+            Err(why) => why.into(),
         }
     }
 }
@@ -132,28 +138,32 @@ impl Admission {
 /// What the gate admits requests by.
 pub(super) struct AdmissionRules {
     pub(super) key: KeyFrom,
-    pub(super) registration: CurrentRegistration,
+    pub(super) state: Arc<GateState>,
     /// Only a server with a hook needs them.
     pub(super) keys: Option<Arc<LoadedKeys>>,
 }
 
 impl AdmissionRules {
-    /// Admits a request for a key of this task. It waits while the hook has the key.
+    /// Admits a request for a key of this task. It waits while the key is being stored.
     pub(super) async fn admit(&self, head: &Parts, caller: IpAddr) -> Result<Admission, GateError> {
         self.check_path(head.uri.path())?;
         let place = self.key.find(head).map_err(Rejection::NoKey)?;
-        let Some(keys) = &self.keys else { return self.acquire(head, place, caller) };
+        let deadline = Instant::now() + ADMIT_WITHIN;
+        let acquire = async || {
+            let acquired = timeout_at(deadline, self.acquire(head, place, caller)).await;
+            acquired.unwrap_or(Err(GateError::Unloading))
+        };
+        let Some(keys) = &self.keys else { return acquire().await };
         let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into();
         let key = NamedKey { place, text };
-        let deadline = Instant::now() + ADMIT_WITHIN;
         loop {
             let changed = keys.changed();
             // The guard comes first. So a release finds each key that it has waited for.
-            let admission = self.acquire(head, place, caller)?;
+            let admission = acquire().await?;
             // If the key was lost in between, the table has missed that.
             if let Some(key_use) = keys.enter(&key).filter(|_| admission.guard.still_owned()) {
-                return Ok(Admission { _key_use: Some(key_use), ..admission });
+                return Ok(Admission { key_use: Some(key_use), ..admission });
             }
             debug!(key = %place, "Request waits until the server has unloaded its key");
             drop(admission);
@@ -176,14 +186,18 @@ impl AdmissionRules {
         }
     }
 
-    fn acquire(&self, head: &Parts, key: SliceKey, caller: IpAddr) -> Result<Admission, GateError> {
-        let Some(registration) = self.registration.borrow().clone() else {
+    async fn acquire(
+        &self,
+        head: &Parts,
+        key: SliceKey,
+        caller: IpAddr,
+    ) -> Result<Admission, GateError> {
+        let Some(slicelet) = self.state.slicelet() else {
             return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
         };
-        let slicelet = &registration.slicelet;
-        let request = registration.requests.token();
         // The cost is counted with the answer.
-        let guard = slicelet.acquire_at(key, 0.0).map_err(Rejection::from).inspect_err(|why| {
+        let acquired = slicelet.acquire_when_open(key, 0.0).await;
+        let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
             // A caller has no better place for a key without an owner, and it spills on purpose.
             let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(_), .. })
                 && !head.headers.contains_key(SPILL);
@@ -195,7 +209,8 @@ impl AdmissionRules {
                 );
             }
         })?;
-        if registration.ending.is_cancelled() {
+        let request = self.state.requests.token();
+        if self.state.conditions().pressure() != Pressure::None {
             return Err(Rejection::NoLease { generation: slicelet.generation() }.into());
         }
         // Other parts of a request often hold secrets.
@@ -203,8 +218,18 @@ impl AdmissionRules {
             && let Ok(text) = self.key.bytes(head)
         {
             slicelet.name_at(key, &text);
+            guard.name(&text);
         }
-        let is_exclusive = registration.is_exclusive();
-        Ok(Admission { key, guard, registration, is_exclusive, _key_use: None, _request: request })
+        let is_exclusive = slicelet.assignment().is_exclusive();
+        let state = Arc::clone(&self.state);
+        Ok(Admission {
+            key,
+            guard,
+            slicelet,
+            state,
+            is_exclusive,
+            key_use: None,
+            _request: request,
+        })
     }
 }

@@ -6,17 +6,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, header};
+use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use mandoline::http::headers::lists;
+use mandoline::http::headers::is_event_stream;
 use mandoline_proxy::tunnel::flow::{TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::Admission;
@@ -37,21 +36,20 @@ pub(super) struct BodyWriter {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyKind {
-    WithLength,
-    /// Server-sent events. Their clients reconnect when the body ends.
-    Events,
-    WithoutLength,
+    /// Server-sent events for a GET. They are endless, and their client reconnects at their end.
+    Subscription,
+    /// Server-sent events for another request. Their server stops its work when the caller leaves.
+    EventAnswer,
+    Other,
 }
 
 impl AnswerBody {
     /// Makes the body for an answer with these headers.
-    pub(super) fn new(headers: &HeaderMap) -> (BodyWriter, Self) {
-        let kind = if headers.contains_key(header::CONTENT_LENGTH) {
-            BodyKind::WithLength
-        } else if lists(headers.get_all(header::CONTENT_TYPE), "text/event-stream") {
-            BodyKind::Events
-        } else {
-            BodyKind::WithoutLength
+    pub(super) fn new(headers: &HeaderMap, is_get: bool) -> (BodyWriter, Self) {
+        let kind = match is_event_stream(headers) {
+            true if is_get => BodyKind::Subscription,
+            true => BodyKind::EventAnswer,
+            false => BodyKind::Other,
         };
         // A slow caller slows the server down. The second place is for the mark of the end.
         let (frames, receiver) = mpsc::channel(2);
@@ -73,39 +71,44 @@ impl Body for AnswerBody {
 }
 
 impl BodyWriter {
-    /// Copies the server's body until it ends or has to end. A slow caller must not use up the time
-    /// of a release, so it is cut when that is `overdue`.
-    pub(super) async fn copy(
-        self,
-        mut body: Incoming,
-        admission: &Admission,
-        overdue: &CancellationToken,
-    ) {
+    /// Copies the server's body until it ends or has to end. Only a subscription ends cleanly
+    /// before its server ends it.
+    pub(super) async fn copy(self, mut body: Incoming, admission: &Admission) {
         let Self { frames, kind } = self;
         let pass_on = async {
             while let Some(frame) = body.frame().await {
+                admission.state.note_answer();
                 let place = frames.reserve().await.ok()?;
                 place.send(Some(frame.ok().filter(|_| admission.may_answer())?));
             }
             // The caller may have gone with the last byte.
             frames.send(None).await.ok().or(Some(()))
         };
-        tokio::select! {
+        let is_overdue = tokio::select! {
             biased;
-            whole = pass_on => if whole.is_some() { return },
-            () = admission.leaving(), if kind == BodyKind::Events => drop(frames.try_send(None)),
-            () = admission.lost() => {}
-            () = overdue.cancelled() => {}
-            () = frames.closed() => {}
+            whole = pass_on => if whole.is_some() { return } else { !admission.may_answer() },
+            () = admission.leaving(), if kind == BodyKind::Subscription => {
+                drop(frames.try_send(None));
+                false
+            }
+            () = frames.closed() => false,
+            () = admission.overdue() => true,
+        };
+        if is_overdue && kind != BodyKind::Subscription {
+            admission.state.note_cut_answer(admission.key);
         }
         drop(frames);
+        // A lost key has no store that would wait for this.
+        let is_lost = !admission.may_answer();
         let rest = async { while let Some(Ok(_)) = body.frame().await {} };
-        let rest = timeout(UNREAD_BODY_WAIT, rest);
-        match kind {
-            BodyKind::WithLength => _ = rest.await,
-            // It may be endless.
-            BodyKind::WithoutLength => _ = overdue.run_until_cancelled(rest).await,
-            BodyKind::Events => {}
+        let has_ended = kind == BodyKind::Other
+            && tokio::select! {
+                biased;
+                ended = timeout(UNREAD_BODY_WAIT, rest) => ended.is_ok(),
+                () = admission.overdue(), if !is_lost => false,
+            };
+        if !has_ended {
+            admission.abandon();
         }
     }
 }
@@ -119,12 +122,17 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
             Ok(both) => both,
             Err(error) => return debug!(%error, "Socket ended in its handshake"),
         },
-        () = admission.lost() => return,
+        () = admission.overdue() => return,
     };
     let (read, write) = tokio::io::split(TokioIo::new(server));
     let mut server = tokio::io::join(WhileOwned(read, admission), write);
-    let socket = admission.slicelet().open_socket(admission.key);
-    let count = |TunnelTraffic { up, down, messages }| socket.count_traffic(messages, up + down);
+    let socket = admission.slicelet.open_socket(admission.key);
+    let count = |TunnelTraffic { up, down, messages }| {
+        socket.count_traffic(messages, up + down);
+        if down > 0 {
+            admission.state.note_answer();
+        }
+    };
     let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
     let mut caller = TokioIo::new(caller);
     let end =

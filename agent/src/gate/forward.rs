@@ -1,14 +1,13 @@
 //! Sends an admitted request to the server, with the headers that only the gate may set.
 
 use std::net::IpAddr;
-use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::{Authority, Scheme};
-use http::{Request, Response, StatusCode, Uri, Version};
+use http::{Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
@@ -19,12 +18,13 @@ use mandoline::http::headers::{COST, GENERATION, OWNER, TRANSIT, lists, strip_ho
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{AnswerBody, carry_socket};
+use crate::gate::state::ServerState;
 use crate::gate::upload::Upload;
 
 /// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
@@ -39,6 +39,8 @@ const KEEP_CONNECTION: Duration = Duration::from_secs(1);
 /// How long the gate waits for an answer that goes to no caller. Until then the server may load or
 /// change the key, so the hook has to wait, too.
 const UNHEARD_WAIT: Duration = Duration::from_secs(60);
+/// A GET without an answer for this long is taken for a long poll. Ordinary requests are quicker.
+const POLL_AFTER: Duration = Duration::from_secs(3);
 
 /// An answer to a caller.
 pub(super) type Answer = Response<Either<Full<Bytes>, AnswerBody>>;
@@ -50,10 +52,12 @@ pub(super) type Reply = oneshot::Sender<Result<Answer, GateError>>;
 pub(super) struct ServerClient {
     authority: Authority,
     client: Client<HttpConnector, Upload>,
+    /// Whether a move may give up a GET that waits, so that the next owner answers it.
+    repeats_gets: bool,
 }
 
 impl ServerClient {
-    pub(super) fn new(server: &Address, is_http2: bool) -> Self {
+    pub(super) fn new(server: &Address, is_http2: bool, repeats_gets: bool) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
@@ -61,7 +65,8 @@ impl ServerClient {
             .pool_idle_timeout(KEEP_CONNECTION)
             .http2_only(is_http2)
             .build(connector);
-        Self { authority: server.as_str().parse().expect("an address is an authority"), client }
+        let authority = server.as_str().parse().expect("an address is an authority");
+        Self { authority, client, repeats_gets }
     }
 
     /// Carries out a request. It goes on if the caller leaves, because the server does.
@@ -75,54 +80,69 @@ impl ServerClient {
         let upgrade = is_websocket(request.headers()).then(|| hyper::upgrade::on(&mut request));
         let (mut head, body) = request.into_parts();
         self.rewrite(&mut head, caller, &admission);
-        let overdue = CancellationToken::new();
-        let request = Request::from_parts(head, Upload::new(body, overdue.clone()));
-        let mut work = pin!(async {
-            match self.send(request, &admission, &mut reply).await {
-                Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                    pass_on_socket(answer, upgrade, &admission, reply).await;
-                }
-                Ok(answer) => pass_on_body(answer, &admission, &overdue, reply).await,
-                Err(error) => {
-                    count(&admission, None);
-                    drop(reply.send(Err(error)));
-                }
+        let is_get = head.method == Method::GET && body.is_end_stream();
+        let may_repeat = is_get && self.repeats_gets && admission.is_exclusive;
+        match self.send(Request::from_parts(head, body), may_repeat, &admission, &mut reply).await {
+            Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                pass_on_socket(answer, upgrade, &admission, reply).await;
             }
-        });
-        tokio::select! {
-            biased;
-            () = &mut work => return,
-            () = admission.overdue() => overdue.cancel(),
+            Ok(answer) => pass_on_body(answer, is_get, &admission, reply).await,
+            Err(error) => {
+                count(&admission, None);
+                drop(reply.send(Err(error)));
+            }
         }
-        work.await;
     }
 
     /// Waits for the head of the server's answer. If the key is lost meanwhile, the caller gets its
-    /// 502 at once, and `reply` leads nowhere afterwards.
+    /// error at once, and `reply` leads nowhere afterwards.
     async fn send(
         &self,
-        request: Request<Upload>,
+        request: Request<Incoming>,
+        may_repeat: bool,
         admission: &Admission,
         reply: &mut Reply,
     ) -> Result<Response<Incoming>, GateError> {
-        let mut sent = self.client.request(request);
-        let answer = tokio::select! {
-            biased;
-            answer = &mut sent => Some(answer),
-            () = admission.lost() => None,
-            () = reply.closed() => None,
+        let cut = CancellationToken::new();
+        let mut sent = self.client.request(request.map(|body| Upload::new(body, cut.clone())));
+        let given_up = async {
+            sleep(POLL_AFTER).await;
+            admission.leaving_sound_server().await;
         };
-        let answer =
-            answer.map(|answer| answer.map_err(|error| failure(&error, admission))).transpose()?;
-        if !admission.may_answer() || answer.is_none() {
-            drop(std::mem::replace(reply, oneshot::channel().0).send(Err(GateError::Cut)));
-        }
-        match answer {
-            Some(answer) => Ok(answer),
-            None => {
-                timeout(UNHEARD_WAIT, sent).await.ok().and_then(Result::ok).ok_or(GateError::Cut)
+        let unheard = async {
+            reply.closed().await;
+            sleep(UNHEARD_WAIT).await;
+        };
+        let late = tokio::select! {
+            biased;
+            answer = &mut sent => {
+                let answer = answer.map_err(|error| failure(&error, admission))?;
+                admission.state.note_answer();
+                if admission.may_answer() {
+                    return Ok(answer);
+                }
+                Some(answer)
             }
+            () = given_up, if may_repeat => None,
+            () = admission.overdue() => None,
+            () = unheard => None,
+        };
+        cut.cancel();
+        if may_repeat && admission.state.conditions().server == ServerState::Answering {
+            admission.abandon();
+            return Err(admission.refusal().into());
         }
+        if std::mem::replace(reply, oneshot::channel().0).send(Err(GateError::Cut)).is_ok() {
+            admission.state.note_cut_answer(admission.key);
+        }
+        // A lost key has no store that would wait for its handler. So the hook can come after it.
+        let late = match late {
+            None if !admission.may_answer() => {
+                timeout(UNHEARD_WAIT, sent).await.ok().and_then(Result::ok)
+            }
+            late => late,
+        };
+        late.ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
     }
 
     fn rewrite(&self, head: &mut Parts, caller: IpAddr, admission: &Admission) {
@@ -132,6 +152,8 @@ impl ServerClient {
         strip_hop_by_hop(headers);
         // Trailers could carry the gate's headers. Without this header, none are sent.
         headers.remove(header::TRAILER);
+        // The gate answers this itself, when it begins to read the body.
+        headers.remove(header::EXPECT);
         while let Some(forged) = headers.keys().find(|name| is_own(name)).cloned() {
             headers.remove(forged);
         }
@@ -159,15 +181,15 @@ impl ServerClient {
 fn failure(error: &legacy::Error, admission: &Admission) -> GateError {
     debug!(key = %admission.key, error = chain(error), "Server gave no answer");
     match error.is_connect() {
-        true => GateError::Unreached(admission.slicelet().generation()),
+        true => GateError::Unreached(admission.slicelet.generation()),
         false => GateError::Broken,
     }
 }
 
 async fn pass_on_body(
     answer: Response<Incoming>,
+    is_get: bool,
     admission: &Admission,
-    overdue: &CancellationToken,
     reply: Reply,
 ) {
     let (mut head, body) = answer.into_parts();
@@ -181,9 +203,9 @@ async fn pass_on_body(
     if body.is_end_stream() {
         return drop(reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))));
     }
-    let (writer, reader) = AnswerBody::new(&head.headers);
+    let (writer, reader) = AnswerBody::new(&head.headers, is_get);
     drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
-    writer.copy(body, admission, overdue).await;
+    writer.copy(body, admission).await;
 }
 
 async fn pass_on_socket(
@@ -207,7 +229,7 @@ async fn pass_on_socket(
 /// Counts a request as the proxy does, so that the leader finds both in agreement.
 fn count(admission: &Admission, cost: Option<&HeaderValue>) {
     let cost = cost.and_then(|cost| cost.to_str().ok()?.trim().parse().ok());
-    let count = |cost: f64| admission.slicelet().count_at(admission.key, cost);
+    let count = |cost: f64| admission.slicelet.count_at(admission.key, cost);
     if cost.filter(|cost| *cost > 1.0).is_none_or(|cost| count(cost).is_err()) {
         count(1.0).expect("1 is a valid cost");
     }

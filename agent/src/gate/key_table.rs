@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline::slicelet::StayReason;
 use mandoline::{Slice, SliceKey};
 use tokio::time::Instant;
 
@@ -20,6 +21,11 @@ const CALL_BYTES_MAX: usize = 16_000;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The attempts to store a key that has left an affinity job: as many as fit into that lease.
 const LEFT_ATTEMPTS: u32 = 10;
+/// The calls in which such a key may be busy: five minutes' worth.
+const LEFT_BUSY_CALLS: u32 = 600;
+/// How long a handler may run on after the gate has given its request up: as long as a move waits
+/// for one by default.
+const RUNS_ON_FOR: Duration = Duration::from_secs(300);
 
 /// A key with its text. Keys are ordered by their slice keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +39,8 @@ pub(super) struct NamedKey {
 pub(super) enum UnloadReason {
     /// It had no request for a while, or the table needs room.
     Idle,
-    /// It is being released, and its next owner waits.
-    Released,
+    /// It is about to leave. If the hook does not store it, it stays loaded.
+    Moved,
     /// It has left in an affinity job, where no owner waits.
     Left,
     /// Another task may own it, so it is too late to store it.
@@ -62,6 +68,8 @@ pub(super) struct KeyTable {
     /// The keys in the state `Due`.
     due: BTreeSet<NamedKey>,
     limit: usize,
+    /// The keys that were lost with their state, until [`KeyTable::take_lost`].
+    lost: Vec<SliceKey>,
 }
 
 struct KeyEntry {
@@ -69,35 +77,50 @@ struct KeyEntry {
     users: u32,
     last_used: Instant,
     state: KeyState,
-    /// The calls that have failed since the key was last loaded.
+    /// The calls that have failed for the key.
     failures: u32,
+    /// The earliest time of its next call.
+    not_before: Instant,
+    /// The answers in a row that have called it busy.
+    busy_calls: u32,
+    /// The time until which an abandoned handler may load the key again.
+    runs_on_until: Option<Instant>,
+    /// Whether a request has woken the stale key, and the key has stayed since.
+    is_wanted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyState {
     Loaded,
-    /// The hook is called when the key has no users, and not before this time.
-    Due(UnloadReason, Instant),
+    /// The hook is called when the key has no users.
+    Due(UnloadReason),
     /// The key is in a call. The reason may have changed since that began.
     Calling(UnloadReason),
+    /// The server has forgotten the key, but an abandoned handler may have loaded it again. So the
+    /// hook gets it as lost before its next request.
+    Stale,
+    /// The server has forgotten a stale key for a request. The handler may still run.
+    Cleared,
 }
 
 impl KeyTable {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { keys: BTreeMap::new(), due: BTreeSet::new(), limit }
+        Self { keys: BTreeMap::new(), due: BTreeSet::new(), limit, lost: Vec::new() }
     }
 
     /// Adds a user of a key. Returns false if the key is being unloaded, or the table is full.
     pub(super) fn enter(&mut self, now: Instant, key: &NamedKey) -> bool {
         if let Some(entry) = self.keys.get_mut(key) {
+            if entry.state == KeyState::Cleared {
+                entry.reload(now);
+            }
             let is_loaded = entry.state == KeyState::Loaded;
             entry.users += u32::from(is_loaded);
             return is_loaded;
         }
         let has_room = self.keys.len() < self.limit;
         if has_room {
-            let entry = KeyEntry { users: 1, last_used: now, state: KeyState::Loaded, failures: 0 };
-            self.keys.insert(key.clone(), entry);
+            self.keys.insert(key.clone(), KeyEntry::new(now));
         }
         has_room
     }
@@ -110,47 +133,76 @@ impl KeyTable {
         entry.users == 0 && entry.state != KeyState::Loaded
     }
 
+    /// Records that the handler of a user may run on, unseen.
+    pub(super) fn abandon(&mut self, now: Instant, key: &NamedKey) {
+        if let Some(entry) = self.keys.get_mut(key) {
+            entry.runs_on_until = Some(now + RUNS_ON_FOR);
+        }
+    }
+
+    /// Begins to unload a key if it is stale, because a request wants it. Returns true then.
+    pub(super) fn wake_stale(&mut self, key: &NamedKey) -> bool {
+        let stale = self.keys.get_mut(key).filter(|entry| entry.state == KeyState::Stale);
+        let Some(entry) = stale else { return false };
+        entry.state = KeyState::Due(UnloadReason::Lost);
+        entry.is_wanted = true;
+        self.due.insert(key.clone())
+    }
+
     /// Begins to unload the keys of a slice.
-    pub(super) fn unload(&mut self, now: Instant, slice: Slice, reason: UnloadReason) {
+    pub(super) fn unload(&mut self, slice: Slice, reason: UnloadReason) {
         use {KeyState::*, UnloadReason::*};
         let keys = self.keys.range_mut(from(slice));
         for (key, entry) in keys.take_while(|(key, _)| key.place <= slice.last()) {
+            entry.is_wanted = false;
             entry.state = match entry.state {
-                Due(Lost, _) | Calling(Lost) => continue,
-                Due(Left, _) | Calling(Left) if reason != Lost => continue,
-                Due(known, _) if known == reason => continue,
+                Due(Lost) | Calling(Lost) | Stale => continue,
+                Cleared => {
+                    entry.state = Stale;
+                    continue;
+                }
+                Due(Left) | Calling(Left) if reason != Lost => continue,
                 Calling(_) => Calling(reason),
-                Loaded | Due(..) => {
+                Due(_) => Due(reason),
+                Loaded => {
                     self.due.insert(key.clone());
-                    Due(reason, now)
+                    Due(reason)
                 }
             };
+            self.lost.extend((reason == Lost).then_some(key.place));
         }
     }
 
     /// Begins to unload the keys without a user for `idle_after`. If the table is nine tenths full,
-    /// it also unloads the least recently used, down to seven tenths.
-    pub(super) fn unload_idle(&mut self, now: Instant, idle_after: Duration) {
-        let loaded = || self.keys.values().filter(|entry| entry.state == KeyState::Loaded);
+    /// it also unloads the least recently used, down to seven tenths. Returns the number of keys
+    /// that are not stored.
+    pub(super) fn unload_idle(&mut self, now: Instant, idle_after: Duration) -> usize {
+        let in_state = |state| self.keys.values().filter(move |entry| entry.state == state);
         let mut used_by = now.checked_sub(idle_after);
-        let count = loaded().count();
-        if count >= self.limit - self.limit / 10 {
-            let unused = loaded().filter(|entry| entry.users == 0);
+        let count = in_state(KeyState::Loaded).count();
+        let is_full = count + in_state(KeyState::Stale).count() >= self.limit - self.limit / 10;
+        if is_full {
+            let unused = in_state(KeyState::Loaded).filter(|entry| entry.users == 0);
             let mut times: Vec<Instant> = unused.map(|entry| entry.last_used).collect();
-            let surplus = (count - self.limit / 10 * 7).min(times.len());
+            let surplus = count.saturating_sub(self.limit / 10 * 7).min(times.len());
             if let Some(last) = surplus.checked_sub(1) {
                 used_by = used_by.max(Some(*times.select_nth_unstable(last).1));
             }
         }
         for (key, entry) in &mut self.keys {
-            if entry.state == KeyState::Loaded
-                && entry.users == 0
-                && Some(entry.last_used) <= used_by
-            {
-                entry.state = KeyState::Due(UnloadReason::Idle, now);
-                self.due.insert(key.clone());
+            match entry.state {
+                KeyState::Loaded if entry.users == 0 && Some(entry.last_used) <= used_by => {
+                    entry.state = KeyState::Due(UnloadReason::Idle);
+                }
+                KeyState::Stale | KeyState::Cleared if is_full || !entry.may_run_on(now) => {
+                    entry.state = KeyState::Due(UnloadReason::Lost);
+                    entry.runs_on_until = None;
+                }
+                _ => continue,
             }
+            self.due.insert(key.clone());
         }
+        self.unstored(Slice::FULL).count()
     }
 
     /// Returns the next call, with keys of one reason.
@@ -164,17 +216,16 @@ impl KeyTable {
         let mut settled = Vec::new();
         for key in &self.due {
             let entry = self.keys.get_mut(key).expect("due keys are in the table");
-            let KeyState::Due(reason, not_before) = entry.state else { continue };
-            let Some(reason) = reason.by_now(right(key.place)) else {
+            let KeyState::Due(reason) = entry.state else { continue };
+            if !reason.holds_by(right(key.place)) {
                 entry.reload(now);
                 settled.push(key.clone());
                 continue;
-            };
-            entry.state = KeyState::Due(reason, not_before);
+            }
             // One bad key fails a whole call. So every other attempt has a key alone.
             let is_alone = entry.failures % 2 == 1;
             let fits = call.as_ref().is_none_or(|call| call.reason == reason && !is_alone);
-            if entry.users > 0 || now < not_before || !fits {
+            if entry.users > 0 || now < entry.not_before || !fits {
                 continue;
             }
             bytes += key.text.len();
@@ -194,66 +245,121 @@ impl KeyTable {
         call
     }
 
-    /// Takes the result of a call.
-    pub(super) fn end_call(&mut self, now: Instant, call: HookCall, has_succeeded: bool) {
+    /// Takes the result of a call: the keys that are busy, or `None` if it has failed.
+    pub(super) fn end_call(&mut self, now: Instant, call: HookCall, busy: Option<&[NamedKey]>) {
         use UnloadReason::*;
         for key in call.keys {
             let Some(entry) = self.keys.get_mut(&key) else { continue };
             let KeyState::Calling(reason) = entry.state else { continue };
-            entry.failures = entry.failures.wrapping_add(u32::from(!has_succeeded));
+            let is_busy = busy.is_some_and(|busy| busy.contains(&key));
+            let is_done = busy.is_some() && !is_busy;
+            entry.busy_calls = if is_busy { entry.busy_calls.saturating_add(1) } else { 0 };
+            if !is_done {
+                entry.failures = entry.failures.wrapping_add(u32::from(!is_busy));
+                entry.not_before = now + RETRY_AFTER;
+            }
             entry.state = match reason {
                 // The call came too late, and the server has to know that.
-                Lost if call.reason != Lost => KeyState::Due(Lost, now),
-                _ if has_succeeded => {
+                Lost if call.reason != Lost => KeyState::Due(Lost),
+                _ if is_done && std::mem::take(&mut entry.is_wanted) => KeyState::Cleared,
+                _ if is_done && entry.may_run_on(now) => KeyState::Stale,
+                _ if is_done => {
                     self.keys.remove(&key);
                     continue;
                 }
-                // Its requests need not wait for the hook to recover.
-                Idle => {
+                // Its requests need not wait for the hook.
+                Idle | Moved => {
                     entry.reload(now);
                     continue;
                 }
-                Left if entry.failures >= LEFT_ATTEMPTS => KeyState::Due(Lost, now),
-                Released | Left | Lost => KeyState::Due(reason, now + RETRY_AFTER),
+                Left if entry.failures >= LEFT_ATTEMPTS || entry.busy_calls >= LEFT_BUSY_CALLS => {
+                    self.lost.push(key.place);
+                    KeyState::Due(Lost)
+                }
+                Left | Lost => KeyState::Due(reason),
             };
-            self.due.insert(key);
+            if matches!(entry.state, KeyState::Due(_)) {
+                self.due.insert(key);
+            }
         }
     }
 
-    /// Returns true if the server may have unstored state of a key in the slice.
-    pub(super) fn has_unstored(&self, slice: Slice) -> bool {
-        use {KeyState::*, UnloadReason::Lost};
-        let keys = self.keys.range(from(slice)).take_while(|(key, _)| key.place <= slice.last());
-        keys.map(|(_, entry)| entry.state).any(|it| !matches!(it, Due(Lost, _) | Calling(Lost)))
+    /// Returns the keys of a slice of which the server may have unstored state, with the reasons.
+    pub(super) fn unstored(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, StayReason)> {
+        let reason = |entry: &KeyEntry| match entry.busy_calls {
+            0 => StayReason::Unstored,
+            _ => StayReason::Busy,
+        };
+        let unstored = self.within(slice).filter(|(_, entry)| entry.is_unstored());
+        unstored.map(move |(key, entry)| (key, reason(entry)))
     }
 
-    /// Forgets all keys, because the server has ended.
-    pub(super) fn clear(&mut self) {
-        self.keys.clear();
-        self.due.clear();
+    /// Returns true if the hook has yet to answer for a key of the slice that is to be stored.
+    pub(super) fn is_storing(&self, slice: Slice) -> bool {
+        self.within(slice).any(|(_, entry)| entry.is_unstored() && entry.state != KeyState::Loaded)
+    }
+
+    /// Counts the unstored keys that the task may still store, and those that the hook is at.
+    pub(super) fn storable(&self, right: impl Fn(SliceKey) -> KeyRight) -> usize {
+        use {KeyState::*, UnloadReason::Left};
+        let is_storable = |(key, entry): &(&NamedKey, &KeyEntry)| match entry.state {
+            Due(Left) | Calling(_) => true,
+            _ => entry.is_unstored() && right(key.place) != KeyRight::Gone,
+        };
+        self.keys.iter().filter(is_storable).count()
+    }
+
+    /// Returns the keys that were lost with their state since the last call.
+    pub(super) fn take_lost(&mut self) -> Vec<SliceKey> {
+        std::mem::take(&mut self.lost)
+    }
+
+    fn within(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, &KeyEntry)> {
+        self.keys.range(from(slice)).take_while(move |(key, _)| key.place <= slice.last())
     }
 }
 
 impl UnloadReason {
-    /// Returns the reason that holds by the task's present right. `None`: the key stays loaded.
-    const fn by_now(self, right: KeyRight) -> Option<Self> {
+    /// Returns false if the key stays loaded, because the task has this right to it.
+    const fn holds_by(self, right: KeyRight) -> bool {
         match (self, right) {
-            // The release was aborted.
-            (Self::Released, KeyRight::Owned) => None,
-            (Self::Released, KeyRight::Gone) => Some(Self::Lost),
+            // The move was called off.
+            (Self::Moved, KeyRight::Owned) => false,
             // Without a lease nothing may be stored. The key may come back with its memory.
-            (Self::Idle, KeyRight::Gone) => None,
-            _ => Some(self),
+            (Self::Moved | Self::Idle, KeyRight::Gone) => false,
+            _ => true,
         }
     }
 }
 
 impl KeyEntry {
+    /// Makes the entry of a key with its first user.
+    const fn new(now: Instant) -> Self {
+        Self {
+            users: 1,
+            last_used: now,
+            state: KeyState::Loaded,
+            failures: 0,
+            not_before: now,
+            busy_calls: 0,
+            runs_on_until: None,
+            is_wanted: false,
+        }
+    }
+
+    const fn is_unstored(&self) -> bool {
+        use {KeyState::*, UnloadReason::Lost};
+        !matches!(self.state, Due(Lost) | Calling(Lost) | Stale | Cleared)
+    }
+
+    fn may_run_on(&self, now: Instant) -> bool {
+        self.runs_on_until.is_some_and(|until| now < until)
+    }
+
     /// Admits the key's requests again, because the server has kept it.
     const fn reload(&mut self, now: Instant) {
         self.state = KeyState::Loaded;
         self.last_used = now;
-        self.failures = 0;
     }
 }
 

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Request;
 use http_body_util::{Either, Full};
@@ -14,6 +16,9 @@ use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
 use mandoline_server::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::transport::server::Connected as _;
 use tracing::debug;
 
@@ -28,17 +33,31 @@ const BUFFER_MAX_BYTES: usize = 128 << 10;
 /// What each request needs.
 pub(super) struct GatePort {
     pub(super) rules: AdmissionRules,
-    pub(super) server: ServerClient,
+    server: ServerClient,
+    connections: TaskTracker,
+    closing: CancellationToken,
 }
 
 impl GatePort {
+    pub(super) fn new(rules: AdmissionRules, server: ServerClient) -> Self {
+        Self { rules, server, connections: TaskTracker::new(), closing: CancellationToken::new() }
+    }
+
+    /// Closes each connection after its last answer. Returns the number that are open after
+    /// `within`.
+    pub(super) async fn close(&self, within: Duration) -> usize {
+        self.closing.cancel();
+        self.connections.close();
+        timeout(within, self.connections.wait()).await.map_or(self.connections.len(), |()| 0)
+    }
+
     /// Serves callers. Connections and requests end by themselves, or with the process.
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let (arrivals, mut arrived) = mpsc::channel(ARRIVALS_MAX);
         let serve = async {
             while let Some(Ok(connection)) = arrived.recv().await {
-                drop(tokio::spawn(Arc::clone(&self).serve_connection(connection)));
+                drop(self.connections.spawn(Arc::clone(&self).serve_connection(connection)));
             }
         };
         tokio::join!(accept(listener, PortKind::Clients, None, None, arrivals), serve).0
@@ -52,8 +71,16 @@ impl GatePort {
         // closes idle ones when it needs their slots.
         builder.http1().header_read_timeout(None).max_buf_size(BUFFER_MAX_BYTES);
         builder.http2().timer(TokioTimer::new());
-        let served = builder.serve_connection_with_upgrades(TokioIo::new(connection), service);
-        if let Err(error) = served.await {
+        let mut served =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
+        let result = match self.closing.run_until_cancelled(served.as_mut()).await {
+            Some(result) => result,
+            None => {
+                served.as_mut().graceful_shutdown();
+                served.await
+            }
+        };
+        if let Err(error) = result {
             debug!(caller = %slot.peer(), error, "Connection of a caller broke");
         }
     }

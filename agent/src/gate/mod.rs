@@ -7,7 +7,9 @@
 mod key_table;
 mod hook;
 pub(crate) mod options;
-mod registration;
+pub(crate) mod state;
+mod lease_watch;
+mod silence;
 mod release;
 mod admission;
 mod upload;
@@ -15,15 +17,19 @@ mod answer;
 mod forward;
 mod listen;
 
+use std::future::pending;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use mandoline::Slicelet;
 use mandoline::slicelet::{Builder, StartError};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 use tokio::runtime::Handle;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -31,27 +37,56 @@ use crate::gate::admission::AdmissionRules;
 use crate::gate::forward::ServerClient;
 use crate::gate::hook::Hook;
 use crate::gate::key_table::{KeyTable, UnloadReason};
+use crate::gate::lease_watch::watch_lease;
 use crate::gate::listen::GatePort;
 use crate::gate::options::GateArgs;
-use crate::gate::registration::{CurrentRegistration, LAST_RELEASE, Registration};
 use crate::gate::release::LoadedKeys;
+use crate::gate::silence::SilenceWatch;
+use crate::gate::state::{GateCounts, GateState, Pressure, ServerState};
+
+/// How long the last release waits for a hook that stores no further key, once the time for answers
+/// is over. The agent gives its server as long to stop.
+const LAST_RELEASE: Duration = Duration::from_secs(10);
+/// The time for cut requests to end. Sockets take a second for their close frames.
+const CUT_WAIT: Duration = Duration::from_secs(2);
+/// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
+const LAST_READS: Duration = Duration::from_secs(5);
+/// The time between two counts of the keys in the last release.
+const COUNT_EVERY: Duration = Duration::from_millis(20);
 
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Gate(Arc<GatePort>);
+pub(crate) struct Gate {
+    port: Arc<GatePort>,
+    silence: Arc<SilenceWatch>,
+    finish_within: Duration,
+}
 
 impl Gate {
     /// Makes a gate that admits nothing yet.
-    pub(crate) fn new(args: &GateArgs, server: &Address, is_http2: bool) -> Self {
-        let registration = CurrentRegistration::default();
+    pub(crate) fn new(
+        args: &GateArgs,
+        server: &Address,
+        is_http2: bool,
+        health: HealthCheckSchedule,
+    ) -> Self {
+        let state = Arc::<GateState>::default();
+        // So `wait` returns whenever no request is under way.
+        state.requests.close();
+        let key = args.key.clone().expect("clap requires --key with --gate");
         let keys = args.hook.clone().map(|path| {
             let hook = Hook::new(path, server.clone(), is_http2);
             let table = KeyTable::new(args.max_keys.get());
-            Arc::new(LoadedKeys::new(hook, table, args.idle_after.0, registration.clone()))
+            let state = Arc::clone(&state);
+            Arc::new(LoadedKeys::new(hook, table, args.idle_after.0, key.is_public(), state))
         });
-        let key = args.key.clone().expect("clap requires --key with --gate");
-        let rules = AdmissionRules { key, registration, keys };
-        Self(Arc::new(GatePort { rules, server: ServerClient::new(server, is_http2) }))
+        let rules = AdmissionRules { key, state, keys };
+        let client = ServerClient::new(server, is_http2, !args.finish_gets);
+        Self {
+            port: Arc::new(GatePort::new(rules, client)),
+            silence: Arc::new(SilenceWatch::new(server.clone(), health)),
+            finish_within: args.finish_within.0,
+        }
     }
 
     /// Serves callers and calls the hook, until the port fails.
@@ -61,68 +96,115 @@ impl Gate {
         server_ended: CancellationToken,
     ) -> UserError {
         let hook_calls = async {
-            match self.keys() {
-                Some(keys) => Arc::clone(keys).run(server_ended).await,
-                None => std::future::pending().await,
-            }
+            let Some(keys) = self.keys() else { return };
+            tokio::join!(Arc::clone(keys).run(), watch_lease(self.state()));
+        };
+        let silence = self.silence.run(self.state(), self.keys().map(|keys| &keys.hook));
+        let with_server = async {
+            let both = Box::pin(async { tokio::join!(hook_calls, silence) });
+            server_ended.run_until_cancelled(both).await;
+            self.note_server_end();
+            pending::<()>().await;
         };
         let failed = UserError::new("the gate cannot accept connections");
         tokio::select! {
-            Err(error) = Arc::clone(&self.0).serve(listener) => failed.because(error),
-            () = hook_calls => failed,
+            Err(error) = Arc::clone(&self.port).serve(listener) => failed.because(error),
+            () = with_server => failed,
         }
     }
 
     /// Calls the hook without keys. A server whose hook does not work must get none.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return Ok(()) };
-        keys.hook.call(UnloadReason::Lost, &[]).await
+        keys.hook.call(UnloadReason::Lost, &[]).await.map(drop).map_err(|error| error.why)
+    }
+
+    /// Takes the result of a health check that `began` at this time.
+    pub(crate) fn note_check(&self, began: Instant, has_passed: bool, is_unhealthy: bool) {
+        self.silence.note_check(self.state(), began, has_passed, is_unhealthy);
     }
 
     /// Starts the server's slicelet, and admits requests by it.
     pub(crate) fn register(&self, mut builder: Builder) -> Result<Arc<Slicelet>, StartError> {
         if let Some(keys) = self.keys() {
-            let released = Arc::clone(keys);
-            let removed = Arc::clone(keys);
-            let runtime = Handle::current();
+            let [stored, released, removed] = [keys; 3].map(Arc::clone);
+            let [first, second] = [(); 2].map(|()| Handle::current());
             builder = builder
-                // So an outage of the assigners costs the server no state.
+                // Keys that the hook could not store outlast an outage of the assigners.
                 .keep_memory()
-                .on_release(move |slice| runtime.block_on(released.release(slice)))
+                .on_finish(move |ranges| Ok(first.block_on(stored.store(ranges))))
+                .on_release(move |slice| second.block_on(released.release(slice)))
                 .on_removed(move |slices| removed.remove(slices));
         }
-        let slicelet = Arc::new(builder.start()?);
-        let registration = Registration::new(Arc::clone(&slicelet));
-        self.0.rules.registration.send_replace(Some(Arc::new(registration)));
+        let slicelet = Arc::new(builder.finish_within(self.finish_within).start()?);
+        self.state().change(|conditions| conditions.last_release = Pressure::None);
+        self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
         Ok(slicelet)
     }
 
-    /// Releases the keys that no other task has taken, and waits for the last requests. Call this
-    /// after the drain, while the session lasts.
-    pub(crate) async fn release_rest(&self) {
-        let Some(registration) = self.0.rules.registration.borrow().clone() else { return };
-        registration.ending.cancel();
-        registration.requests.close();
-        let released = async {
-            registration.requests.wait().await;
-            if let Some(keys) = self.keys() {
-                keys.release_all().await;
+    /// Records that the agent stops. From here on, losses count for its exit code.
+    pub(crate) fn begin_stop(&self) {
+        self.state().change(|conditions| conditions.is_stopping = true);
+    }
+
+    /// Counts the keys of a server that has ended as lost, and lets its slices go at once.
+    pub(crate) fn note_server_end(&self) {
+        self.begin_stop();
+        self.state().change(|conditions| conditions.server = ServerState::GivenUp);
+        self.keys().inspect(|keys| keys.lose_all());
+    }
+
+    /// Lets the last answers finish until `cut_at`, and stores the keys that no other task has
+    /// taken. Call this after the drain, while the session lasts.
+    pub(crate) async fn release_rest(&self, cut_at: Instant) {
+        let state = self.state();
+        state.change(|conditions| conditions.last_release = Pressure::Close);
+        if timeout_at(cut_at, state.requests.wait()).await.is_err() {
+            state.change(|conditions| conditions.last_release = Pressure::Cut);
+            drop(timeout(CUT_WAIT, state.requests.wait()).await);
+        }
+        let Some(keys) = self.keys() else { return };
+        let mut fewest = (usize::MAX, Instant::now());
+        while let left @ 1.. = keys.storable() {
+            if left < fewest.0 {
+                fewest = (left, Instant::now());
+            } else if fewest.1.max(cut_at).elapsed() >= LAST_RELEASE {
+                warn!(waited = ?LAST_RELEASE, "Hook stores no more keys; ending the session anyway");
+                break;
             }
-        };
-        if timeout(LAST_RELEASE, released).await.is_err() {
-            warn!(
-                waited = ?LAST_RELEASE,
-                "Server has not finished its requests or its hook; ending its session anyway"
-            );
+            sleep(COUNT_EVERY).await;
+        }
+        keys.lose_all();
+    }
+
+    /// Waits until callers have read the last bytes of their answers. Those that have not are cut
+    /// when the process ends.
+    pub(crate) async fn close_connections(&self) {
+        let open = self.port.close(LAST_READS).await as u64;
+        if open > 0 {
+            warn!(connections = open, "Callers have not read the end of their answers");
+            self.counts().losses_in_stop.fetch_add(open, Ordering::Relaxed);
         }
     }
 
     /// Lets go of a slicelet whose session has ended.
     pub(crate) fn unregister(&self) {
-        self.0.rules.registration.send_replace(None);
+        self.state().slicelet.send_replace(None);
+    }
+
+    pub(crate) fn has_hook(&self) -> bool {
+        self.keys().is_some()
+    }
+
+    pub(crate) fn counts(&self) -> &GateCounts {
+        &self.state().counts
+    }
+
+    fn state(&self) -> &GateState {
+        &self.port.rules.state
     }
 
     fn keys(&self) -> Option<&Arc<LoadedKeys>> {
-        self.0.rules.keys.as_ref()
+        self.port.rules.keys.as_ref()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,10 @@ use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
 
 use crate::gate::hook::HookPath;
+
+/// With less time, each move for balance would be called off. The library allows no more.
+const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 
 /// The gate.
 #[derive(Debug, Args)]
@@ -26,9 +31,9 @@ pub(crate) struct GateArgs {
     /// A request gets 400 if it has no key, or a path that a server may read as another: with a `.`
     /// or `..` segment, a backslash, or two slashes at its start.
     ///
-    /// In an affinity job the next owner does not wait for a release. Answers may leave after the
-    /// move, bodies have 30 s to end, and the hook has ten attempts to store a key. There
-    /// `mandoline-since` may also change without a move.
+    /// In an affinity job the next owner does not wait. Answers finish after the move, and then the
+    /// hook has ten attempts to store their key. There `mandoline-since` may also change without a
+    /// move.
     #[arg(
         long,
         env = "MANDOLINE_GATE",
@@ -46,13 +51,30 @@ pub(crate) struct GateArgs {
     /// The server's path for a POST with the keys that it has to store and forget
     ///
     /// Callers get 404 for every path that begins with this one. While the hook has a key, the
-    /// key's requests wait, for 10 s at most. A call may take a minute, and the gate retries a
-    /// failed one twice a second. If a call for idle keys fails, they stay loaded.
+    /// key's requests wait, for 10 s at most. A call may take a minute. If it fails, or answers
+    /// 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again later.
     ///
     /// If a key is lost while the server works on a request for it, the hook gets the key when the
     /// server has answered, or after a minute. Only then does the gate admit the key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
     pub(crate) hook: Option<HookPath>,
+    /// How long a key's answers and its hook may take before it moves
+    ///
+    /// After that a move for balance is called off, and a drain cuts the answers and stores the
+    /// key. A stop cuts them shortly before the end of --grace.
+    #[arg(
+        long,
+        env = "MANDOLINE_GATE_FINISH_WITHIN",
+        default_value = "5m",
+        value_name = "DURATION"
+    )]
+    pub(crate) finish_within: HumanDuration,
+    /// Let a move wait for each GET, for a server whose GETs must not run twice
+    ///
+    /// Otherwise the gate gives up a GET that has had no answer for 3 s, such as a long poll, and
+    /// its caller repeats it at the key's next owner.
+    #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
+    pub(crate) finish_gets: bool,
     /// Tell the hook of keys that had no request or socket for this long
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", default_value = "5m", value_name = "DURATION")]
     pub(crate) idle_after: HumanDuration,
@@ -75,6 +97,10 @@ impl GateArgs {
                 false => Ok(()),
             };
         };
+        if !FINISH_WITHIN_RANGE.contains(&self.finish_within.0) {
+            return Err(UserError::new(format!("--finish-within is {}", self.finish_within))
+                .try_this("give 1s to 24h"));
+        }
         if key.reads_body() || reads_client(key) {
             return Err(UserError::new(format!("the gate cannot use --key {key}"))
                 .because("it reads no bodies, and does not know the address of a proxy's client")

@@ -1,28 +1,33 @@
-//! Takes keys out of the server's memory by its hook: when they are released, idle or lost.
+//! Takes keys out of the server's memory by its hook: when they move, are idle or are lost.
 //!
-//! A release goes in this order:
+//! In a planned move the slicelet closes the keys, waits for their work, and calls
+//! [`LoadedKeys::store`]. Keys that the hook does not store stay. Two cases have no such time:
 //!
-//! 1. The slicelet admits nothing more for the slice.
-//! 2. Sockets and endless streams end, and other answers finish (`answer`).
-//! 3. Each key goes to the hook as soon as it has no users. So one slow request risks only its key.
-//! 4. [`LoadedKeys::release`] returns, and the slicelet acknowledges.
+//! * A release that this task was not asked for, because an assigner or the next task is of an
+//!   earlier version. It has one lease.
+//! * [`Pressure`] on all keys.
+//!
+//! Then each key goes to the hook as soon as it has no users, again and again while the task has
+//! it.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mandoline::{Slice, SliceKey};
+use mandoline::Slice;
+use mandoline::slicelet::StayingKey;
+use mandoline_core::key_hash::KeyText;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::gate::hook::Hook;
+use crate::gate::hook::{Hook, HookError};
 use crate::gate::key_table::{HookCall, KeyRight, KeyTable, NamedKey, UnloadReason};
-use crate::gate::registration::{CurrentRegistration, Registration};
+use crate::gate::state::{GateState, Pressure, ServerState};
 use crate::problems::is_new;
 
-/// The interval of the search for idle keys, and for releases that still wait for a request.
+/// The interval of the search for idle keys, and for keys whose call is due again.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 /// The pause after new calls, in which more keys gather. Sockets close one by one.
 const GATHER: Duration = Duration::from_millis(5);
@@ -33,7 +38,9 @@ const CALLS_MAX: usize = 64;
 pub(super) struct LoadedKeys {
     pub(super) hook: Hook,
     idle_after: Duration,
-    registration: CurrentRegistration,
+    /// Whether operators may read the texts of keys.
+    has_public_keys: bool,
+    state: Arc<GateState>,
     table: Mutex<KeyTable>,
     /// Wakes the loop of `run`.
     has_work: Notify,
@@ -44,6 +51,13 @@ pub(super) struct LoadedKeys {
 /// A request or a socket of a loaded key. The hook waits until it is dropped.
 pub(super) struct KeyUse(Arc<LoadedKeys>, NamedKey);
 
+impl KeyUse {
+    /// Records that the gate waits no longer for the request's handler, which may still run.
+    pub(super) fn abandon(&self) {
+        self.0.table().abandon(Instant::now(), &self.1);
+    }
+}
+
 impl Drop for KeyUse {
     fn drop(&mut self) {
         if self.0.table().leave(Instant::now(), &self.1) {
@@ -52,22 +66,28 @@ impl Drop for KeyUse {
     }
 }
 
+type CallResult = (Result<Vec<NamedKey>, HookError>, HookCall);
+
 impl LoadedKeys {
     pub(super) fn new(
         hook: Hook,
         table: KeyTable,
         idle_after: Duration,
-        registration: CurrentRegistration,
+        has_public_keys: bool,
+        state: Arc<GateState>,
     ) -> Self {
+        let table = Mutex::new(table);
         let has_work = Notify::new();
-        let changed = Notify::new();
-        Self { hook, idle_after, registration, table: Mutex::new(table), has_work, changed }
+        Self { hook, idle_after, has_public_keys, state, table, has_work, changed: Notify::new() }
     }
 
     /// Adds a user of a key, unless the key is being unloaded or has no room.
     pub(super) fn enter(self: &Arc<Self>, key: &NamedKey) -> Option<KeyUse> {
-        let is_admitted = self.table().enter(Instant::now(), key);
-        is_admitted.then(|| KeyUse(Arc::clone(self), key.clone()))
+        let mut table = self.table();
+        if table.wake_stale(key) {
+            self.has_work.notify_one();
+        }
+        table.enter(Instant::now(), key).then(|| KeyUse(Arc::clone(self), key.clone()))
     }
 
     /// Waits until the table may have changed, and for a quarter of a second at most.
@@ -75,43 +95,67 @@ impl LoadedKeys {
         self.changed.notified()
     }
 
-    /// Waits until the server has stored the keys of a slice, or until its release is over.
-    pub(super) async fn release(&self, slice: Slice) {
-        self.until_stored(slice, || self.right_to(slice.first()) != KeyRight::Releasing).await;
+    /// Asks the hook once to store closed ranges, and returns the keys that the server has kept.
+    pub(super) async fn store(&self, ranges: &[Slice]) -> Vec<StayingKey> {
+        self.unload(ranges, UnloadReason::Moved);
+        let is_gone = || self.state.right_to(ranges[0].first()) == KeyRight::Gone;
+        let is_asking = || ranges.iter().any(|range| self.table().is_storing(*range));
+        self.until(|| !is_asking() || is_gone() || self.is_given_up()).await;
+        if self.is_given_up() {
+            self.unload(ranges, UnloadReason::Lost);
+        }
+        let table = self.table();
+        let kept = ranges.iter().flat_map(|range| table.unstored(*range));
+        let staying = |(key, reason): (&NamedKey, _)| {
+            let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
+            StayingKey { key: key.place, text, reason }
+        };
+        kept.map(staying).collect()
     }
 
-    /// Waits until the server has stored all keys, or has lost them.
-    pub(super) async fn release_all(&self) {
-        self.until_stored(Slice::FULL, || false).await;
+    /// Waits until the server has stored the keys of a slice, or until its release is over.
+    pub(super) async fn release(&self, slice: Slice) {
+        self.has_work.notify_one();
+        let is_over = || self.state.right_to(slice.first()) != KeyRight::Releasing;
+        let is_stored = || self.table().unstored(slice).next().is_none();
+        self.until(|| is_stored() || is_over() || self.is_given_up()).await;
+    }
+
+    /// Returns the number of keys that the server has not stored, and still may.
+    pub(super) fn storable(&self) -> usize {
+        match self.is_given_up() {
+            true => 0,
+            false => self.table().storable(|key| self.state.right_to(key)),
+        }
     }
 
     /// Takes the slices that the task has lost. A released slice has no keys left.
     pub(super) fn remove(&self, slices: &[Slice]) {
-        let is_affinity = self.registration().is_some_and(|it| !it.is_exclusive());
-        let reason = if is_affinity { UnloadReason::Left } else { UnloadReason::Lost };
-        for slice in slices {
-            self.table().unload(Instant::now(), *slice, reason);
-        }
-        self.has_work.notify_one();
+        let is_affinity = self.state.slicelet().is_some_and(|it| !it.assignment().is_exclusive());
+        self.unload(slices, if is_affinity { UnloadReason::Left } else { UnloadReason::Lost });
     }
 
-    /// Calls the hook, for as long as the gate runs.
-    pub(super) async fn run(self: Arc<Self>, server_ended: CancellationToken) {
+    /// Counts all keys that are not stored as lost. The hook hears of that.
+    pub(super) fn lose_all(&self) {
+        self.unload(&[Slice::FULL], UnloadReason::Lost);
+    }
+
+    /// Calls the hook, for as long as the server runs.
+    pub(super) async fn run(self: Arc<Self>) {
         let mut calls = JoinSet::new();
         let mut last_problem = None;
         let mut sweep = interval(SWEEP_EVERY);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            let pressure = self.state.conditions().pressure();
             tokio::select! {
                 () = self.has_work.notified() => {}
-                _ = sweep.tick() => self.table().unload_idle(Instant::now(), self.idle_after),
+                () = self.state.until(|now| now.pressure() != pressure) => {}
+                _ = sweep.tick() => self.sweep(),
                 Some(Ok(ended)) = calls.join_next() => self.end_call(ended, &mut last_problem),
             }
             while let Some(Ok(ended)) = calls.try_join_next() {
                 self.end_call(ended, &mut last_problem);
-            }
-            if server_ended.is_cancelled() {
-                self.table().clear();
             }
             self.unload_released();
             while calls.len() < CALLS_MAX
@@ -125,59 +169,76 @@ impl LoadedKeys {
         }
     }
 
+    fn sweep(&self) {
+        let loaded = self.table().unload_idle(Instant::now(), self.idle_after);
+        self.state.counts.loaded_keys.store(loaded as u64, Ordering::Relaxed);
+        self.state.slicelet().inspect(|slicelet| slicelet.report_loaded_keys(loaded));
+    }
+
+    fn unload(&self, slices: &[Slice], reason: UnloadReason) {
+        for slice in slices {
+            self.table().unload(*slice, reason);
+        }
+        self.report_losses();
+        self.has_work.notify_one();
+        self.changed.notify_waiters();
+    }
+
     fn unload_released(&self) {
-        let Some(registration) = self.registration() else { return };
-        let unload = |slice| self.table().unload(Instant::now(), slice, UnloadReason::Released);
-        if registration.ending.is_cancelled() {
+        let Some(slicelet) = self.state.slicelet() else { return };
+        let unload = |slice| self.table().unload(slice, UnloadReason::Moved);
+        if self.state.conditions().pressure() != Pressure::None && !self.is_given_up() {
             return unload(Slice::FULL);
         }
-        for (slice, assigned) in registration.slicelet.assignment().slices.iter() {
-            if assigned.is_releasing() && registration.slicelet.is_releasing_at(slice.first()) {
+        for (slice, assigned) in slicelet.assignment().slices.iter() {
+            if assigned.is_releasing() && slicelet.is_releasing_at(slice.first()) {
                 unload(slice);
             }
         }
     }
 
     fn next_call(&self) -> Option<HookCall> {
-        let registration = self.registration();
-        let right = |key| registration.as_ref().map_or(KeyRight::Gone, |it| it.right_to(key));
-        let call = self.table().next_call(Instant::now(), right)?;
+        let call = self.table().next_call(Instant::now(), |key| self.state.right_to(key))?;
         debug!(reason = ?call.reason, keys = call.keys.len(), "Calling the hook");
         Some(call)
     }
 
-    fn end_call(&self, (result, call): (Result<(), String>, HookCall), last: &mut Option<String>) {
+    fn end_call(&self, (result, call): CallResult, last_problem: &mut Option<String>) {
         let reason = call.reason;
         let keys = call.keys.len();
         match &result {
-            Ok(()) if reason == UnloadReason::Lost => warn!(
-                keys,
-                "Server lost keys without storing them; if a request or the hook was too slow, raise the job's lease"
-            ),
-            Ok(()) => *last = None,
-            Err(why) if is_new(last, why) => warn!(?reason, keys, why, "Hook failed"),
-            Err(_) => {}
+            Ok(_) => *last_problem = None,
+            Err(HookError { why, .. }) => {
+                self.state.counts.failed_hook_calls.fetch_add(1, Ordering::Relaxed);
+                if is_new(last_problem, why) {
+                    warn!(?reason, keys, why, "Hook failed");
+                }
+            }
         }
-        self.table().end_call(Instant::now(), call, result.is_ok());
+        if result.as_ref().err().is_none_or(|error| error.has_answered) {
+            self.state.note_answer();
+        }
+        self.table().end_call(Instant::now(), call, result.ok().as_deref());
+        self.report_losses();
     }
 
-    async fn until_stored(&self, slice: Slice, is_over: impl Fn() -> bool) {
-        self.has_work.notify_one();
+    fn report_losses(&self) {
+        let lost = self.table().take_lost();
+        self.state.note_lost_keys(&lost);
+    }
+
+    async fn until(&self, is_met: impl Fn() -> bool) {
         loop {
             let changed = self.changed();
-            if !self.table().has_unstored(slice) || is_over() {
+            if is_met() {
                 return;
             }
             changed.await;
         }
     }
 
-    fn right_to(&self, key: SliceKey) -> KeyRight {
-        self.registration().map_or(KeyRight::Gone, |it| it.right_to(key))
-    }
-
-    fn registration(&self) -> Option<Arc<Registration>> {
-        self.registration.borrow().clone()
+    fn is_given_up(&self) -> bool {
+        self.state.conditions().server == ServerState::GivenUp
     }
 
     fn table(&self) -> MutexGuard<'_, KeyTable> {

@@ -1,4 +1,4 @@
-//! The body of a caller's request. A slow caller must not use up the time of a release.
+//! The body of a caller's request, which the gate can cut.
 
 use std::io;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A body that fails when its release is overdue. The server sees a broken request then.
+/// A body that fails when its request is overdue. The server sees a broken request then.
 pub(super) struct Upload {
     body: Incoming,
     overdue: Pin<Box<WaitForCancellationFutureOwned>>,

@@ -3,6 +3,8 @@
 mod server;
 mod scene;
 mod health;
+mod moves;
+mod stops;
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -15,6 +17,7 @@ use crate::gate::server::{HOOK, HookMode, Server};
 use crate::harness::{Process, ask, free_ports, local, text, until};
 
 const EXCLUSIVE: &str = "consistency: exclusive\n";
+const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n";
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.
@@ -70,84 +73,22 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
 }
 
 #[test]
-fn a_release_closes_streams_waits_for_answers_calls_the_hook_and_only_then_acknowledges() {
-    let scene = Scene::start(EXCLUSIVE);
-    let (a, b) = scene.two_gates();
-    let mut socket = Caller::socket(a.address, "ann");
-    let mut events = Caller::send(a.address, "/ann/events", CLOSE);
-    assert_eq!(events.status(), 200);
-    let impatient = Caller::send(a.address, "/ann/slow", CLOSE);
-    a.server.until_seen("slow ann");
-    drop(impatient);
-    a.server.set_hook(HookMode::Hangs);
-
-    scene.pin(&b);
-    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
-    assert!(
-        text(&events.rest()).ends_with("data: hello\n\n\r\n0\r\n\r\n"),
-        "the stream ends cleanly"
-    );
-    a.server.until_seen("closed ann");
-    drop(socket);
-    let is_dark =
-        || a.get("/ann").head.contains("mandoline-transit") && b.get("/ann").status == 421;
-    assert!(is_dark());
-    a.server.finish_slow_request();
-    a.server.until_seen("moved ann");
-    assert!(is_dark());
-    a.server.set_hook(HookMode::Works);
-    b.until_served();
-    assert_eq!(story(&a), ["slow ann", "closed ann", "done ann", "moved ann"]);
-}
-
-#[test]
-fn an_answer_that_outlasts_the_lease_is_cut_and_its_key_is_lost() {
-    let scene = Scene::start(EXCLUSIVE);
+fn the_answer_of_a_frozen_gate_is_cut_and_its_key_is_lost() {
+    let scene = Scene::start(SHORT_LEASE);
     let (mut a, b) = scene.two_gates();
-    let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
+    let mut caller = Caller::post(a.address, "/ann/slow", 0);
     a.server.until_seen("slow ann");
-    scene.pin(&b);
-    assert_eq!(caller.status(), 502);
+    a.agent.signal(Signal::STOP);
     b.until_served();
+    a.agent.signal(Signal::CONT);
+    assert_eq!(caller.status(), 502);
+    a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
     scene.pin(&a);
     until("the key to leave b", || (b.get("/ann").status == 421).then_some(()));
     a.server.finish_slow_request();
     a.until_served();
     let story = ["slow ann", "done ann", "lost ann", "request ann"].map(String::from);
     assert!(a.server.events().ends_with(&story), "{:?}", a.server.events());
-    a.agent.event("Server lost keys without storing them", &[("keys", "1")]);
-}
-
-#[test]
-fn a_slow_caller_or_an_endless_body_does_not_keep_a_key_from_being_stored() {
-    let scene = Scene::start(EXCLUSIVE);
-    let (a, b) = scene.two_gates();
-    let mut readers =
-        ["/ann/large", "/ann/endless"].map(|path| Caller::send(a.address, path, CLOSE));
-    readers.iter_mut().for_each(|reader| assert_eq!(reader.status(), 200));
-    let mut uploader = Caller::send(a.address, "/ann/upload", "content-length: 100");
-    a.server.until_seen("upload ann");
-    scene.pin(&b);
-    b.until_served();
-    assert_eq!(story(&a), ["upload ann", "moved ann"]);
-    assert_eq!(uploader.status(), 502);
-}
-
-#[test]
-fn a_hook_that_hangs_or_fails_delays_a_move_by_one_lease_and_then_hears_of_the_loss() {
-    let scene = Scene::start(EXCLUSIVE);
-    let (a, mut b) = scene.two_gates();
-    for (from, to, mode) in [(&a, &b, HookMode::Hangs), (&b, &a, HookMode::Fails)] {
-        from.server.set_hook(mode);
-        scene.pin(to);
-        to.until_served();
-        from.server.set_hook(HookMode::Works);
-        from.server.until_seen("lost ann");
-        let mut story = story(from);
-        story.dedup();
-        assert_eq!(story, ["moved ann", "lost ann"], "{mode:?}");
-    }
-    b.agent.event("Hook failed", &[("why", "POST /_unload with 500")]);
 }
 
 #[test]
@@ -260,11 +201,7 @@ fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_
     let mut closes = start("a", "close");
     let mut keeps = start("b", "keep");
     let _third = start("c", "close");
-    let ports = free_ports(2);
-    let front = local(ports[0]);
-    let admin = local(ports[1]).to_string();
-    let _proxy = scene
-        .process("proxy", &["--key", "path:0", "--listen", &front.to_string(), "--admin", &admin]);
+    let (_proxy, front) = scene.proxy();
     let open_at = |task: &Task| {
         let before = task.server.events().len();
         scene.pin(task);

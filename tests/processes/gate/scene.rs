@@ -4,12 +4,14 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::gate::server::{HOOK, HookMode, Server};
-use crate::harness::{Answer, PATIENCE, Process, ask, free_ports, local, run_with, text, until};
+use crate::harness::{
+    Answer, PATIENCE, Process, ask, free_ports, local, mandoline, run_with, text, until,
+};
 
 /// A node with the job `rooms`. The key `ann` moves only when the test says so.
 pub(super) struct Scene {
-    assigner: String,
-    _node: Process,
+    pub(super) assigner: String,
+    pub(super) node: Process,
     _data: tempfile::TempDir,
 }
 
@@ -34,16 +36,18 @@ impl Scene {
         until("the node", || {
             ask(local(ports[0]), "GET", "/readyz", "").filter(|it| it.status == 200)
         });
-        let spec = format!("name: rooms\nreport_every: 500ms\nbalance_every: 1s\n{spec}");
+        let often = "report_every: 500ms\nbalance_every: 1s\n";
+        let pace = if spec.contains("report_every") { "" } else { often };
+        let spec = format!("name: rooms\n{pace}{spec}");
         let applied = run_with(&["job", "apply", "-", "--assigners", &assigner], &spec);
         assert!(applied.status.success(), "{}", text(&applied.stderr));
-        Self { assigner, _node: node, _data: data }
+        Self { assigner, node, _data: data }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
-        Process::start(
-            &[&[command, "--job", "rooms", "--assigners", &self.assigner], args].concat(),
-        )
+        let mut process = mandoline(&[command, "--job", "rooms", "--assigners", &self.assigner]);
+        process.args(args).env("MANDOLINE_LOG", "info,mandoline::slicelet=debug");
+        Process::spawn(process)
     }
 
     /// Runs an operator's command, and returns what it printed.
@@ -68,13 +72,34 @@ impl Scene {
 
     /// Starts two gates. The first has the key `ann`.
     pub(super) fn two_gates(&self) -> (Task, Task) {
-        let [mut a, mut b] = ["a", "b"].map(|name| self.start_gate(name, HookMode::Works, &[]));
+        self.two_gates_with(&[])
+    }
+
+    /// Does the same, with options for the first.
+    pub(super) fn two_gates_with(&self, more: &[&str]) -> (Task, Task) {
+        let mut a = self.start_gate("a", HookMode::Works, more);
+        let mut b = self.start_gate("b", HookMode::Works, &[]);
         for task in [&mut a, &mut b] {
             task.agent.event("Task is registered", &[]);
         }
         self.pin(&a);
         a.until_served();
         (a, b)
+    }
+
+    /// Starts a proxy, and returns its address.
+    pub(super) fn proxy(&self) -> (Process, SocketAddr) {
+        self.proxy_with(&[])
+    }
+
+    /// Does the same with more options.
+    pub(super) fn proxy_with(&self, more: &[&str]) -> (Process, SocketAddr) {
+        let ports = free_ports(2);
+        let [front, admin] = [ports[0], ports[1]].map(local);
+        let places = ["--listen", &front.to_string(), "--admin", &admin.to_string()];
+        let proxy = self.process("proxy", &[&["--key", "path:0"], &places[..], more].concat());
+        until("the proxy", || ask(admin, "GET", "/readyz", "").filter(|it| it.status == 200));
+        (proxy, front)
     }
 
     /// Begins to move the key `ann`.
@@ -100,9 +125,19 @@ pub(super) struct Caller(BufReader<TcpStream>);
 
 impl Caller {
     pub(super) fn send(address: SocketAddr, path: &str, headers: &str) -> Self {
+        Self::send_head(address, &format!("GET {path}"), headers)
+    }
+
+    /// Sends the head of a POST, and none of its body.
+    pub(super) fn post(address: SocketAddr, path: &str, length: usize) -> Self {
+        let headers = format!("connection: close\r\ncontent-length: {length}");
+        Self::send_head(address, &format!("POST {path}"), &headers)
+    }
+
+    fn send_head(address: SocketAddr, start: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n");
+        let request = format!("{start} HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         Self(BufReader::new(stream))
     }

@@ -13,7 +13,7 @@ use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
 
@@ -29,6 +29,8 @@ pub(super) enum HookMode {
     /// It answers when its mode changes.
     Hangs,
     Fails,
+    /// It calls all keys busy.
+    Busy,
     /// It answers 404, whatever the call says.
     Missing,
 }
@@ -72,7 +74,7 @@ impl Server {
             .route("/{key}/upload", any(upload))
             // More than the buffers of the sockets take.
             .route("/{key}/large", any(async || vec![0; 32 << 20]))
-            .route("/{key}/endless", any(async || endless()))
+            .route("/{key}/talk", any(talk))
             .route("/{key}/events", any(events))
             .route("/{key}/socket", any(socket));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -118,7 +120,7 @@ async fn health(State(shared): State<Arc<Shared>>) -> StatusCode {
     }
 }
 
-async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> StatusCode {
+async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> (StatusCode, String) {
     let call: Value = serde_json::from_slice(&body).unwrap();
     let reason = call["reason"].as_str().unwrap();
     for key in call["keys"].as_array().unwrap() {
@@ -127,11 +129,13 @@ async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> StatusCode {
     let mut mode = shared.hook.subscribe();
     let is_due = |mode: &HookMode| *mode != HookMode::Hangs || reason != "moved";
     let mode = *mode.wait_for(is_due).await.unwrap();
-    match mode {
+    let status = match mode {
+        HookMode::Busy if reason == "moved" => StatusCode::CONFLICT,
         HookMode::Missing => StatusCode::NOT_FOUND,
         HookMode::Fails if reason == "moved" => StatusCode::INTERNAL_SERVER_ERROR,
-        _ => StatusCode::NO_CONTENT,
-    }
+        _ => StatusCode::OK,
+    };
+    (status, json!({"busy": call["keys"]}).to_string())
 }
 
 /// Answers with the headers whose names begin with `mandoline`.
@@ -160,14 +164,21 @@ async fn upload(State(shared): State<Arc<Shared>>, Path(key): Path<String>, body
     drop(axum::body::to_bytes(body, usize::MAX).await);
 }
 
-fn endless() -> Body {
-    Body::from_stream(
-        stream::iter([Ok::<_, Infallible>("data: hello\n\n")]).chain(stream::pending()),
-    )
+/// Streams an event, and another one when it is `done`.
+fn event_stream(done: impl Future<Output = ()> + Send + 'static) -> Response {
+    let last = stream::once(done).map(|()| "data: done\n\n");
+    let body =
+        Body::from_stream(stream::iter(["data: hello\n\n"]).chain(last).map(Ok::<_, Infallible>));
+    Response::builder().header("content-type", "text/event-stream").body(body).unwrap()
 }
 
 async fn events() -> Response {
-    Response::builder().header("content-type", "text/event-stream").body(endless()).unwrap()
+    event_stream(std::future::pending())
+}
+
+/// Streams an answer until the test ends the work.
+async fn talk(State(shared): State<Arc<Shared>>) -> Response {
+    event_stream(async move { shared.slow_requests.acquire().await.unwrap().forget() })
 }
 
 /// Accepts a WebSocket, and sends its bytes back.

@@ -51,6 +51,8 @@ enum Fault {
     Stalls,
     Kill(usize),
     Pause(usize),
+    /// A task gets SIGTERM, as in a deploy.
+    Stop(usize),
     KillServer(usize),
     PauseServer(usize),
     LoseDisk(usize),
@@ -87,6 +89,7 @@ impl Scene {
             match fault {
                 Fault::Kill(host) | Fault::LoseDisk(host) => *self.process(*host) = None,
                 Fault::Pause(host) => self.signal(*host, Signal::STOP),
+                Fault::Stop(host) => self.signal(*host, Signal::TERM),
                 Fault::KillServer(host) => self.signal_server(*host, Signal::KILL),
                 Fault::PauseServer(host) => self.signal_server(*host, Signal::STOP),
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
@@ -101,7 +104,7 @@ impl Scene {
         for fault in faults.iter().rev() {
             match *fault {
                 Fault::Kill(host) if NODES.contains(&host) => self.cluster.start_node(host, &[]),
-                Fault::Kill(host) | Fault::KillServer(host) => {
+                Fault::Kill(host) | Fault::Stop(host) | Fault::KillServer(host) => {
                     // An agent may still drain, and has the port.
                     *self.process(host) = None;
                     let task = start_task(self.counters, &self.cluster, &self.database, host);
@@ -186,6 +189,8 @@ fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> 
     let mut of_task = vec![Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
     if counters == Counters::Gated {
         of_task.extend([
+            Fault::Stop(task),
+            Fault::Stop(task),
             Fault::KillServer(task),
             Fault::PauseServer(task),
             Fault::PauseServer(task),

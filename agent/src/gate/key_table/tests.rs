@@ -17,6 +17,7 @@ fn run(limit: usize, steps: &str) -> String {
             (verb @ ("open" | "ask"), names) => {
                 for name in names.split(' ') {
                     now += Duration::from_millis(1);
+                    table.wake_stale(&key(name));
                     if !table.enter(now, &key(name)) {
                         seen.push(format!("{name} waits"));
                     } else if verb == "ask" {
@@ -27,17 +28,21 @@ fn run(limit: usize, steps: &str) -> String {
             ("close", name) => drop(table.leave(now, &key(name))),
             ("release", _) => {
                 right = KeyRight::Releasing;
-                table.unload(now, Slice::FULL, UnloadReason::Released);
+                table.unload(Slice::FULL, UnloadReason::Moved);
             }
-            ("left", _) => table.unload(now, Slice::FULL, UnloadReason::Left),
-            ("removed", _) => table.unload(now, Slice::FULL, UnloadReason::Lost),
+            ("left", _) => table.unload(Slice::FULL, UnloadReason::Left),
+            ("removed", _) => table.unload(Slice::FULL, UnloadReason::Lost),
             ("lapse", _) => right = KeyRight::Gone,
             ("own", _) => right = KeyRight::Owned,
             ("idle", seconds) => {
                 table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()));
             }
-            (result @ ("ok" | "fail"), _) => table.end_call(now, calls.remove(0), result == "ok"),
-            ("ack?", _) => seen.push(format!("ack {}", !table.has_unstored(Slice::FULL))),
+            ("abandon", name) => table.abandon(now, &key(name)),
+            ("ok", _) => table.end_call(now, calls.remove(0), Some(&[])),
+            ("busy", name) => table.end_call(now, calls.remove(0), Some(&[key(name)])),
+            ("fail", _) => table.end_call(now, calls.remove(0), None),
+            ("ack?", _) => seen.push(format!("ack {}", table.unstored(Slice::FULL).count() == 0)),
+            ("lost?", _) => seen.push(format!("{} lost", table.take_lost().len())),
             ("wait", _) => {}
             _ => panic!("no step {step}"),
         }
@@ -53,35 +58,46 @@ fn run(limit: usize, steps: &str) -> String {
 #[test]
 fn a_release_waits_for_the_users_of_each_key_and_then_for_the_hook() {
     let steps = "ask a b, open c, release, ok, ack?, close c, ack?, ok, ack?, removed, own, ask a";
-    assert_eq!(run(9, steps), "Released a b, ack false, Released c, ack false, ack true");
+    assert_eq!(run(9, steps), "Moved a b, ack false, Moved c, ack false, ack true");
 }
 
 #[test]
-fn a_failed_release_is_repeated_until_the_right_ends_and_is_a_loss_then() {
-    let steps = "ask a, release, fail, wait, lapse, fail, wait, own, ask a, fail, wait, ok, ask a";
-    assert_eq!(run(9, steps), "Released a, Released a, Lost a, a waits, Lost a");
+fn a_key_that_is_not_stored_stays_and_is_lost_only_with_its_slice() {
+    let steps = "ask a b, release, busy a, ack?, own, ask a, release, fail, lapse, release, lost?";
+    assert_eq!(run(9, steps), "Moved a b, ack false, Moved a, Moved a, 0 lost");
+    let steps = "ask a b, lapse, removed, removed, lost?, fail, own, ask a, ok, ok, ask a, lost?";
+    assert_eq!(run(9, steps), "Lost a b, 2 lost, Lost a, Lost b, a waits, 0 lost");
+}
+
+#[test]
+fn the_server_forgets_a_key_again_if_an_abandoned_handler_may_have_loaded_it() {
+    let moved = "open a, abandon a, release, close a, ok, ack?, removed, lost?, own";
+    let seen = "Moved a, ack true, 0 lost";
+    assert_eq!(run(9, &format!("{moved}, ask a, ok, ask a")), format!("{seen}, a waits, Lost a"));
+    let again = format!("{moved}, ask a, ok, ask a, release, ok, own, ask a");
+    assert_eq!(run(9, &again), format!("{seen}, a waits, Lost a, Moved a, a waits, Lost a"));
+    let later = format!("{moved}, idle 1{}, idle 1", ", wait".repeat(300));
+    assert_eq!(run(9, &later), format!("{seen}, Lost a"));
 }
 
 #[test]
 fn a_key_that_is_lost_during_a_call_waits_for_its_end_and_for_the_call_about_the_loss() {
     let steps = "ask a, release, lapse, removed, own, ask a, ok, ask a, ok, ask a";
-    assert_eq!(run(9, steps), "Released a, a waits, Lost a, a waits");
+    assert_eq!(run(9, steps), "Moved a, a waits, Lost a, a waits");
 }
 
 #[test]
 fn one_bad_key_or_many_long_ones_cost_the_others_nothing() {
-    let steps = "ask a b c, release, fail, wait, ok, fail, ok, wait";
-    assert_eq!(run(9, steps), "Released a b c, Released a, Released b, Released c, Released b");
+    let steps = "ask a b c, release, fail, release, ok, fail, ok, release";
+    assert_eq!(run(9, steps), "Moved a b c, Moved a, Moved b, Moved c, Moved b");
     let [a, b, c] = ["a", "b", "c"].map(|letter| letter.repeat(7_000));
-    assert!(
-        run(9, &format!("ask {a} {b} {c}, release")) == format!("Released {a} {b}, Released {c}")
-    );
+    assert!(run(9, &format!("ask {a} {b} {c}, release")) == format!("Moved {a} {b}, Moved {c}"));
 }
 
 #[test]
 fn a_key_stays_loaded_if_its_release_is_aborted() {
     assert_eq!(run(9, "open a, release, own, ask a, close a, ack?"), "ack false");
-    assert_eq!(run(9, "ask a, release, own, ask a, fail, ask a"), "Released a, a waits");
+    assert_eq!(run(9, "ask a, release, own, ask a, fail, ask a"), "Moved a, a waits");
 }
 
 #[test]

@@ -1,0 +1,136 @@
+//! Gives up a server that answers nothing at all, once its keys have to leave.
+//!
+//! The gate renews the lease for its server, so a frozen server would hold a drain up to its limit.
+//! A server that is slow, or whose store hangs, still answers something, and keeps its time.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use mandoline::Slicelet;
+use mandoline::slicelet::State;
+use mandoline_core::task::{Address, TaskPhase};
+use mandoline_proxy::services::health_check::HealthCheck;
+use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+use crate::gate::hook::Hook;
+use crate::gate::key_table::UnloadReason;
+use crate::gate::state::{GateState, Pressure, ServerState};
+
+/// The silence after which a server with a hook is given up. With the last probe that is within a
+/// minute. A server without a hook has nothing to store, so one check without an answer is enough.
+const HOOK_SILENCE: Duration = Duration::from_secs(50);
+/// The timeout of a call without keys.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two probes.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+
+/// The watch for the silence of a server.
+pub(super) struct SilenceWatch {
+    server: Address,
+    health: HealthCheckSchedule,
+    record: Mutex<SilenceRecord>,
+}
+
+#[derive(Default)]
+struct SilenceRecord {
+    /// The start of the first check that got no answer, if nothing has come since.
+    asked: Option<Instant>,
+    /// When the watch last found that the server had sent something.
+    heard: Option<Instant>,
+    is_unhealthy: bool,
+}
+
+impl SilenceWatch {
+    pub(super) fn new(server: Address, health: HealthCheckSchedule) -> Self {
+        Self { server, health, record: Mutex::default() }
+    }
+
+    /// Takes the result of one of the agent's health checks.
+    pub(super) fn note_check(
+        &self,
+        state: &GateState,
+        began: Instant,
+        has_passed: bool,
+        is_unhealthy: bool,
+    ) {
+        self.record().is_unhealthy = is_unhealthy;
+        if !has_passed && began.elapsed() >= self.health.timeout {
+            self.note_silence(state, began);
+        } else if has_passed && self.health.check != HealthCheck::Connect {
+            // The kernel accepts connections even for a frozen server.
+            state.note_answer();
+        }
+    }
+
+    /// Judges the server, for as long as it runs.
+    pub(super) async fn run(&self, state: &GateState, hook: Option<&Hook>) {
+        let limit = if hook.is_some() { HOOK_SILENCE } else { Duration::ZERO };
+        loop {
+            let must_leave = self.must_leave(state);
+            let server = match self.silent_since(state) {
+                None => ServerState::Answering,
+                Some(asked) if must_leave && asked.elapsed() >= limit => ServerState::GivenUp,
+                Some(_) => ServerState::Late,
+            };
+            if server == ServerState::GivenUp && state.conditions().server != server {
+                warn!("Server answers nothing, so its keys leave without waiting for it");
+            }
+            state.change(|conditions| conditions.server = server);
+            sleep(PROBE_EVERY).await;
+            if must_leave || server != ServerState::Answering {
+                let began = Instant::now();
+                match self.probe(hook).await {
+                    true => state.note_answer(),
+                    false => self.note_silence(state, began),
+                }
+            }
+        }
+    }
+
+    /// Returns true if keys wait for the server that cannot simply stay, as in a move for balance.
+    fn must_leave(&self, state: &GateState) -> bool {
+        let is_evicted = |slicelet: &Slicelet| {
+            slicelet.is_finishing() && (self.record().is_unhealthy || is_draining(slicelet))
+        };
+        state.conditions().last_release != Pressure::None
+            || state.slicelet().is_some_and(|slicelet| is_evicted(&slicelet))
+    }
+
+    /// Returns true if the server gives any answer, even an error.
+    async fn probe(&self, hook: Option<&Hook>) -> bool {
+        let Some(hook) = hook else {
+            let began = Instant::now();
+            drop(self.health.check.probe(&self.server, self.health.timeout).await);
+            return began.elapsed() < self.health.timeout;
+        };
+        let called = timeout(PROBE_TIMEOUT, hook.call(UnloadReason::Lost, &[])).await;
+        called.is_ok_and(|result| result.err().is_none_or(|error| error.has_answered))
+    }
+
+    fn note_silence(&self, state: &GateState, began: Instant) {
+        let asked = self.silent_since(state);
+        let mut record = self.record();
+        record.asked = asked.or_else(|| Some(began).filter(|began| record.heard <= Some(*began)));
+    }
+
+    fn silent_since(&self, state: &GateState) -> Option<Instant> {
+        let mut record = self.record();
+        if state.has_answered.swap(false, Ordering::Relaxed) {
+            record.asked = None;
+            record.heard = Some(Instant::now());
+        }
+        record.asked
+    }
+
+    fn record(&self) -> MutexGuard<'_, SilenceRecord> {
+        self.record.lock().expect("no holder of this lock panics")
+    }
+}
+
+fn is_draining(slicelet: &Slicelet) -> bool {
+    let State::Attached { session, .. } = slicelet.state() else { return false };
+    slicelet.assignment().tasks.get(&session).is_some_and(|it| it.phase == TaskPhase::Draining)
+}

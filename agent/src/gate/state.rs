@@ -1,0 +1,147 @@
+//! What all parts of a gate share: its slicelet, the pressure to let all keys go, and its losses.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use mandoline::{SliceKey, Slicelet};
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
+use tracing::warn;
+
+use crate::gate::key_table::KeyRight;
+
+/// What the gate does with all keys at once, whether or not they move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pressure {
+    #[default]
+    None,
+    /// It admits no request, ends sockets and polls, and stores each key when its answers end.
+    Close,
+    /// It also cuts the answers.
+    Cut,
+}
+
+/// The causes of pressure. Each has one writer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Conditions {
+    /// Whether the agent stops.
+    pub(super) is_stopping: bool,
+    /// The pressure of the last release, after the drain.
+    pub(super) last_release: Pressure,
+    /// The pressure of a lease that is running out.
+    pub(super) lease: Pressure,
+    pub(super) server: ServerState,
+}
+
+/// Whether the server answers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum ServerState {
+    #[default]
+    Answering,
+    /// A check got no answer.
+    Late,
+    /// It has been late for too long, or has ended. Its keys move without being stored.
+    GivenUp,
+}
+
+impl Conditions {
+    pub(super) fn pressure(&self) -> Pressure {
+        match self.server {
+            ServerState::GivenUp => Pressure::Cut,
+            ServerState::Answering | ServerState::Late => self.last_release.max(self.lease),
+        }
+    }
+}
+
+/// The shared state of a gate.
+#[derive(Default)]
+pub(super) struct GateState {
+    /// There is none before the server is healthy, and after its drain.
+    pub(super) slicelet: watch::Sender<Option<Arc<Slicelet>>>,
+    conditions: watch::Sender<Conditions>,
+    /// The admitted requests. In an affinity job they may outlive their slicelet.
+    pub(super) requests: TaskTracker,
+    /// Set by each byte of the server, and taken by the watch for its silence.
+    pub(super) has_answered: AtomicBool,
+    pub(super) counts: GateCounts,
+}
+
+/// The gate's metrics.
+#[derive(Debug, Default)]
+pub(crate) struct GateCounts {
+    pub(crate) loaded_keys: AtomicU64,
+    pub(crate) lost_keys: AtomicU64,
+    pub(crate) cut_answers: AtomicU64,
+    pub(crate) failed_hook_calls: AtomicU64,
+    /// The lost keys and cut answers since the agent began to stop.
+    pub(crate) losses_in_stop: AtomicU64,
+}
+
+impl GateState {
+    pub(super) fn slicelet(&self) -> Option<Arc<Slicelet>> {
+        self.slicelet.borrow().clone()
+    }
+
+    pub(super) fn conditions(&self) -> Conditions {
+        *self.conditions.borrow()
+    }
+
+    /// Changes the conditions. Every request waits for them, so only a real change wakes anybody.
+    pub(super) fn change(&self, change: impl FnOnce(&mut Conditions)) {
+        self.conditions.send_if_modified(|conditions| {
+            let before = *conditions;
+            change(conditions);
+            before != *conditions
+        });
+    }
+
+    /// Waits until the conditions pass a test.
+    pub(super) async fn until(&self, is_met: impl FnMut(&Conditions) -> bool) {
+        drop(self.conditions.subscribe().wait_for(is_met).await);
+    }
+
+    /// Returns the task's right to a key.
+    pub(super) fn right_to(&self, key: SliceKey) -> KeyRight {
+        let Some(slicelet) = self.slicelet() else { return KeyRight::Gone };
+        // A release may begin or be aborted between two looks, so `Gone` needs three.
+        let is_releasing = || slicelet.is_releasing_at(key);
+        let was_releasing = is_releasing();
+        match slicelet.owns_at(key) {
+            true if self.conditions().pressure() == Pressure::None => KeyRight::Owned,
+            is_owned if is_owned || was_releasing || is_releasing() => KeyRight::Releasing,
+            _ => KeyRight::Gone,
+        }
+    }
+
+    pub(super) fn note_answer(&self) {
+        self.has_answered.store(true, Ordering::Relaxed);
+    }
+
+    /// Records keys that the server had, and has not stored.
+    pub(super) fn note_lost_keys(&self, keys: &[SliceKey]) {
+        if keys.is_empty() {
+            return;
+        }
+        warn!(keys = keys.len(), "Server lost keys without storing them");
+        self.count_losses(&self.counts.lost_keys, keys.len() as u64);
+        self.slicelet().inspect(|slicelet| slicelet.report_lost_keys(keys));
+    }
+
+    /// Records an answer that its caller did not get whole.
+    pub(super) fn note_cut_answer(&self, key: SliceKey) {
+        // Thousands may be cut at once.
+        let count = self.count_losses(&self.counts.cut_answers, 1);
+        if count.is_power_of_two() {
+            warn!(%key, so_far = count, "Answer was cut, because its key had to leave");
+        }
+        self.slicelet().inspect(|slicelet| slicelet.report_cut_answers(1, &[key]));
+    }
+
+    /// Adds to a count, and returns the sum.
+    fn count_losses(&self, count: &AtomicU64, more: u64) -> u64 {
+        if self.conditions().is_stopping {
+            self.counts.losses_in_stop.fetch_add(more, Ordering::Relaxed);
+        }
+        count.fetch_add(more, Ordering::Relaxed) + more
+    }
+}

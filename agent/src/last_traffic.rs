@@ -1,0 +1,73 @@
+//! Waits until the requests and sockets that proxies have at a drained task have ended, and names
+//! those that stay.
+
+use std::time::Duration;
+
+use mandoline::Slicelet;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_proto::pb;
+use mandoline_terminal::assigner_client::AssignerClient;
+use mandoline_terminal::server_defaults::LINGER;
+use mandoline_terminal::status_output::task_named;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{info, warn};
+
+/// Short beside the interval of the proxies' reports.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// How long a stop waits for a leader. An election takes far less, and if all machines stop, no
+/// leader comes.
+pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(8);
+
+/// Returns when the task has no request and no socket that is being closed, or at `deadline`. The
+/// result is the number of requests that are still under way.
+pub(crate) async fn wait_for_traffic(
+    client: &AssignerClient,
+    job: &JobName,
+    task: &TaskName,
+    slicelet: &Slicelet,
+    deadline: Instant,
+) -> u64 {
+    let mut left = pb::TaskStatus::default();
+    let ended = async {
+        let mut attached = slicelet.state();
+        // Proxies hear of the drain and report their requests meanwhile.
+        sleep(LINGER).await;
+        let mut heard = Instant::now();
+        while heard.elapsed() < LEADER_WAIT {
+            let Ok(Some(status @ pb::JobStatus { stale: false, .. })) =
+                client.job_status(job).await
+            else {
+                sleep(ASK_EVERY).await;
+                continue;
+            };
+            if std::mem::replace(&mut attached, slicelet.state()) != attached {
+                // A new leader knows of no request before the proxies' next reports.
+                sleep(
+                    LINGER + Duration::from_millis(status.spec.unwrap_or_default().report_every_ms),
+                )
+                .await;
+                heard = Instant::now();
+                continue;
+            }
+            heard = Instant::now();
+            let now = task_named(&status, task.as_str()).cloned().unwrap_or_default();
+            let before = std::mem::replace(&mut left, now);
+            let pb::TaskStatus { last_requests: requests, closing_sockets: sockets, .. } = left;
+            // The keys of a last task do not move, so its sockets stay.
+            if requests == 0 && (sockets == 0 || left.slices > 0) {
+                return;
+            }
+            if before.last_requests + before.closing_sockets == 0 {
+                info!(%task, requests, sockets, "Waiting for requests and sockets to end");
+            }
+            sleep(ASK_EVERY).await;
+        }
+        // Nobody knows whether they have ended.
+        left.last_requests = 0;
+    };
+    drop(timeout_at(deadline, ended).await);
+    if let sockets @ 1.. = left.closing_sockets + left.kept_sockets {
+        warn!(%task, sockets, "Sockets stay open until the server stops");
+    }
+    left.last_requests
+}

@@ -1,0 +1,152 @@
+//! A planned move waits for a key's answers and for its store.
+
+use mandoline_core::task::LABELS_MAX;
+use mandoline_proxy::tunnel::frames::CLOSE_FOR_CLIENT;
+use rustix::process::Signal;
+
+use crate::gate::scene::{Caller, Scene};
+use crate::gate::server::HookMode;
+use crate::gate::{CLOSE, EXCLUSIVE, SHORT_LEASE, story};
+use crate::harness::{ask, free_ports, local, text, until};
+
+#[test]
+fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
+    let scene = Scene::start(SHORT_LEASE);
+    let (a, b) = scene.two_gates();
+    let mut socket = Caller::socket(a.address, "ann");
+    let mut events = Caller::send(a.address, "/ann/events", CLOSE);
+    assert_eq!(events.status(), 200);
+    let mut talk = Caller::post(a.address, "/ann/talk", 0);
+    assert_eq!(talk.status(), 200);
+
+    // This takes longer than the lease.
+    let said = scene.run("task drain a --wait --within 3s");
+    assert_eq!(said, "task a still has 1 slices, and waits for 1 answer (ann)\n");
+    assert!(scene.run("explain rooms ann").contains("waits for 1 answer (ann)"));
+    assert_eq!(a.get("/ann").status, 200);
+
+    a.server.set_hook(HookMode::Hangs);
+    a.server.finish_slow_request();
+    assert!(text(&talk.rest()).ends_with("data: done\n\n\r\n0\r\n\r\n"));
+    assert_eq!(socket.rest(), CLOSE_FOR_CLIENT);
+    assert!(text(&events.rest()).ends_with("data: hello\n\n\r\n0\r\n\r\n"), "it ends cleanly");
+    drop(socket);
+    a.server.until_seen("moved ann");
+    assert_eq!(b.get("/ann").status, 421);
+    a.server.set_hook(HookMode::Works);
+    b.until_served();
+    assert_eq!(story(&a), ["closed ann", "moved ann"]);
+    assert_eq!(scene.run("task drain a --wait"), "task a is drained: you can stop it\n");
+}
+
+#[test]
+fn at_its_limit_a_drain_cuts_visibly_stores_the_key_and_says_so() {
+    let scene = Scene::start(EXCLUSIVE);
+    let admin = local(free_ports(1)[0]);
+    let (a, b) = scene.two_gates_with(&["--finish-within", "1s", "--admin", &admin.to_string()]);
+    let mut talk = Caller::post(a.address, "/ann/talk", 0);
+    let mut reader = Caller::send(a.address, "/ann/large", CLOSE);
+    assert_eq!([talk.status(), reader.status()], [200; 2]);
+    let mut uploader = Caller::post(a.address, "/ann/upload", 100);
+    a.server.until_seen("upload ann");
+
+    let said = scene.run("task drain a --wait");
+    assert_eq!(said, "task a is drained, but it cut 3 answers: read its log\n");
+    assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
+    assert_eq!(uploader.status(), 502);
+    assert_eq!(story(&a), ["upload ann", "moved ann"]);
+    b.until_served();
+
+    until("the alarm", || scene.run("check").contains("work_lost").then_some(()));
+    assert!(scene.run("explain rooms ann").contains("this key is among them"));
+    let metrics = ask(admin, "GET", "/metrics", "").unwrap().body;
+    assert!(metrics.contains(r#"mandoline_agent_answers_cut_total{job="rooms"} 3"#), "{metrics}");
+    assert_eq!(ask(admin, "GET", "/readyz", "").unwrap().status, 200);
+}
+
+#[test]
+fn a_move_that_asks_for_no_consent_cuts_in_time_to_store_the_key() {
+    let scene = Scene::start(EXCLUSIVE);
+    let a = scene.start_gate("a", HookMode::Works, &[]);
+    a.until_served();
+    scene.pin(&a);
+    // With no room for the label of consent, it looks like a gate of an earlier version.
+    let labels: Vec<String> = (0..LABELS_MAX).map(|n| format!("l{n}=1")).collect();
+    let mut b = scene.start_gate("b", HookMode::Works, &["--label", &labels.join(",")]);
+    b.agent.event("Task is registered", &[]);
+    let mut talk = Caller::post(a.address, "/ann/talk", 0);
+    assert_eq!(talk.status(), 200);
+    scene.pin(&b);
+    assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
+    b.until_served();
+    assert_eq!(story(&a), ["moved ann"]);
+}
+
+#[test]
+fn a_key_that_is_not_stored_stays_and_is_served() {
+    let scene = Scene::start(SHORT_LEASE);
+    let (mut a, b) = scene.two_gates();
+    let headers = a.until_served();
+    a.server.set_hook(HookMode::Fails);
+    let said = scene.run("task drain a --wait --within 3s");
+    assert!(said.ends_with("waits for 1 key that cannot be stored (ann)\n"), "{said}");
+    a.agent.event("Hook failed", &[("why", "POST /_unload with 500")]);
+    assert_eq!(a.get("/ann").body, headers);
+
+    a.server.set_hook(HookMode::Busy);
+    until("the answer", || scene.run("task list").contains("1 busy key (ann)").then_some(()));
+    assert_eq!(a.get("/ann").body, headers);
+    a.server.set_hook(HookMode::Works);
+    b.until_served();
+    assert!(!a.server.events().contains(&"lost ann".to_owned()));
+}
+
+#[test]
+fn a_get_that_waits_is_repeated_at_the_next_owner_and_its_server_forgets_the_key_again() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (a, b) = scene.two_gates();
+    let (_proxy, front) = scene.proxy();
+    let mut poll = Caller::send(front, "/ann/slow", CLOSE);
+    a.server.until_seen("slow ann");
+    scene.pin(&b);
+    b.server.until_seen("slow ann");
+    b.server.finish_slow_request();
+    assert_eq!(poll.status(), 200);
+    assert_eq!(story(&a), ["slow ann", "moved ann"]);
+
+    scene.pin(&a);
+    a.until_served();
+    let story = ["moved ann", "lost ann", "request ann"].map(String::from);
+    assert!(a.server.events().ends_with(&story), "{:?}", a.server.events());
+    assert!(!scene.run("status").contains("work_lost"));
+}
+
+#[test]
+fn a_gate_can_be_told_to_finish_each_get() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut a, _b) = scene.two_gates_with(&["--finish-gets"]);
+    let mut poll = Caller::send(a.address, "/ann/slow", CLOSE);
+    a.server.until_seen("slow ann");
+    a.agent.signal(Signal::TERM);
+    a.agent.event("Drain waits for the server", &[("waits_for", "1 answer (ann)")]);
+    a.server.finish_slow_request();
+    assert_eq!(poll.status(), 200);
+    assert_eq!(a.agent.ended(), Some(0));
+}
+
+#[test]
+fn a_long_body_that_waits_for_its_key_reaches_the_next_owner() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut a, b) = scene.two_gates();
+    let (_proxy, front) = scene.proxy();
+    a.server.set_hook(HookMode::Hangs);
+    scene.pin(&b);
+    a.server.until_seen("moved ann");
+    std::thread::scope(|scope| {
+        let upload = scope.spawn(|| ask(front, "POST", "/ann/upload", &"x".repeat(500 << 10)));
+        a.agent.event("Request waits while its key is closed", &[]);
+        a.server.set_hook(HookMode::Works);
+        assert_eq!(upload.join().unwrap().unwrap().status, 200);
+    });
+    assert_eq!(story(&b), ["upload ann"]);
+}
