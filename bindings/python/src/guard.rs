@@ -104,6 +104,13 @@ impl Guard {
         wait(py, timeout, done, || "the key is not leaving".to_owned(), leaving)
     }
 
+    /// Waits until a move waits no longer for the work, or the task has released the guard.
+    #[pyo3(signature = (timeout, done=None))]
+    fn _overdue(&self, py: Python<'_>, timeout: Option<f64>, done: Done) -> PyResult<Py<PyAny>> {
+        let overdue = self.until(|guard| async move { guard.overdue().await });
+        wait(py, timeout, done, || "the work is not overdue".to_owned(), overdue)
+    }
+
     fn __enter__(this: PyRef<'_, Self>) -> PyRef<'_, Self> {
         this
     }

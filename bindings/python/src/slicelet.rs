@@ -1,11 +1,14 @@
 //! The slices of a task, and their load.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use mandoline::SliceKey;
-use mandoline::slicelet::{Builder, Claim, NotOwner, Shutdown, Slicelet as Inner, State};
+use mandoline::slicelet::{
+    Builder, Claim, NotOwner, Shutdown, Slicelet as Inner, State, StayReason, StayingKey,
+};
 use pyo3::prelude::PyAnyMethods;
 use pyo3::{Bound, IntoPyObject, Py, PyAny, PyResult, Python, pyclass, pymethods};
 
@@ -54,7 +57,8 @@ impl Slicelet {
     #[pyo3(signature = (
         job, task, address, assigners, *, labels=BTreeMap::new(), capacity=1.0, revision="",
         watch_address=None, grace=25.0, on_added=None, on_removed=None, on_prepare=None,
-        on_release=None, on_resume=None, token=None, token_file=None, ca=None
+        on_release=None, on_resume=None, token=None, token_file=None, ca=None, finish_within=None,
+        on_finish=None
     ))]
     #[allow(clippy::too_many_arguments)] // Python passes them by name
     fn new(
@@ -75,6 +79,8 @@ impl Slicelet {
         token: Option<&str>,
         token_file: Option<PathBuf>,
         ca: Option<&[u8]>,
+        finish_within: Option<f64>,
+        on_finish: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
         let mut builder = Inner::builder(job, task, address)
             .assigners(assigners.0)
@@ -102,6 +108,10 @@ impl Slicelet {
             told(builder, on_release, |b, call| b.on_release(move |one| tell(&call, Slice(one))));
         builder =
             told(builder, on_resume, |b, call| b.on_resume(move |one| tell(&call, Slice(one))));
+        builder = told(builder, on_finish, |b, call| b.on_finish(move |all| store(&call, all)));
+        if let Some(limit) = finish_within {
+            builder = builder.finish_within(length(limit)?);
+        }
         let slicelet = builder.start().map_err(|error| Failure::config(&error))?;
         Ok(Self { slicelet: Arc::new(slicelet) })
     }
@@ -143,7 +153,9 @@ impl Slicelet {
     /// Returns a guard for a key, and counts the request's cost. Raises `NotOwner`.
     #[pyo3(signature = (key, cost=1.0))]
     fn acquire(&self, key: &Bound<'_, PyAny>, cost: f64) -> PyResult<Guard> {
-        self.acquire_at(SliceKey::of(key::bytes(key)?).0, cost)
+        let key = key::bytes(key)?;
+        let guard = self.slicelet.acquire_at(SliceKey::of(key), cost).inspect(|it| it.name(key));
+        Ok(Guard::new(guard.map_err(Failure::NotOwner)?))
     }
 
     /// Returns a guard for a slice key, such as a grouped one.
@@ -236,6 +248,35 @@ fn tell(call: &Py<PyAny>, what: impl for<'py> IntoPyObject<'py>) {
             error.write_unraisable(py, Some(call.bind(py)));
         }
     });
+}
+
+/// Calls `on_finish`, which returns `None` or the keys that are busy. After an exception all keys
+/// stay.
+fn store(call: &Py<PyAny>, ranges: &[mandoline::Slice]) -> io::Result<Vec<StayingKey>> {
+    let mut result = Err(io::Error::other("the interpreter is ending"));
+    calls::call(|py| {
+        let ranges: Vec<Slice> = ranges.iter().copied().map(Slice).collect();
+        let busy = call.bind(py).call1((ranges,)).and_then(|returned| {
+            if returned.is_none() {
+                return Ok(Vec::new());
+            }
+            returned.try_iter()?.map(|key| busy_key(&key?)).collect()
+        });
+        result = busy.map_err(|error| {
+            let failure = io::Error::other(error.to_string());
+            error.write_unraisable(py, Some(call.bind(py)));
+            failure
+        });
+    });
+    result
+}
+
+/// Reads a key, or a slice key such as a grouped one.
+fn busy_key(key: &Bound<'_, PyAny>) -> PyResult<StayingKey> {
+    match key.extract() {
+        Ok(place) => Ok(StayingKey { key: SliceKey(place), text: None, reason: StayReason::Busy }),
+        Err(_) => Ok(StayingKey::new(key::bytes(key)?, StayReason::Busy)),
+    }
 }
 
 fn tell_all(call: &Py<PyAny>, all: &[mandoline::Slice]) {

@@ -206,6 +206,17 @@ class Exclusive(Cases):
         moved = self.clerk("own").wait_moved(key, in_transit.generation, timeout=60)
         self.assertEqual(moved.task, "b")
 
+    def test_a_task_that_finishes_its_work_keeps_only_the_keys_that_it_calls_busy(self) -> None:
+        busy: list[str] = []
+        self.cluster.make_job("finish", "consistency: exclusive\n")
+        old, new = self.pair("finish", finish_within=60, on_finish=lambda slices: busy)
+        key = self.key_of(old)
+        busy.append(key)
+        self.cluster.run("task", "drain", "a", "--job", "finish")
+        until("the other keys to move", lambda: old.owned == 1 and old.owns(key))
+        busy.clear()
+        until("the key to follow", lambda: new.owns(key))
+
     def test_a_guard_is_lost_with_its_lease(self) -> None:
         cluster = Cluster()
         self.addCleanup(cluster.close)

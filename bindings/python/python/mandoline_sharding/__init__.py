@@ -52,6 +52,7 @@ __all__ = [
     "grouped_slice_key",
     "leaving",
     "lost",
+    "overdue",
     "slice_key",
 ]
 
@@ -136,6 +137,11 @@ class Slicelet(_mandoline.Slicelet):
     - `on_resume`: a released slice that stays after all.
 
     They run on the session's thread, one at a time. Python prints their exceptions.
+
+    With `finish_within`, a task of an exclusive job has that many seconds to finish its work before a key moves. Keys
+    without a guard move at once, and a key with one is served until it has none. `on_finish` then gets a list of slices
+    to store, and several calls may run at once. It returns `None`, or the keys or slice keys that are still busy.
+    These stay and are tried again, as all keys do after an exception.
     """
 
     def ready(self, timeout: Optional[float] = None) -> Generation:
@@ -174,3 +180,8 @@ def lost(guard: Guard, timeout: Optional[float] = None) -> None:
 def leaving(guard: Guard, timeout: Optional[float] = None) -> None:
     """Waits until the guard's key is leaving this task. A socket then closes, and releases its guard."""
     guard._leaving(timeout)
+
+
+def overdue(guard: Guard, timeout: Optional[float] = None) -> None:
+    """Waits until a drain waits no longer for the guard's work. Cut the work then, and release the guard."""
+    guard._overdue(timeout)

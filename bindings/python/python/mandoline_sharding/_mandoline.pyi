@@ -1,6 +1,6 @@
 """The compiled module. Use `mandoline_sharding` or `mandoline_sharding.aio` instead."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from os import PathLike
 from types import TracebackType
 from typing import Any, Optional, Union, final
@@ -81,6 +81,7 @@ class Guard:
     ) -> None: ...
     def _leaving(self, timeout: Optional[float], done: Optional[_Done] = None) -> Any: ...
     def _lost(self, timeout: Optional[float], done: Optional[_Done] = None) -> Any: ...
+    def _overdue(self, timeout: Optional[float], done: Optional[_Done] = None) -> Any: ...
 
 class Clerk:
     def __new__(
@@ -136,6 +137,8 @@ class Slicelet:
         token: Optional[str] = None,
         token_file: Union[str, PathLike[str], None] = None,
         ca: Optional[bytes] = None,
+        finish_within: Optional[float] = None,
+        on_finish: Optional[Callable[[list[Slice]], Optional[Iterable[Union[_Key, int]]]]] = None,
     ) -> Slicelet: ...
     def owns(self, key: _Key) -> bool: ...
     def owns_at(self, slice_key: int) -> bool: ...

@@ -14,7 +14,7 @@ from typing import Any, Callable, Optional, Union
 
 from . import ClerkState, Generation, Guard, Key, SliceletState, Target, _mandoline, slice_key
 
-__all__ = ["Clerk", "Slicelet", "leaving", "lost"]
+__all__ = ["Clerk", "Slicelet", "leaving", "lost", "overdue"]
 
 
 async def _wait(begin: Callable[[Callable[[Any, Optional[BaseException]], None]], Any]) -> Any:
@@ -110,3 +110,8 @@ async def lost(guard: Guard, timeout: Optional[float] = None) -> None:
 async def leaving(guard: Guard, timeout: Optional[float] = None) -> None:
     """Waits until the guard's key is leaving this task. A socket then closes, and releases its guard."""
     await _wait(lambda done: guard._leaving(timeout, done))
+
+
+async def overdue(guard: Guard, timeout: Optional[float] = None) -> None:
+    """Waits until a drain waits no longer for the guard's work. Cut the work then, and release the guard."""
+    await _wait(lambda done: guard._overdue(timeout, done))
