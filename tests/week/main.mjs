@@ -1,0 +1,89 @@
+// An ordinary week of three real applications. Start it by `tests/week/run`, whose namespaces end
+// all processes when this one ends.
+
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join, resolve } from "node:path";
+import { fileURLToPath } from "node:url";
+import { parseArgs } from "node:util";
+import { chat } from "./applications/chat.mjs";
+import { documents } from "./applications/documents.mjs";
+import { rooms } from "./applications/rooms.mjs";
+import { printHeading, printMisses, printMissingWrites, printOutcome } from "./report.mjs";
+import { Mandoline } from "./routers/mandoline.mjs";
+import { Ring } from "./routers/ring.mjs";
+import { STEPS } from "./steps.mjs";
+import { Week } from "./week.mjs";
+
+const APPLICATIONS = [chat, documents, rooms];
+const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandoline
+       tests/week/run --ring [OPTIONS]    measures nginx's hash ring, and demands nothing
+
+  --steps NAME,..         only these of: ${STEPS.map((it) => it.name).join(", ")}
+  --applications NAME,..  only these of: ${APPLICATIONS.map((it) => it.name).join(", ")}
+  --units FOLDER          take the settings from these units [default: deploy/systemd]
+  --keep                  keep the logs even if the week passes`;
+
+const { values: options, positionals } = parseArgs({
+  allowPositionals: true,
+  options: {
+    ring: { type: "boolean" },
+    steps: { type: "string" },
+    applications: { type: "string" },
+    units: { type: "string" },
+    keep: { type: "boolean" },
+    help: { type: "boolean" },
+  },
+});
+if (options.help || positionals.length !== (options.ring ? 0 : 1)) exitWithUsage();
+const [steps, applications] = [choose(STEPS, options.steps), choose(APPLICATIONS, options.applications)];
+const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
+const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units);
+
+// The first process of a namespace gets only the signals that it handles.
+for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));
+const folder = mkdtempSync(join(tmpdir(), "week-"));
+process.chdir(folder);
+
+const hasPassed = await run(new Week(router, applications));
+if (hasPassed && !options.keep) rmSync(folder, { recursive: true, maxRetries: 5 });
+else console.log(`\nthe logs are in ${folder}`);
+process.exit(hasPassed ? 0 : 1);
+
+/** @param {Week} week */
+async function run(week) {
+  const outcomes = [];
+  try {
+    await week.start();
+    printHeading();
+    for (const step of steps) {
+      const outcome = await week.take(step);
+      outcomes.push(outcome);
+      printOutcome(week, outcome);
+    }
+    printMissingWrites(week);
+    console.log(`the week took ${Math.round(process.uptime())} s`);
+    return options.ring || outcomes.every(({ misses }) => misses.length === 0);
+  } catch (error) {
+    console.log("\nFAILED:", error);
+    return false;
+  } finally {
+    writeFileSync("misses.txt", outcomes.flatMap(({ misses }) => misses).join("\n"));
+    if (!options.ring) outcomes.forEach(printMisses);
+  }
+}
+
+/**
+ * @template {{name: string}} T
+ * @param {T[]} all
+ * @param {string | undefined} names
+ */
+function choose(all, names) {
+  return names?.split(",").map((name) => all.find((it) => it.name === name) ?? exitWithUsage()) ?? all;
+}
+
+/** @returns {never} */
+function exitWithUsage() {
+  console.error(USAGE);
+  process.exit(options.help ? 0 : 2);
+}

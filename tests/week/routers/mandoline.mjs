@@ -1,0 +1,202 @@
+// Three assigners, a proxy and an exclusive job for each application, and a gate for each server.
+// Each process gets its addresses and the variables of its unit, and no other setting.
+
+import { execFile } from "node:child_process";
+import { writeFileSync } from "node:fs";
+import { KEYS } from "../client.mjs";
+import { ENVIRONMENT, Process } from "../process.mjs";
+import { until, waitFor } from "../wait.mjs";
+import { unitVariables } from "./units.mjs";
+
+/** @import { Application, Router, Server } from "../types.js" */
+
+const NODES = [7400, 7410, 7420];
+const ASSIGNERS = NODES.map((port) => `127.0.0.1:${port}`).join(",");
+const PEERS = NODES.map((port) => `127.0.0.1:${port}/${port + 1}`).join(",");
+/** A gate listens this far above its server, and a proxy's admin port above the proxy. */
+const PORT_OFFSET = 50;
+
+/** @implements {Router} */
+export class Mandoline {
+  /** @type {string[]} */
+  misses = [];
+  /** @type {Process[]} */
+  #assigners = [];
+  /** @type {Process[]} */
+  #proxies = [];
+  /** @type {Map<Server, Process>} */
+  #gates = new Map();
+  /** A task stays in the list for a while after its end, so only a new session shows a restart. */
+  #sessions = new Map();
+  #program;
+  #units;
+
+  /**
+   * @param {string} program
+   * @param {string} units
+   */
+  constructor(program, units) {
+    this.#program = program;
+    this.#units = units;
+  }
+
+  /** @param {Server[]} servers */
+  async start(servers) {
+    const applications = [...new Set(servers.map((server) => server.application))];
+    const isFirstStart = this.#assigners.length === 0;
+    this.#assigners = NODES.map((port) => this.#spawnAssigner(port));
+    if (isFirstStart) await Promise.all(applications.map(({ name }) => this.#createJob(name)));
+    this.#proxies = applications.map((application) => this.#spawnProxy(application));
+    await Promise.all(servers.map((server) => this.startServer(server)));
+    for (const { name, port } of applications) {
+      await until(
+        `the proxy of ${name}`,
+        async () => (await fetch(`http://127.0.0.1:${port + PORT_OFFSET}/readyz`)).ok,
+      );
+    }
+  }
+
+  /** The order of the units. */
+  async stopInOrder() {
+    for (const group of [[...this.#gates.values()], this.#proxies, this.#assigners]) await this.#stop(group);
+  }
+
+  stopAtOnce() {
+    return this.#stop([...this.#assigners, ...this.#proxies, ...this.#gates.values()]);
+  }
+
+  /** @param {Server} server */
+  async startServer(server) {
+    const { application, name, port, variables } = server;
+    const words = [
+      ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
+      ...["--for", `127.0.0.1:${port}`, "--gate", `127.0.0.1:${port + PORT_OFFSET}`],
+      ...["--key", application.key.mandoline, "--hook", "/_unload", "--", ...application.command(port)],
+    ];
+    const former = this.#sessions.get(server);
+    this.#gates.set(server, this.#spawn("mandoline-gate@", name, words, variables));
+    await until(`${name} to serve`, async () => {
+      /** @type {{name: string, phase: string, connected: boolean, session: number}[]} */
+      const tasks = JSON.parse((await this.#command("task", "list", "--json")).output);
+      const task = tasks.find((it) => it.name === name && it.phase === "serving" && it.connected);
+      if (task) this.#sessions.set(server, task.session);
+      return task && task.session !== former;
+    });
+  }
+
+  /** @param {Server} server */
+  stopServer(server) {
+    return this.#stop([this.#gate(server)]);
+  }
+
+  /** @param {Server} server */
+  drain(server) {
+    return this.#demand("task", "drain", server.name, "--wait");
+  }
+
+  /** @param {Server} server */
+  undrain(server) {
+    return this.#demand("task", "undrain", server.name);
+  }
+
+  /** @param {Server} server */
+  async crash(server) {
+    const before = await keysOf(server);
+    this.#gate(server).killChild();
+    // A key may have arrived between the question and the crash.
+    const after = await keysOf(server);
+    await this.#gate(server).ended();
+    return [...before, ...after];
+  }
+
+  /** @param {Server} server */
+  async untilHasKeys(server) {
+    await until(`${server.name} to have keys`, async () => (await keysOf(server)).length > 0);
+  }
+
+  /** @param {boolean} isDue */
+  async checkAlarm(isDue) {
+    const findAlarm = async () => {
+      /** @type {{alarms: {alarm: string, what: string}[]}} */
+      const { alarms } = JSON.parse((await this.#command("check", "--json")).output);
+      return alarms.find(({ alarm }) => alarm === "work_lost");
+    };
+    if (isDue) {
+      await until("the alarm work_lost", findAlarm).catch((error) => this.misses.push(error.message));
+      return;
+    }
+    const alarm = await findAlarm();
+    if (alarm) this.misses.push(`the alarm work_lost says: ${alarm.what}`);
+  }
+
+  /** @param {number} port */
+  #spawnAssigner(port) {
+    const name = `assigner-${port}`;
+    const addresses = ["--listen", `127.0.0.1:${port}`, "--peer-listen", `127.0.0.1:${port + 1}`, "--peers", PEERS];
+    return this.#spawn("mandoline-assigner", name, ["assigner", "--data-dir", name, ...addresses]);
+  }
+
+  /** @param {Application} application */
+  #spawnProxy({ name, port, key }) {
+    const addresses = ["--listen", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`];
+    const words = ["proxy", "--job", name, "--key", key.mandoline, "--assigners", ASSIGNERS, ...addresses];
+    return this.#spawn("mandoline-proxy", `proxy-${name}`, words);
+  }
+
+  /**
+   * @param {string} unit
+   * @param {string} name
+   * @param {string[]} words
+   */
+  #spawn(unit, name, words, variables = {}) {
+    return new Process(name, [this.#program, ...words], { ...unitVariables(this.#units, unit), ...variables });
+  }
+
+  /** @param {string} name */
+  async #createJob(name) {
+    writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive}`);
+    await until(`the job ${name}`, async () => !(await this.#command("job", "apply", `${name}.yaml`)).error);
+  }
+
+  /** @param {Server} server */
+  #gate(server) {
+    const gate = this.#gates.get(server);
+    if (!gate) throw new Error(`${server.name} was never started`);
+    return gate;
+  }
+
+  /** @param {Process[]} processes */
+  async #stop(processes) {
+    const codes = await Promise.all(processes.map((it) => it.stop()));
+    for (const [index, code] of codes.entries()) {
+      if (code !== 0) this.misses.push(`${processes[index].name} ended with ${code} after SIGTERM`);
+    }
+  }
+
+  /** @param {string[]} words */
+  async #demand(...words) {
+    const { error, output } = await waitFor(words.join(" "), this.#command(...words));
+    if (error) this.misses.push(`${error.message} ${output}`);
+  }
+
+  /**
+   * @param {string[]} words
+   * @returns {Promise<{error: Error | null, output: string}>}
+   */
+  #command(...words) {
+    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: ASSIGNERS };
+    return new Promise((resolve) => {
+      execFile(this.#program, words, { env }, (error, output) => resolve({ error, output }));
+    });
+  }
+}
+
+/** @param {Server} server */
+async function keysOf({ application, name }) {
+  const owners = KEYS.map(async (key) => {
+    const response = await fetch(`http://127.0.0.1:${NODES[0]}/api/v1/jobs/${application.name}/owner?key=${key}`);
+    await response.arrayBuffer();
+    return response.headers.get("mandoline-task");
+  });
+  return (await Promise.all(owners)).flatMap((owner, index) => (owner === name ? [KEYS[index]] : []));
+}

@@ -1,0 +1,11 @@
+// Behind a ring nobody calls the hook. With this module, a server in Node calls its own on SIGTERM.
+
+import { setTimeout as sleep } from "node:timers/promises";
+
+const { HOST, PORT, STORE_ON_SIGTERM = "" } = process.env;
+
+process.once("SIGTERM", async () => {
+  const body = JSON.stringify({ reason: "moved", keys: STORE_ON_SIGTERM.split(",") });
+  while (!(await fetch(`http://${HOST}:${PORT}/_unload`, { method: "POST", body })).ok) await sleep(200);
+  process.exit(0);
+});

@@ -1,0 +1,87 @@
+// What happens in the week. To add a step, add it to `STEPS`.
+//
+// After each step the week demands that no request failed, no answer was cut and no write was lost,
+// except for the step's `victims`.
+
+/** @import { Week } from "./week.mjs" */
+
+/** Longer than a lease, so a gate cannot just sit it out. */
+const STORE_AWAY_SECONDS = 8;
+
+/** @type {import("./types.js").Step[]} */
+export const STEPS = [
+  { name: "join", run: join, check: (week) => week.router.checkAlarm(false) },
+  { name: "deploy", run: deploy, check: (week) => week.router.checkAlarm(false) },
+  { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
+  { name: "crash", run: crash, check: checkCrash },
+  { name: "stop-in-order", run: stopInOrder },
+  // Without assigners a gate has only its lease, and must cut answers that take longer.
+  { name: "stop-at-once", run: stopAtOnce, hasOnlyShortAnswers: true },
+];
+
+/** @param {Week} week */
+function join(week) {
+  return week.forEachApplication(async (_, application) => {
+    const server = week.addServer(application);
+    await week.router.startServer(server);
+    await week.router.untilHasKeys(server);
+  });
+}
+
+/** @param {Week} week */
+function deploy(week) {
+  return week.forEachApplication(async (servers) => {
+    for (const server of servers) {
+      await week.router.stopServer(server);
+      await week.router.startServer(server);
+    }
+  });
+}
+
+/** @param {Week} week */
+async function drainWithoutStore(week) {
+  await week.forEachApplication(([server]) => week.router.untilHasKeys(server));
+  await Promise.all([
+    week.store.goAway(STORE_AWAY_SECONDS),
+    week.forEachApplication(([server]) => week.router.drain(server)),
+  ]);
+  await week.forEachApplication(([server]) => week.router.undrain(server));
+}
+
+/** @param {Week} week */
+function crash(week) {
+  // The first server may be empty after its drain.
+  return week.forEachApplication(async ([, server], application) => {
+    await week.router.untilHasKeys(server);
+    const keys = await week.router.crash(server);
+    for (const client of week.clients) {
+      if (client.application === application && keys.includes(client.key)) week.victims.add(client);
+    }
+    await week.router.startServer(server);
+  });
+}
+
+/** @param {Week} week */
+async function checkCrash(week) {
+  // This shows that the zeros of the other steps mean something.
+  if (!week.events.some(({ kind }) => kind === "lost")) throw new Error("the audit saw no loss after a crash");
+  await week.router.checkAlarm(true);
+}
+
+/** @param {Week} week */
+function stopInOrder(week) {
+  return week.outage.during(async () => {
+    await week.router.stopInOrder();
+    // The next step would have to wait for the end of new long answers.
+    week.allowsLongAnswers = false;
+    await week.router.start(week.servers);
+  });
+}
+
+/** @param {Week} week */
+function stopAtOnce(week) {
+  return week.outage.during(async () => {
+    await week.router.stopAtOnce();
+    await week.router.start(week.servers);
+  });
+}

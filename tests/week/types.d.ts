@@ -1,0 +1,57 @@
+// What an application, a router and a step must offer to take part in the week.
+
+import type { Client } from "./client.mjs";
+import type { Week } from "./week.mjs";
+
+/** A server with state in memory, and its real client. */
+export interface Application {
+  /** Also the name of its job. */
+  name: string;
+  /** Its proxy listens here, and its gates and servers at the hundred ports above. */
+  port: number;
+  /** Where a request has its key: for `--key`, and as a variable of nginx. */
+  key: { mandoline: string; nginx: string };
+  /** The server also gets `HOST`, `PORT` and the folder `STORE` as variables. */
+  command(port: number): string[];
+  variables?: Record<string, string>;
+  /** Uses a key as a user would, and tells `client` what happens. The week calls it in a loop. */
+  visit(client: Client): Promise<void>;
+  /** Returns the writes that a new user finds at a key. */
+  read(client: Client): Promise<string[]>;
+}
+
+/** One of the servers of an application. */
+export interface Server {
+  application: Application;
+  name: string;
+  port: number;
+  variables: Record<string, string>;
+}
+
+/** Mandoline or a hash ring, with what its operator does. Each call returns when it is done. */
+export interface Router {
+  start(servers: Server[]): Promise<void>;
+  stopInOrder(): Promise<void>;
+  stopAtOnce(): Promise<void>;
+  startServer(server: Server): Promise<void>;
+  stopServer(server: Server): Promise<void>;
+  drain(server: Server): Promise<void>;
+  undrain(server: Server): Promise<void>;
+  /** Kills the server's own process, and returns the keys that it had. */
+  crash(server: Server): Promise<string[]>;
+  untilHasKeys(server: Server): Promise<void>;
+  /** Demands that the router has told its operator of lost work, or that it has not. */
+  checkAlarm(isDue: boolean): Promise<void>;
+  /** What the router's commands and exit codes got wrong. The week empties this after each step. */
+  misses: string[];
+}
+
+/** Something that happens to all applications at once, under traffic. */
+export interface Step {
+  name: string;
+  /** If set, no long answer is under way during the step. */
+  hasOnlyShortAnswers?: boolean;
+  run(week: Week): Promise<void>;
+  /** Further demands, when all clients are served again. */
+  check?(week: Week): Promise<void>;
+}

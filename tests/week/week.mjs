@@ -1,0 +1,106 @@
+// The applications with their servers and clients, and the course of one step.
+
+import { Client, KEYS } from "./client.mjs";
+import { Outage } from "./outage.mjs";
+import { Store } from "./store.mjs";
+import { until } from "./wait.mjs";
+
+/**
+ * @import { Event } from "./client.mjs"
+ * @import { Application, Router, Server, Step } from "./types.js"
+ * @typedef {{step: string, seconds: number, events: Event[], misses: string[]}} Outcome
+ */
+
+export class Week {
+  store = new Store();
+  /** The times in which the whole service is stopped. */
+  outage = new Outage();
+  allowsLongAnswers = true;
+  /** The events of the current step. @type {Event[]} */
+  events = [];
+  /** The clients that may suffer in the current step. @type {Set<Client>} */
+  victims = new Set();
+  /** @type {Server[]} */
+  servers = [];
+
+  /**
+   * @param {Router} router
+   * @param {Application[]} applications
+   */
+  constructor(router, applications) {
+    this.router = router;
+    this.applications = applications;
+    this.clients = applications.flatMap((it) => KEYS.map((_, number) => new Client(this, it, number)));
+  }
+
+  /** Starts two servers of each application, and the traffic. */
+  async start() {
+    for (const application of this.applications) {
+      this.addServer(application);
+      this.addServer(application);
+    }
+    await this.router.start(this.servers);
+    for (const client of this.clients) void client.run();
+    await this.#audit();
+  }
+
+  /**
+   * @param {Step} step
+   * @returns {Promise<Outcome>}
+   */
+  async take(step) {
+    const beganAt = performance.now();
+    this.victims.clear();
+    this.allowsLongAnswers = !step.hasOnlyShortAnswers;
+    if (step.hasOnlyShortAnswers) {
+      await until("the end of the long answers", () => !this.clients.some((it) => it.isInLongAnswer));
+    }
+    await step.run(this);
+    await this.#audit();
+    await step.check?.(this);
+    const events = this.events.splice(0);
+    const misses = [...events.filter((it) => this.#isMiss(it)).map(describe), ...this.router.misses.splice(0)];
+    return { step: step.name, seconds: (performance.now() - beganAt) / 1000, events, misses };
+  }
+
+  /**
+   * Gives an application one more server, which is not started yet.
+   * @param {Application} application
+   */
+  addServer(application) {
+    const number = this.serversOf(application).length;
+    const port = application.port + 1 + number;
+    const STORE = this.store.createFolder(application.name);
+    const variables = { ...application.variables, HOST: "127.0.0.1", PORT: String(port), STORE };
+    const server = { application, name: `${application.name}-${number}`, port, variables };
+    this.servers.push(server);
+    return server;
+  }
+
+  /** @param {Application} application */
+  serversOf(application) {
+    return this.servers.filter((server) => server.application === application);
+  }
+
+  /**
+   * Does something to all applications at the same time.
+   * @param {(servers: Server[], application: Application) => Promise<void>} work
+   */
+  async forEachApplication(work) {
+    await Promise.all(this.applications.map((application) => work(this.serversOf(application), application)));
+  }
+
+  async #audit() {
+    await Promise.all(this.clients.map((client) => client.audit()));
+  }
+
+  /** @param {Event} event */
+  #isMiss({ kind, client, isSilent }) {
+    return isSilent || (["failed", "cut", "lost"].includes(kind) && !this.victims.has(client));
+  }
+}
+
+/** @param {Event} event */
+function describe({ at, client, kind, detail }) {
+  return `${at.toISOString()} ${client.key} of ${client.application.name}: ${kind}: ${detail}`;
+}
