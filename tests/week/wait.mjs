@@ -1,5 +1,7 @@
 // Waits for events. Only something that hangs reaches the limit.
 
+import { once } from "node:events";
+import { connect } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
 /** Four times the longest answer. */
@@ -39,4 +41,13 @@ export async function until(what, look) {
     }
   }
   throw new Error(`waited in vain for ${what}`, { cause });
+}
+
+/** @param {number} port */
+export function untilListens(port) {
+  return until(`port ${port}`, async () => {
+    const socket = connect(port, "127.0.0.1");
+    await once(socket, "connect");
+    return socket.destroy();
+  });
 }

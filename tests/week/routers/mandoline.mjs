@@ -5,7 +5,7 @@ import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { KEYS } from "../client.mjs";
 import { ENVIRONMENT, Process } from "../process.mjs";
-import { until, waitFor } from "../wait.mjs";
+import { until, untilListens, waitFor } from "../wait.mjs";
 import { unitVariables } from "./units.mjs";
 
 /** @import { Application, Router, Server } from "../types.js" */
@@ -27,7 +27,7 @@ export class Mandoline {
   /** @type {Map<Server, Process>} */
   #gates = new Map();
   /** A task stays in the list for a while after its end, so only a new session shows a restart. */
-  #sessions = new Map();
+  #sessions = /** @type {Map<Server, number>} */ (new Map());
   #program;
   #units;
 
@@ -75,6 +75,8 @@ export class Mandoline {
     ];
     const former = this.#sessions.get(server);
     this.#gates.set(server, this.#spawn("mandoline-gate@", name, words, variables));
+    // This look is much cheaper than the next, which would slow down the start that it waits for.
+    await untilListens(port);
     await until(`${name} to serve`, async () => {
       /** @type {{name: string, phase: string, connected: boolean, session: number}[]} */
       const tasks = JSON.parse((await this.#command("task", "list", "--json")).output);

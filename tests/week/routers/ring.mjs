@@ -1,12 +1,10 @@
 // nginx with a consistent hash ring for each application, run as a careful operator would.
 // A server leaves the ring before it stops. On SIGTERM it ends its answers and stores its keys.
 
-import { once } from "node:events";
 import { writeFileSync } from "node:fs";
-import { connect } from "node:net";
 import { KEYS } from "../client.mjs";
 import { Process } from "../process.mjs";
-import { until } from "../wait.mjs";
+import { until, untilListens } from "../wait.mjs";
 
 /** @import { Application, Router, Server } from "../types.js" */
 
@@ -128,12 +126,3 @@ http {
     }
   }
 }`;
-
-/** @param {number} port */
-function untilListens(port) {
-  return until(`port ${port}`, async () => {
-    const socket = connect(port, "127.0.0.1");
-    await once(socket, "connect");
-    return socket.destroy();
-  });
-}
