@@ -1,8 +1,10 @@
 // Counters in memory behind a gate, stored in PostgreSQL with the fence of docs/fencing.md.
-// `.ci/run history` runs it under faults.
+// `.ci/run history` runs it under faults. Some answers take longer than that job's lease, and the hook
+// often fails or says busy.
 
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
 import pg from "pg";
 
 const LOAD = `INSERT INTO counter VALUES ($1, 0, $2)
@@ -41,11 +43,15 @@ createServer(async (request, response) => {
   try {
     if (request.url === "/_unload") {
       // Each sum is stored before its answer, so there is nothing left to store.
-      for (const key of (await json(request)).keys) counters.delete(key);
-      response.end();
+      const { reason, keys } = await json(request);
+      if (reason === "moved" && Math.random() < 0.2) throw new Error("the store is away");
+      const busy = keys.filter(() => reason === "moved" && Math.random() < 0.2);
+      for (const key of keys) if (!busy.includes(key)) counters.delete(key);
+      response.writeHead(busy.length > 0 ? 409 : 200).end(JSON.stringify({ busy }));
       return;
     }
     const [key, token] = [request.url.split("/")[2], request.headers["mandoline-fencing-token"]];
+    if (Math.random() < 0.005) await sleep(Math.random() * 5000);
     response.end(`${await add(key, token, request.method === "POST" ? 1 : 0)}\n`);
   } catch (error) {
     response.writeHead(500).end(`${error}\n`);
