@@ -29,7 +29,7 @@ pub(crate) async fn wait_for_traffic(
 ) -> u64 {
     let mut left = pb::TaskStatus::default();
     let ended = async {
-        let mut attached = slicelet.state();
+        let mut last_state = slicelet.state();
         // Proxies hear of the drain and report their requests meanwhile.
         sleep(LINGER).await;
         let mut heard = Instant::now();
@@ -40,12 +40,12 @@ pub(crate) async fn wait_for_traffic(
                 sleep(ASK_EVERY).await;
                 continue;
             };
-            if std::mem::replace(&mut attached, slicelet.state()) != attached {
+            let state = slicelet.state();
+            if state != last_state {
+                last_state = state;
                 // A new leader knows of no request before the proxies' next reports.
-                sleep(
-                    LINGER + Duration::from_millis(status.spec.unwrap_or_default().report_every_ms),
-                )
-                .await;
+                let report_every_ms = status.spec.unwrap_or_default().report_every_ms;
+                sleep(LINGER + Duration::from_millis(report_every_ms)).await;
                 heard = Instant::now();
                 continue;
             }
