@@ -5,6 +5,7 @@ import re
 import socket
 import ssl
 import subprocess
+import time
 from pathlib import Path
 
 from api import Object
@@ -43,6 +44,7 @@ class Container:
         (root / "mandoline").touch()
         self.connect()
         self.process: subprocess.Popen[bytes] | None = None
+        self.last_passed: float | None = None
 
     def expand(self, text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda found: self.environment.get(found[1], found[0]), text)
@@ -70,15 +72,24 @@ class Container:
     def start(self) -> None:
         words = self.spec.get("command", ["/mandoline"]) + self.spec.get("args", [])
         self.process = self.spawn([self.expand(word) for word in words])
+        self.last_passed = None
 
     def spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
         with (self.root / "log").open("ab") as log:
             return subprocess.Popen(self.enter + command, env=self.environment, stdout=log, stderr=log)
 
     def is_ready(self) -> bool:
+        """A ready container stays so until its probe has failed for the shortest time that a kubelet would need."""
         probe = self.spec.get("readinessProbe")
         if not probe:
             return True
+        if self.passes(probe):
+            self.last_passed = time.monotonic()
+            return True
+        tolerated: int = (probe["failureThreshold"] - 1) * probe["periodSeconds"]
+        return self.last_passed is not None and time.monotonic() - self.last_passed < tolerated
+
+    def passes(self, probe: Object) -> bool:
         check = probe.get("httpGet") or probe["tcpSocket"]
         (port,) = (port["containerPort"] for port in self.spec["ports"] if port["name"] == check["port"])
         try:
