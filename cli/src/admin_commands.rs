@@ -83,6 +83,9 @@ pub(crate) enum TaskCommand {
     /// Moves all slices of a task to other tasks, and gives it no new ones
     ///
     /// Example: mandoline task drain kv-3 --wait && kill $PID
+    ///
+    /// In a job with `local_disks`, the data does not move along. There this also takes the slices
+    /// of an absent task, which needs --job.
     Drain {
         #[command(flatten)]
         which: TaskSelector,

@@ -138,7 +138,8 @@ pub enum Command {
         /// The task.
         session: SessionId,
     },
-    /// Releases the slices that were reserved for a task, because its grace period is over.
+    /// Releases the slices that were reserved for a task, because its grace period is over or an
+    /// operator says so.
     ReleaseReserved {
         /// The job.
         job: JobName,

@@ -18,6 +18,8 @@
 //! [`ClusterState::has`]: crate::state::ClusterState::has
 //! [`ClusterState::apply`]: crate::state::ClusterState::apply
 
+use crate::spec::JobSpec;
+
 /// An addition to the log that older versions cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u32)]
@@ -45,6 +47,8 @@ pub enum Feature {
     /// Hand-offs that wait for the owner's consent: the steps `AskConsent` and `Divide`, and the
     /// token of their slices.
     Consent = 10,
+    /// The field `local_disks` of a job's spec.
+    LocalDisks = 11,
 }
 
 impl Feature {
@@ -58,6 +62,7 @@ impl Feature {
         Self::CancelledMoves,
         Self::SpillExemptions,
         Self::Consent,
+        Self::LocalDisks,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -70,8 +75,18 @@ impl Feature {
         Self::CancelledMoves,
         Self::SpillExemptions,
         Self::Consent,
+        Self::LocalDisks,
         Self::OperatorToken,
     ];
+
+    /// Returns the features that a spec needs, each with the field that needs it.
+    pub fn needed_by(spec: &JobSpec) -> impl Iterator<Item = (Self, &'static str)> + use<> {
+        let fields = [
+            spec.return_slices.then_some((Self::ReturnSlices, "return_slices")),
+            spec.local_disks.map(|_| (Self::LocalDisks, "local_disks")),
+        ];
+        fields.into_iter().flatten()
+    }
 
     /// Returns the number under which the feature is stored and sent.
     pub const fn number(self) -> u32 {

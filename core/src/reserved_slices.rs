@@ -1,5 +1,6 @@
 //! Reserves the slices of a task that stopped without a drain, until it is back under its name or
-//! its grace period is over.
+//! its grace period is over. With local disks there is no such period: only an operator ends the
+//! wait.
 //!
 //! The planner gives reserved slices to no other task. If a plan changes them anyway, they are not
 //! reserved any longer. The leader has the clock, so it decides when the grace period is over.

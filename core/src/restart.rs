@@ -294,6 +294,9 @@ impl Restarts {
 
     /// Updates the grace periods. Each begins when the reserved slices are first seen.
     fn sync_graces(&mut self, now: Time, job: &Job) {
+        if job.spec.local_disks.is_some() {
+            return self.graces.clear();
+        }
         let kept = |name: &TaskName| job.reserved.get(name).map(|kept| kept.session);
         self.graces.retain(|name, (session, _)| kept(name) == Some(*session));
         for (name, kept) in &job.reserved {
@@ -374,8 +377,9 @@ impl Restarts {
                 && !self.permitted.contains_key(&other.info.name)
         };
         let replicated = job.spec.replicas.min > 1;
-        let exclusive = job.spec.consistency == Consistency::Exclusive;
-        if (replicated || exclusive) && !job.assignment.tasks.keys().any(|other| stays(*other)) {
+        let hands_off =
+            job.spec.consistency == Consistency::Exclusive && job.spec.local_disks.is_none();
+        if (replicated || hands_off) && !job.assignment.tasks.keys().any(|other| stays(*other)) {
             return Err(RestartDenied::Alone);
         }
         if replicated && let Some(slice) = last_replica(job, task, stays) {

@@ -240,6 +240,9 @@ pub struct JobSpec {
     /// restarted task gets the slices of the next task that leaves. An assigner that is too old for
     /// the field ignores it.
     pub return_slices: bool,
+    /// Set if the data of a key lies on the disk of its task. Then only an operator moves a slice
+    /// to a task of another name. The first placement waits for this many tasks.
+    pub local_disks: Option<u32>,
     /// The share of tasks that may be lost within one lease before the brake stops reassignments.
     /// At 100% it never does.
     pub brake: Ratio,
@@ -298,6 +301,7 @@ impl JobSpec {
             // It moves each key twice in a rollout, which is only worth it if data survives a
             // restart.
             return_slices: false,
+            local_disks: None,
             brake: Ratio::percent(50),
             max_unavailable: MaxUnavailable::Tasks(1),
             // One crash is chance and two may be. With three, the keys are to blame.

@@ -174,6 +174,9 @@ impl ClusterState {
                 let names: Vec<String> = sessions.iter().map(|it| name(job, it)).collect();
                 format!("declare tasks of {job} lost: {}", names.join(", "))
             }
+            Command::ReleaseReserved { job, task, .. } => {
+                format!("give the slices of the absent task {task} of {job} to other tasks")
+            }
             Command::ApplyJob { spec, .. } => {
                 let version = self.jobs.get(&spec.name).map_or(0, |job| job.version) + 1;
                 format!("set job {} to version {version}", spec.name)
@@ -215,7 +218,7 @@ impl ClusterState {
             Command::EndSession { job, session, reason } => {
                 let job = self.job_mut(&job)?;
                 job.task(session)?;
-                if reason == EndReason::Lost {
+                if reason == EndReason::Lost || job.spec.local_disks.is_some() {
                     job.reserve_slices(session);
                 }
                 Ok(ApplyResult { delta: Some(job.end_session(session)), reply: CommandReply::Done })
@@ -351,8 +354,8 @@ impl ClusterState {
         origin: Option<EntryOrigin>,
     ) -> Applied {
         spec.check()?;
-        if spec.return_slices && !self.has(Feature::ReturnSlices) {
-            return Err(CommandError::CannotReturnSlices);
+        if let Some((_, field)) = Feature::needed_by(&spec).find(|(it, _)| !self.has(*it)) {
+            return Err(CommandError::FieldTooNew(field));
         }
         let known = self.jobs.get(&spec.name);
         if known.is_some_and(|job| job.deleting) {
@@ -373,9 +376,11 @@ impl ClusterState {
         let first = Generation { incarnation: self.incarnation, number: self.last_deleted + 1 };
         let job =
             self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
+        // A new generation invalidates a plan in progress, which would still move slices.
+        let gets_disks = job.spec.local_disks.is_none() && spec.local_disks.is_some();
         job.set_spec(spec, origin);
         // Callers learn of the cap only from the assignment.
-        let differs = job.assignment.spill != job.spill();
+        let differs = gets_disks || job.assignment.spill != job.spill();
         let delta = differs.then(|| job.step(vec![], vec![]));
         Ok(ApplyResult { delta, reply: CommandReply::Version(job.version) })
     }

@@ -52,6 +52,7 @@ impl Field<pb::JobSpec> for JobSpec {
             prepare_within_ms: unless(PREPARE_WITHIN_MS, millis(self.prepare_within)),
             grace_ms: unless(GRACE_MS, millis(self.grace)),
             return_slices: self.return_slices,
+            local_disks: self.local_disks,
             brake: unless(BRAKE, self.brake.millionths()),
             max_unavailable: unless(MAX_UNAVAILABLE, self.max_unavailable).to_wire(),
             confine_after: unless(CONFINE_AFTER, self.confine_after),
@@ -81,6 +82,7 @@ impl Field<pb::JobSpec> for JobSpec {
             prepare_within: span(spec.prepare_within_ms.unwrap_or(PREPARE_WITHIN_MS)),
             grace: span(spec.grace_ms.unwrap_or(GRACE_MS)),
             return_slices: spec.return_slices,
+            local_disks: spec.local_disks,
             brake: ratio(spec.brake.unwrap_or(BRAKE)),
             max_unavailable: read::<Option<_>, _>(spec.max_unavailable, "max_unavailable")?
                 .unwrap_or(MAX_UNAVAILABLE),

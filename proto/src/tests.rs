@@ -143,6 +143,7 @@ fn rich() -> JobSpec {
         prepare_within: Duration::ZERO,
         grace: Duration::from_millis(1_500),
         return_slices: true,
+        local_disks: None,
         brake: Ratio::percent(100),
         max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
         confine_after: 0,

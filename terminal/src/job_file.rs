@@ -17,8 +17,8 @@ use mandoline_core::user_error::UserError;
 use serde_json::{Map, Value, json};
 
 use crate::job_file::field_form::{
-    ConsistencyField, FieldForm, FixedBand, HomeKeys, MetricBand, ReplicaCount, ReplicaRange,
-    SpillCap, TasksOrShare,
+    ConsistencyField, DiskCount, FieldForm, FixedBand, HomeKeys, MetricBand, ReplicaCount,
+    ReplicaRange, SpillCap, TasksOrShare,
 };
 use mandoline_input::text::{Text, TextOr};
 use mandoline_input::units::{HumanDuration, Percentage};
@@ -108,6 +108,9 @@ spec_fields! {
     /// Whether a task that comes back under its name gets its former slices, for data that survives
     /// a restart.
     return_slices: bool,
+    /// For data on the disks of tasks: the number of tasks over which the keys are spread once.
+    /// After that only an operator moves them.
+    local_disks: Text<DiskCount>,
     /// The share of tasks that is lost within one lease, from which on nothing is reassigned for a
     /// while; 100% is never.
     brake: Percentage,
@@ -299,6 +302,7 @@ confine_after: 0
             prepare_within: Duration::ZERO,
             grace: Duration::from_secs(3_600),
             return_slices: true,
+            local_disks: None,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
             confine_after: 0,

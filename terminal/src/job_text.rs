@@ -132,6 +132,7 @@ mod tests {
             prepare_within: Duration::from_secs(120),
             grace: Duration::from_secs(30),
             return_slices: true,
+            local_disks: None,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::from_millionths(12_500)),
             confine_after: 0,

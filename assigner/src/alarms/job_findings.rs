@@ -56,11 +56,7 @@ pub(super) fn job_findings(
         let all = assignment.slices.count();
         let what =
             format!("{unserved} of {all} slices have no task, so requests for their keys fail");
-        let advice = match assignment.tasks.len() {
-            0 => "start tasks of the job".to_owned(),
-            _ => format!("ask for the reason: mandoline explain {name} ANY_KEY"),
-        };
-        add(AlarmKind::SlicesUnserved, String::new(), what, advice);
+        add(AlarmKind::SlicesUnserved, String::new(), what, unserved_advice(job));
     }
     if let Some(brake) = brake {
         let missing = brake.hold.missing.len();
@@ -127,6 +123,19 @@ pub(super) fn job_findings(
     findings.extend(homes_without_task(job));
     findings.extend(tasks_without_secret(job));
     findings
+}
+
+fn unserved_advice(job: &Job) -> String {
+    let name = &job.spec.name;
+    match job.missing_disks() {
+        missing @ 1.. => format!("start {missing} more of the tasks that `local_disks` waits for"),
+        _ if job.is_on_disks() && !job.reserved.is_empty() => format!(
+            "start {} again. If a disk is lost for good: mandoline task drain NAME --job {name}",
+            task_list(job.reserved.keys().map(TaskName::as_str))
+        ),
+        _ if job.assignment.tasks.is_empty() => "start tasks of the job".to_owned(),
+        _ => format!("ask for the reason: mandoline explain {name} ANY_KEY"),
+    }
 }
 
 /// Returns a finding for each task with repeated incidents.

@@ -24,6 +24,7 @@ use crate::leader::next_round::{BalanceHold, NextRound};
 use crate::leader::round_schedule::{RoundSchedule, is_urgent};
 use crate::leader::served_generations::ServedGenerations;
 use crate::lease::{LeaseTable, Margin};
+use crate::load::Load;
 use crate::name::{JobName, TaskName};
 use crate::plan::Plan;
 use crate::report::CheckedReport;
@@ -317,7 +318,7 @@ impl JobLeader {
 
     /// Records a crashed task, and proposes a quarantine if certain keys seem to cause crashes.
     fn note_crash(&mut self, now: Time, session: SessionId, job: &Job, out: &mut Actions) {
-        if self.failures.liveness.has_lost_relay(session) {
+        if self.failures.liveness.has_lost_relay(session) || job.spec.local_disks.is_some() {
             return;
         }
         let at = self.failures.liveness.last_alive(session).unwrap_or(now);
@@ -336,7 +337,9 @@ impl JobLeader {
     fn judge_health(&self, job: &Job) -> HealthVerdict {
         let is_connected = |session| self.failures.liveness.is_connected(session);
         let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
-        self.health.judge(&job.assignment, is_connected, is_keeper)
+        let mut verdict = self.health.judge(&job.assignment, is_connected, is_keeper);
+        verdict.evicted.retain(|_| job.spec.local_disks.is_none());
+        verdict
     }
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
@@ -393,7 +396,9 @@ impl JobLeader {
         let hold = match () {
             () if job.deleting => Some(BalanceHold::Deleting),
             () if self.hold_off => Some(BalanceHold::Restored),
+            () if job.missing_disks() > 0 => Some(BalanceHold::DisksMissing),
             () if round.is_none() => Some(BalanceHold::NoTasks),
+            () if job.is_on_disks() => Some(BalanceHold::LocalDisks),
             () if job.frozen => Some(BalanceHold::Frozen),
             () => ahead.balance_hold(now, &job.assignment),
         };
@@ -446,8 +451,11 @@ impl JobLeader {
     /// Returns the input of a plan. Returns `None` if nothing may be planned, or if no task takes
     /// slices.
     fn round(&self, now: Time, job: &Job) -> Option<Round> {
-        if self.hold_off || job.deleting {
+        if self.hold_off || job.deleting || job.missing_disks() > 0 {
             return None;
+        }
+        if job.spec.local_disks.is_some() && !job.is_on_disks() {
+            return Some(first_placement(now, job));
         }
         let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
         let HealthVerdict { evicted, avoided } = self.judge_health(job);
@@ -469,7 +477,7 @@ impl JobLeader {
                     .chain(avoided)
                     .collect(),
                 returns: self.returning.slices_to_return(now, &assignment),
-                former_slices: match job.frozen {
+                former_slices: match measured.policy.frozen {
                     true => Vec::new(),
                     false => self.former_slices.due(now, &assignment),
                 },
@@ -502,12 +510,21 @@ fn as_draining(mut assignment: Arc<Assignment>, tasks: &BTreeSet<SessionId>) -> 
 
 /// Returns the balancing policy of a job, with the operator's instructions.
 fn policy(job: &Job) -> BalancePolicy {
+    let has_disks = job.spec.local_disks.is_some();
     BalancePolicy {
         spec: job.spec.clone(),
         pins: job.pins.clone(),
-        quarantines: job.quarantines.clone(),
-        frozen: job.frozen,
+        quarantines: if has_disks { Vec::new() } else { job.quarantines.clone() },
+        frozen: job.frozen || has_disks,
     }
+}
+
+/// Returns the one round that spreads the keys over local disks. It lasts for good, so it goes by
+/// capacity alone, whatever load the callers report just now.
+fn first_placement(now: Time, job: &Job) -> Round {
+    let loads = vec![Load::ZERO; job.assignment.slices.count()];
+    let policy = BalancePolicy { frozen: false, ..policy(job) };
+    Round { now, fresh: true, ..Round::new(Arc::clone(&job.assignment), loads, policy) }
 }
 
 /// Returns the assignment as it will be after all hand-offs, and the indexes of slices that are in

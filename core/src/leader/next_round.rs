@@ -26,6 +26,10 @@ pub enum BalanceHold {
     Restored,
     /// No task takes slices.
     NoTasks,
+    /// The first placement on local disks waits for more tasks.
+    DisksMissing,
+    /// The data of keys is on local disks.
+    LocalDisks,
     /// The job is frozen by an operator.
     Frozen,
     /// Too many tasks are missing at once.
@@ -45,6 +49,8 @@ impl BalanceHold {
             Self::Deleting => "deleting",
             Self::Restored => "restored",
             Self::NoTasks => "no_tasks",
+            Self::DisksMissing => "disks_missing",
+            Self::LocalDisks => "local_disks",
             Self::Frozen => "frozen",
             Self::Brake => "brake",
             Self::TaskAway => "task_away",
@@ -62,6 +68,8 @@ impl fmt::Display for BalanceHold {
                 "a backup was restored, and tasks of the old cluster may still own slices"
             }
             Self::NoTasks => "no task takes slices",
+            Self::DisksMissing => "fewer tasks have joined than `local_disks` in the job's spec",
+            Self::LocalDisks => "the job has `local_disks`, so only a drain or a pin moves keys",
             Self::Frozen => {
                 "an operator has frozen the job: `mandoline assignment unfreeze` ends that"
             }

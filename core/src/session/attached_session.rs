@@ -85,7 +85,12 @@ impl AttachedSession {
     }
 
     /// Handles a message of the task.
-    pub fn receive(&self, message: TaskMessage, out: &mut Vec<AttachedAction>) {
+    pub fn receive(
+        &self,
+        state: &ClusterState,
+        message: TaskMessage,
+        out: &mut Vec<AttachedAction>,
+    ) {
         let job = self.job.clone();
         let session = self.id();
         let tell = AttachedAction::Tell;
@@ -114,6 +119,9 @@ impl AttachedSession {
                 out.push(tell(LeaderEvent::Acknowledged { job, session, id }));
             }
             TaskMessage::Resync => out.push(AttachedAction::Resync),
+            TaskMessage::Drain { .. } if self.keeps_slices(state) => {
+                out.push(AttachedAction::Reply(LeaderMessage::Drained { alone: true }));
+            }
             TaskMessage::Drain { hurry } => {
                 if hurry {
                     out.push(tell(LeaderEvent::DrainHurried { job: job.clone(), session }));
@@ -129,6 +137,14 @@ impl AttachedSession {
             }
             TaskMessage::Disconnected => out.push(AttachedAction::End),
         }
+    }
+
+    /// Returns true if the task's slices wait for its return, because they are on its disk and no
+    /// operator has drained it.
+    fn keeps_slices(&self, state: &ClusterState) -> bool {
+        find_task(state, &self.job, self.id(), self.incarnation).is_ok_and(|(job, task)| {
+            job.spec.local_disks.is_some() && task.phase == TaskPhase::Serving
+        })
     }
 
     /// Sends the task its settings if they have changed, and the end of its drain. A reconnecting

@@ -66,10 +66,27 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
     let after = spec.confine_after;
     let hint = "give 1 to 1000, or 0 for never";
     require(after <= CONFINE_AFTER_MAX, "confine_after", format_args!("{after}"), hint)?;
+    local_disks(spec)?;
     match spec.consistency {
         Consistency::Affinity => Ok(()),
         Consistency::Exclusive => exclusive(spec),
     }
+}
+
+/// Checks for settings that would take a key to a task without its data.
+fn local_disks(spec: &JobSpec) -> Checked {
+    let Some(tasks) = spec.local_disks else { return Ok(()) };
+    let is_count = (1..=TASKS_MAX).contains(&(tasks as usize));
+    require(is_count, "local_disks", format_args!("{tasks}"), "give 1 to 10000 tasks")?;
+    let hint = "leave it out: only the task with a key's data may answer";
+    let others = [
+        ("replicas", spec.replicas.max > 1),
+        ("spill", spec.spill.is_some()),
+        ("homes", !spec.homes.is_empty()),
+    ];
+    others.into_iter().try_for_each(|(field, is_set)| {
+        require(!is_set, field, format_args!("set beside local_disks"), hint)
+    })
 }
 
 /// Checks for settings that exclusive jobs cannot have.

@@ -143,8 +143,8 @@ pub enum CommandError {
     #[error("some assigner nodes are too old to apply a plan: update them first")]
     CannotApplyPlans,
     /// Some nodes would lose the field.
-    #[error("some assigner nodes are too old for return_slices: update them first")]
-    CannotReturnSlices,
+    #[error("some assigner nodes are too old for {0}: update them first")]
+    FieldTooNew(&'static str),
     /// The plan does not fit its own assignment: a bug in the planner.
     #[error("the plan does not fit: {0}")]
     PlanMismatch(#[from] EditError),

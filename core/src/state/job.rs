@@ -37,7 +37,7 @@ pub struct Job {
     pub frozen: bool,
     /// The pins, in order, without overlap.
     pub pins: Vec<Pin>,
-    /// The slices reserved for tasks that stopped without a drain, by task name.
+    /// The slices reserved for absent tasks, by task name.
     pub reserved: BTreeMap<TaskName, ReservedSlices>,
     /// Tasks that ended and are not back, in the order of their end. The time since then is not
     /// stored.
@@ -273,9 +273,15 @@ impl Job {
         }
     }
 
-    /// Returns the slices that would be reserved if a session ended now. A draining task gets none,
-    /// and slices in a hand-off are left out.
+    /// Returns the slices that would be reserved if a session ended now. With local disks those are
+    /// all that it leaves unserved. For a grace period, a draining task gets none, and slices in a
+    /// hand-off are left out.
     pub(super) fn reservable_slices(&self, session: SessionId) -> Option<ReservedSlices> {
+        if self.spec.local_disks.is_some() {
+            let left = self.without(session).into_iter();
+            let unserved = left.filter(|(_, assigned)| assigned.replicas.as_slice().is_empty());
+            return ReservedSlices::new(session, unserved.map(|(slice, _)| slice).collect());
+        }
         if self.spec.grace.is_zero() || !self.may_take(session) {
             return None;
         }
@@ -313,6 +319,21 @@ impl Job {
         self.reserved.remove(task);
         // A new generation invalidates plans made while the slices were reserved.
         Ok(ApplyResult { delta: Some(self.step(vec![], vec![])), reply: CommandReply::Done })
+    }
+
+    /// Returns true if the job has local disks, and its keys have been placed on them.
+    pub fn is_on_disks(&self) -> bool {
+        let is_served = |(_, it): (Slice, &SliceAssignment)| !it.replicas.as_slice().is_empty();
+        self.spec.local_disks.is_some()
+            && (!self.reserved.is_empty() || self.assignment.slices.iter().any(is_served))
+    }
+
+    /// Returns the number of tasks that the first placement on local disks still waits for.
+    pub fn missing_disks(&self) -> usize {
+        let wanted = self.spec.local_disks.filter(|_| !self.is_on_disks());
+        let missing =
+            |it: u32| (it as usize).saturating_sub(self.assignment.serving_tasks().count());
+        wanted.map_or(0, missing)
     }
 
     /// Returns all reserved slices.
@@ -406,12 +427,22 @@ impl Job {
     ///
     /// Tasks of an affinity job serve without an assigner, so they keep their slices. They return
     /// with the sessions that the backup knows, or the leader finds them missing. An exclusive job
-    /// has no tasks and no owners.
+    /// has no tasks and no owners. Slices on local disks stay reserved for the names of their
+    /// tasks.
     pub(super) fn restart(&mut self, first: Generation) {
         debug_assert!(first > self.assignment.generation, "generations grow, even after a restore");
+        let is_exclusive = self.spec.consistency == Consistency::Exclusive;
+        if self.spec.local_disks.is_none() {
+            self.reserved.clear();
+        } else if is_exclusive {
+            for task in self.assignment.tasks.values() {
+                let slices = self.assignment.of(task.session).map(|(slice, _)| slice).collect();
+                let kept = ReservedSlices::new(task.session, slices);
+                self.reserved.extend(kept.map(|kept| (task.info.name.clone(), kept)));
+            }
+        }
         let mut assignment = self.assignment.as_ref().clone();
         assignment.generation = first;
-        let is_exclusive = self.spec.consistency == Consistency::Exclusive;
         for assigned in assignment.slices.values_mut() {
             let replicas = match is_exclusive {
                 true => assigned.replicas.nobody(),
@@ -425,7 +456,6 @@ impl Job {
             self.declared_lost.clear();
         }
         self.assignment = Arc::new(assignment);
-        self.reserved.clear();
         self.departed.clear();
     }
 

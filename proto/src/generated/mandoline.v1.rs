@@ -3608,6 +3608,9 @@ pub struct JobSpec {
     /// Only with the log feature 7.
     #[prost(bool, tag = "24")]
     pub return_slices: bool,
+    /// The number of tasks that the first placement waits for. Only with the log feature 11.
+    #[prost(uint32, optional, tag = "25")]
+    pub local_disks: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unavailable {

@@ -70,7 +70,9 @@ impl TestConnection {
                 biased;
                 request = caller.requests.recv() => {
                     match request.map(|request| task_message(self.session.id(), request)) {
-                        Some(Ok(message)) => self.session.receive(message, &mut actions),
+                        Some(Ok(message)) => {
+                            self.plane.read_state(|state| self.session.receive(state, message, &mut actions));
+                        }
                         Some(Err(error)) => replies.push(Reply::Warning(error.to_string())),
                         None => break,
                     }

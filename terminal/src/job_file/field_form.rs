@@ -390,6 +390,27 @@ field_form! {
     }
 }
 
+/// The number of tasks with a local disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskCount(u32);
+
+impl FromStr for DiskCount {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_task_count(text).map(Self).ok_or_else(|| {
+            format!("{text:?} is no number of tasks: say how many the job begins with, such as 3")
+        })
+    }
+}
+
+field_form! {
+    Text<DiskCount> => Option<u32>,
+    read: |Self(DiskCount(count))| Ok(Some(count)),
+    print: |count| count.map(|count| json!(count)),
+    schema: { "type": "integer", "minimum": 1, "maximum": 10_000 }
+}
+
 // A number of crashes. 0 means never.
 field_form! {
     u32 => u32,

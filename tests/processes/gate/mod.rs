@@ -5,6 +5,7 @@ mod scene;
 mod health;
 mod moves;
 mod stops;
+mod local_disks;
 
 use std::net::{Ipv4Addr, TcpListener};
 

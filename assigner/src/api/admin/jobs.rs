@@ -26,9 +26,9 @@ pub(super) async fn apply(
 ) -> Result<pb::ApplyJobReply, Status> {
     let spec = need(request.get_ref().spec.clone(), "spec")?;
     let spec = JobSpec::try_from(spec)?;
-    if spec.return_slices {
+    for (feature, field) in Feature::needed_by(&spec) {
         // An older leader would take the spec, and drop the field.
-        context.wait_for(Feature::ReturnSlices, &CommandError::CannotReturnSlices).await?;
+        context.wait_for(feature, &CommandError::FieldTooNew(field)).await?;
     }
     let name = spec.name.clone();
     let if_version = request.get_ref().if_version;

@@ -92,7 +92,7 @@ pub(super) fn refused(refusal: &CommandError) -> Status {
         | CommandError::CannotDeleteJobs
         | CommandError::PlanOutdated(_)
         | CommandError::CannotApplyPlans
-        | CommandError::CannotReturnSlices
+        | CommandError::FieldTooNew(_)
         | CommandError::AlreadyFounded(_)
         | CommandError::Pinned { .. }
         | CommandError::QuarantineOverlap(_) => Code::FailedPrecondition,

@@ -1,7 +1,8 @@
 //! Tasks: drains and restarts, and tasks that are missing.
 
 use mandoline_core::command::Command;
-use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::name::TaskName;
+use mandoline_core::state::Job;
 use mandoline_core::task::SessionId;
 use mandoline_proto::assignment::{job_name, task_name};
 use mandoline_proto::pb;
@@ -23,33 +24,30 @@ pub(super) async fn drain(
     let undrain = request.get_ref().undrain;
     let by = operator_of(&request);
     at_leader!(context, request, drain_task, async {
-        let session = session_of(context, &job, &task)?;
-        let job = job.clone();
-        let command = match undrain {
-            true => Command::Undrain { job, session },
-            false => Command::Drain { job, session },
-        };
+        let command = drain_command(context.consensus.state().job(&job)?, &task, undrain)?;
         context.change(&by, command).await?;
         Ok(pb::DrainTaskReply {})
     })
     .await
 }
 
-fn session_of(
-    context: &AdminContext,
-    job: &JobName,
-    task: &TaskName,
-) -> Result<SessionId, LeaderCallError> {
-    let state = context.consensus.state();
-    let job = state.job(job)?;
-    let found = job.assignment.tasks.values().find(|known| known.info.name == *task);
-    found.map(|known| known.session).ok_or_else(|| {
-        let text = format!(
-            "job {} has no task {task}: `mandoline task list` shows its tasks",
-            job.spec.name
-        );
-        LeaderCallError::Final(Status::not_found(text))
-    })
+/// Returns the command for a drain. An absent task with a local disk still has slices to give up.
+fn drain_command(known: &Job, task: &TaskName, undrain: bool) -> Result<Command, LeaderCallError> {
+    let job = known.spec.name.clone();
+    let present = known.assignment.tasks.values().find(|it| it.info.name == *task);
+    let absent = known.reserved.get(task).filter(|_| known.spec.local_disks.is_some());
+    match (present.map(|it| it.session), absent) {
+        (Some(session), _) if undrain => Ok(Command::Undrain { job, session }),
+        (Some(session), _) => Ok(Command::Drain { job, session }),
+        (None, Some(kept)) if !undrain => {
+            Ok(Command::ReleaseReserved { job, task: task.clone(), session: kept.session })
+        }
+        (None, _) => {
+            let text =
+                format!("job {job} has no task {task}: `mandoline task list` shows its tasks");
+            Err(LeaderCallError::Final(Status::not_found(text)))
+        }
+    }
 }
 
 /// Decides whether a task may restart. A granted restart counts the task as leaving.

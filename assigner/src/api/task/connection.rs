@@ -185,9 +185,7 @@ impl SessionConnection {
             TaskMessage::Disconnected => self.reply_queue.clear(),
             _ => {}
         }
-        let mut actions = Vec::new();
-        self.session.receive(message, &mut actions);
-        self.perform(actions).await;
+        self.drive(|session, state, out| session.receive(state, message, out)).await;
     }
 
     fn record_work(&self, mut report: WorkReport, is_last: bool) {

@@ -182,6 +182,10 @@ fn snapshots_are_written_and_read_as_ever() {
     state.apply(Command::EnableFeature { feature: Feature::Consent }).unwrap();
     divide_a_moving_slice(&mut state);
     check_snapshot(&state, "snapshot-consent");
+    state.apply(Command::EnableFeature { feature: Feature::LocalDisks }).unwrap();
+    let spec = JobSpec { local_disks: Some(3), ..JobSpec::new(job("e")) };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    check_snapshot(&state, "snapshot-local-disks");
 }
 
 /// Makes a job with two pieces of a slice that wait for their owner's consent.

@@ -13,6 +13,7 @@ mod odd_callers;
 mod plans;
 mod rollouts;
 mod former_slices;
+mod local_disks;
 mod metrics;
 mod hints;
 mod last_tasks;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{info, kv};
 use crate::command::{Command, EndReason, NodeId};
+use crate::feature::Feature;
 use crate::leader::LeaderEvent;
 use crate::session::*;
 use crate::spec::{Consistency, JobSpec};
@@ -113,9 +114,29 @@ fn only_an_owners_heartbeat_waits_for_the_leader() {
     for (consistency, expected) in
         [(Consistency::Affinity, "Heartbeat, Grant"), (Consistency::Exclusive, "RenewalRequested")]
     {
-        let session = attached(&cluster(consistency));
-        assert_eq!(actions(|out| session.receive(TaskMessage::Heartbeat(1), out)), expected);
+        let state = cluster(consistency);
+        let session = attached(&state);
+        assert_eq!(
+            actions(|out| session.receive(&state, TaskMessage::Heartbeat(1), out)),
+            expected
+        );
     }
+}
+
+#[test]
+fn a_task_with_a_local_disk_drains_only_after_an_operator_has_said_so() {
+    let mut state = cluster(Consistency::Exclusive);
+    let session = attached(&state);
+    let stop = |state: &ClusterState| {
+        actions(|out| session.receive(state, TaskMessage::Drain { hurry: false }, out))
+    };
+    assert_eq!(stop(&state), "Drain");
+    state.apply(Command::EnableFeature { feature: Feature::LocalDisks }).unwrap();
+    let spec = JobSpec { local_disks: Some(1), ..state.jobs[&kv()].spec.clone() };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    assert!(stop(&state).starts_with("Drained"));
+    state.apply(Command::Drain { job: kv(), session: session.id() }).unwrap();
+    assert_eq!(stop(&state), "Drain");
 }
 
 #[test]

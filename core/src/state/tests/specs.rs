@@ -103,7 +103,7 @@ fn return_slices_waits_until_all_nodes_know_it() {
     let mut state = with_job();
     let spec = JobSpec { return_slices: true, ..JobSpec::new(kv()) };
     let apply = Command::ApplyJob { spec, if_version: None };
-    assert_eq!(refuse(&mut state, apply.clone()), CommandError::CannotReturnSlices);
+    assert_eq!(refuse(&mut state, apply.clone()), CommandError::FieldTooNew("return_slices"));
     state.apply(Command::EnableFeature { feature: Feature::ReturnSlices }).unwrap();
     state.apply(apply).unwrap();
     assert!(state.jobs[&kv()].spec.return_slices);

@@ -131,7 +131,7 @@ impl SimulatedAssigner {
         if let TaskMessage::Acknowledge(hand_off) = &mut message {
             *hand_off = self.believed(ground, session, *hand_off);
         }
-        self.drive_session(ground, id, |session, _, out| session.receive(message, out));
+        self.drive_session(ground, id, |session, state, out| session.receive(state, message, out));
     }
 
     /// Sends a task the answer to a heartbeat.

@@ -1,0 +1,31 @@
+//! In a job with `local_disks`, keys wait for their task.
+
+use rustix::process::Signal;
+
+use crate::gate::scene::{Caller, Scene};
+use crate::gate::server::HookMode;
+use crate::gate::{CLOSE, story};
+use crate::harness::until;
+
+#[test]
+fn keys_wait_through_a_restart_and_leave_an_absent_task_only_by_a_drain() {
+    let scene = Scene::start("consistency: exclusive\nlocal_disks: 2\n");
+    let (mut a, b) = scene.two_gates();
+    scene.run("assignment unpin rooms key:ann");
+    let (_proxy, front) = scene.proxy();
+    a.agent.signal(Signal::TERM);
+    assert_eq!(a.agent.ended(), Some(0));
+    assert_eq!(story(&a), ["moved ann"]);
+
+    let mut caller = Caller::send(front, "/ann", CLOSE);
+    let mut a = scene.start_gate("a", HookMode::Works, &[]);
+    assert_eq!(caller.status(), 200);
+    assert_eq!(a.server.events(), ["request ann"]);
+
+    a.agent.signal(Signal::TERM);
+    assert_eq!(a.agent.ended(), Some(0));
+    until("the alarm", || scene.run("check").contains("start a again").then_some(()));
+    assert_ne!(b.get("/ann").status, 200);
+    scene.run("task drain a --job rooms");
+    b.until_served();
+}
