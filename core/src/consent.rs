@@ -13,7 +13,8 @@ use crate::task::TaskInfo;
 
 /// The label with the seconds that a task may take to finish its work on a moving slice.
 pub const FINISH_WITHIN: &str = "mandoline-finish-within";
-/// The label of a gate. A gate answers `Expect: 100-continue` as soon as it has admitted a request.
+/// The label of a gate. A gate always answers `Expect: 100-continue`, once it has admitted the
+/// request.
 pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
 /// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
 pub const CUTS_MAX: usize = 4_096;

@@ -15,16 +15,13 @@ use std::time::Duration;
 
 use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
-use mandoline::http::headers::{has_rare, strip_hop_by_hop};
+use mandoline::http::forwarding::CONTINUE_TIMEOUT;
+use mandoline::http::headers::{OWN_EXPECT, has_rare, strip_hop_by_hop};
 use mandoline_http1::head::ResponseHead;
 use tokio::time::timeout;
 
 use crate::messages::client_body::ClientBody;
 use crate::messages::interim_responses::InterimSender;
-
-/// The time to wait for a task's `100 Continue`. Many servers never send it and wait for the body.
-/// Clients use the same timeout.
-const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The other end of a connection, as far as interim responses go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,11 +50,14 @@ impl<'a> InterimRelay<'a> {
         limit: Duration,
     ) -> Self {
         let client = body.interims().filter(|_| peer != InterimPeer::Http2);
+        let expects = has_rare(headers, &header::EXPECT);
         if peer == InterimPeer::Gate && body.hold_back_if_long() {
-            headers.to_mut().insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+            if !expects {
+                headers.to_mut().insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+                headers.to_mut().insert(OWN_EXPECT, HeaderValue::from_static("1"));
+            }
             return Self { body, client, continue_timeout: None };
         }
-        let expects = has_rare(headers, &header::EXPECT);
         let is_asked = expects && client.is_some() && body.hold_back();
         if expects && !is_asked {
             headers.to_mut().remove(header::EXPECT);

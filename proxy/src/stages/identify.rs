@@ -20,7 +20,7 @@ use crate::config::trusted_proxies::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWAR
 use crate::identity::client::{Host, is_host};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest};
-use mandoline::http::headers::{SPILL, lists, strip_hop_by_hop};
+use mandoline::http::forwarding::{NextHop, join_cookies, prepare_request};
 use mandoline_http1::encode::percent_encode;
 
 /// Checks the request, and determines its host.
@@ -48,9 +48,7 @@ struct HeaderSet {
     content_length: bool,
     transfer_encoding: bool,
     expect: bool,
-    te: bool,
     via: bool,
-    spill: bool,
     /// A name like `Content-Length` or `Transfer-Encoding`, but with an underscore.
     lookalike: bool,
 }
@@ -68,9 +66,8 @@ impl HeaderSet {
             "transfer-encoding" => self.transfer_encoding = true,
             "content_length" | "transfer_encoding" => self.lookalike = true,
             "expect" => self.expect = true,
-            "te" => self.te = true,
             "via" => self.via = true,
-            other => self.spill |= other == SPILL.as_str(),
+            _ => {}
         }
     }
 }
@@ -141,18 +138,6 @@ fn count_hops(head: &mut Parts) -> Result<(), ProxyError> {
             Ok(())
         }
     }
-}
-
-/// Joins multiple `Cookie` headers into one. HTTP/2 allows several (RFC 9113, 8.2.3), HTTP/1.1 only
-/// one.
-fn join_cookies(head: &mut Parts) {
-    if head.version != Version::HTTP_2 || head.headers.get_all(header::COOKIE).iter().count() < 2 {
-        return;
-    }
-    let crumbs: Vec<&[u8]> =
-        head.headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    let whole = HeaderValue::from_bytes(&crumbs.join(&b"; "[..]));
-    head.headers.insert(header::COOKIE, whole.expect("joined header values are a valid value"));
 }
 
 fn host(head: &Parts) -> Result<Host, ProxyError> {
@@ -244,31 +229,10 @@ fn origin_form(head: &mut Parts) -> Result<(), ProxyError> {
 pub(crate) fn add_proxy_headers(request: &mut IncomingRequest, admitted: &Admitted) {
     let IncomingRequest { worker, setup, client, head, body, .. } = request;
     let Admitted { host, upgrade, .. } = admitted;
+    // A connection of HTTP/2 translates these fields.
+    let next = NextHop::Http1(upgrade.as_ref().map(|(protocol, _)| protocol));
+    prepare_request(head, !body.is_empty(), next);
     let headers = &mut head.headers;
-    let has = HeaderSet::of(headers);
-    let trailers = has.te && lists(headers.get_all(header::TE), "trailers");
-    // An HTTP/2 body needs no length.
-    let of_frames = head.version == Version::HTTP_2 && !body.is_empty() && !has.content_length;
-    let chunked = has.transfer_encoding || of_frames;
-    strip_hop_by_hop(headers);
-    if has.expect && body.is_empty() {
-        headers.remove(header::EXPECT);
-    }
-    // Only the last proxy may send this header to a task.
-    if has.spill {
-        headers.remove(SPILL);
-    }
-    if trailers {
-        headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        headers.insert(header::CONNECTION, HeaderValue::from_static("te"));
-    }
-    if let Some((protocol, _)) = upgrade {
-        headers.insert(header::UPGRADE, protocol.clone());
-        headers.append(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    }
-    if chunked {
-        headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-    }
     headers.append(header::VIA, worker.via(head.version));
     headers.insert(header::FORWARDED, client.forwarded(host));
     if setup.config.forwarded.x_forwarded {

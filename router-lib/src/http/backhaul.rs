@@ -51,7 +51,6 @@ use http_body_util::{BodyExt, Either};
 use hyper::body::Incoming;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tonic::Status;
 use tower::{Layer, Service};
@@ -59,8 +58,12 @@ use tracing::debug;
 
 use crate::clerk::Clerk;
 use crate::http::connect::{connector, connector_http2};
+use crate::http::forwarding::{
+    HeldBody, NextHop, UpstreamConnector, asked_upgrade, hold_body, join_cookies,
+    keep_early_responses, prepare_request,
+};
 use crate::http::grpc_end::{self, GrpcBody};
-use crate::http::headers::{HOPS, PROXY_STATUS, SPILL, hops, lists, strip_hop_by_hop};
+use crate::http::headers::{HOPS, PROXY_STATUS, hops, strip_hop_by_hop};
 use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
 use crate::http::key::KeyFrom;
 use crate::http::ownership::{ResponseBody, accept};
@@ -242,15 +245,16 @@ fn structured_item(name: &str) -> Cow<'_, str> {
 impl Backhaul {
     async fn forward(
         &self,
-        mut request: Request<ForwardBody>,
+        request: Request<ForwardBody>,
     ) -> Result<Response<Incoming>, ForwardError> {
         if via_names(request.headers(), &self.name) {
             return Err(ForwardError::Loop);
         }
-        let upgrade = wants_upgrade(&request).then(|| upgrade::on(&mut request));
         let (mut head, body) = request.into_parts();
-        self.prepare_head(&mut head, upgrade.is_some());
-        let request = Request::from_parts(head, body);
+        let protocol = asked_upgrade(&head).cloned();
+        self.prepare_head(&mut head, !body.is_end_stream(), protocol.as_ref());
+        let mut request = Request::from_parts(head, body);
+        let upgrade = protocol.map(|_| upgrade::on(&mut request));
         let mut answer = self.route.clone().call(request).await?;
         match upgrade {
             Some(client) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
@@ -262,26 +266,20 @@ impl Backhaul {
     }
 
     /// Removes the fields for this hop, and adds this task to `Via`.
-    fn prepare_head(&self, head: &mut Parts, is_upgrade: bool) {
+    fn prepare_head(&self, head: &mut Parts, has_body: bool, upgrade: Option<&HeaderValue>) {
         // The client's scheme, such as HTTPS, does not apply to the connection between tasks.
         if let Some(asked) = head.uri.authority().cloned() {
             head.extensions.insert(ClientAuthority(asked));
         }
         let path = head.uri.path_and_query().cloned();
         head.uri = path.map_or_else(Uri::default, Uri::from);
+        let (next, version) = match head.version {
+            Version::HTTP_2 => (NextHop::Http2, "2"),
+            _ => (NextHop::Http1(upgrade), "1.1"),
+        };
+        join_cookies(head);
+        prepare_request(head, has_body, next);
         let headers = &mut head.headers;
-        headers.remove(SPILL);
-        let trailers = lists(headers.get_all(header::TE), "trailers");
-        let upgrade = headers.get(header::UPGRADE).filter(|_| is_upgrade).cloned();
-        strip_hop_by_hop(headers);
-        if trailers {
-            headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        }
-        if let Some(upgrade) = upgrade {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            headers.insert(header::UPGRADE, upgrade);
-        }
-        let version = if head.version == Version::HTTP_2 { "2" } else { "1.1" };
         if let Ok(via) = HeaderValue::try_from(format!("{version} {}", self.name)) {
             headers.append(header::VIA, via);
         }
@@ -296,13 +294,6 @@ fn via_names(headers: &HeaderMap, name: &str) -> bool {
     let entries = headers.get_all(header::VIA).iter().filter_map(|line| line.to_str().ok());
     let mut entries = entries.flat_map(|line| line.split(','));
     entries.any(|entry| entry.split_ascii_whitespace().nth(1) == Some(name))
-}
-
-fn wants_upgrade<B>(request: &Request<B>) -> bool {
-    let headers = request.headers();
-    request.version() == Version::HTTP_11
-        && headers.contains_key(header::UPGRADE)
-        && lists(headers.get_all(header::CONNECTION), "upgrade")
 }
 
 /// Copies bytes between two upgraded connections until one of them ends.
@@ -327,14 +318,14 @@ struct ClientAuthority(Authority);
 /// Connections to other tasks: HTTP/2 for HTTP/2 requests, such as gRPC, and HTTP/1.1 for the rest.
 #[derive(Clone)]
 struct TaskClients {
-    http1: Client<HttpConnector, ReplayBody<ForwardBody>>,
-    http1_far: Client<HttpConnector, ReplayBody<ForwardBody>>,
+    http1: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http1_far: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
     http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
 }
 
 impl TaskClients {
     fn new() -> Self {
-        let connector = connector(CONNECT_TIMEOUT);
+        let connector = keep_early_responses(connector(CONNECT_TIMEOUT));
         let mut builder = Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())
@@ -368,7 +359,7 @@ impl Service<Request<ReplayBody<ForwardBody>>> for TaskClients {
         }
         let is_far = request.extensions().get::<ToGateway>().is_some();
         let client = if is_far { &self.http1_far } else { &self.http1 };
-        let answer = client.request(request);
+        let answer = client.request(hold_body(request));
         Box::pin(async move { Ok(answer.await?) })
     }
 }

@@ -52,7 +52,11 @@ pub fn is_in_trailers(headers: &HeaderMap) -> bool {
 
 /// Returns the trailers for a call whose task broke off.
 pub fn unavailable() -> HeaderMap {
-    let message = "mandoline: the task broke off within its response";
+    unavailable_because("mandoline: the task broke off within its response")
+}
+
+/// Returns the trailers for a call that ends early. `message` must need no percent-encoding.
+pub fn unavailable_because(message: &'static str) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from(Code::Unavailable as i32));
     trailers.insert("grpc-message", HeaderValue::from_static(message));

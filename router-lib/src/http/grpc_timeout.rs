@@ -8,7 +8,7 @@ use mandoline_core::text::parse_digits;
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 
 /// Returns the timeout of a call, if it has a valid one.
-pub(crate) fn of(headers: &HeaderMap) -> Option<Duration> {
+pub fn of(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(GRPC_TIMEOUT)?.to_str().ok()?;
     let unit = text.chars().next_back()?;
     let number = &text[..text.len() - unit.len_utf8()];
@@ -40,7 +40,8 @@ mod tests {
             assert_eq!(of(text), Some(Duration::from_millis(millis)), "{text}");
         }
         assert_eq!(of("99999999n"), Some(Duration::from_nanos(99_999_999)));
-        for bad in ["", "S", "1", "1s", "-1S", "999999999S", "1.5S"] {
+        assert_eq!(of("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        for bad in ["", "S", "1", "1s", "-1S", "999999999S", "1.5S", "1 S", "1SS"] {
             assert_eq!(of(bad), None, "{bad}");
         }
         assert_eq!(super::of(&HeaderMap::new()), None);

@@ -1,7 +1,7 @@
 //! The header fields between Mandoline's programs, and the hop-by-hop fields.
 
-use http::header;
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::{Response, StatusCode};
 use mandoline_proto::metadata;
 
 /// In a 421 answer: the address of the key's owner, as far as the sender knows. It is for people;
@@ -13,6 +13,11 @@ pub const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION)
 /// slice. The task has done nothing. `mandoline-generation` is the generation of its assignment; a
 /// newer one names the next owner.
 pub const TRANSIT: HeaderName = HeaderName::from_static("mandoline-transit");
+/// In a gate's 502 answer: its server broke off before it answered. Callers treat that like a
+/// broken connection to the task.
+pub const BROKEN: HeaderName = HeaderName::from_static("mandoline-broken");
+/// In a request to a gate: `Expect` is the proxy's own, so the gate answers it without the server.
+pub const OWN_EXPECT: HeaderName = HeaderName::from_static("mandoline-own-expect");
 
 /// In a request: the proxy spilled it to another task, since the key's owners are above the load
 /// cap. The value is the generation of the proxy's assignment, as `incarnation.number`. The proxy
@@ -58,6 +63,11 @@ pub fn is_event_stream(headers: &HeaderMap) -> bool {
     };
     headers.get(header::CONTENT_TYPE).is_some_and(media_type)
         && !headers.contains_key(header::CONTENT_LENGTH)
+}
+
+/// Returns true for the answer of a gate whose server broke off.
+pub fn is_broken<B>(answer: &Response<B>) -> bool {
+    answer.status() == StatusCode::BAD_GATEWAY && answer.headers().contains_key(BROKEN)
 }
 
 /// Removes the hop-by-hop fields (RFC 9110, 7.6.1) and those named in `Connection`.

@@ -59,8 +59,11 @@ pub mod refused {
 }
 pub mod replay;
 mod retry_budget;
-mod grpc_timeout;
+#[doc(hidden)] // Shared with the proxy and the gate.
+pub mod forwarding;
 #[doc(hidden)] // Shared with the proxy.
+pub mod grpc_timeout;
+#[doc(hidden)] // Shared with the proxy and the gate.
 pub mod grpc_end;
 mod connect;
 mod http2;

@@ -30,7 +30,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::guard::{NotOwner, describe_owner};
-use crate::http::headers::{GENERATION, OWNER, TRANSIT};
+use crate::http::headers::{BROKEN, GENERATION, OWNER, TRANSIT};
 use crate::retry;
 
 /// The domain of these reasons, in `google.rpc.ErrorInfo`.
@@ -191,7 +191,7 @@ pub(crate) fn strip_rejection_headers<B>(answer: &mut Response<B>) {
     {
         return;
     }
-    for field in [OWNER, GENERATION, TRANSIT] {
+    for field in [OWNER, GENERATION, TRANSIT, BROKEN] {
         answer.headers_mut().remove(field);
     }
 }

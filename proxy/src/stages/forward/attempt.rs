@@ -13,10 +13,9 @@ use std::time::Duration;
 use http::header::{HeaderMap, HeaderValue};
 use http::{Response, StatusCode, Version};
 use mandoline::gateways::Region;
-use mandoline::http::headers::hops;
+use mandoline::http::headers::{hops, is_broken};
 use mandoline::http::verdict::verdict;
 use mandoline::{RequestCounter, Verdict};
-use mandoline_core::consent::is_gate;
 use mandoline_input::units::HumanDuration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -91,6 +90,15 @@ pub(crate) async fn exchange(
         };
         let answer = answer.map_err(AttemptError::Final)??;
         let (fate, error) = match answer {
+            // The gate keeps connections to its server, so this counts as the break of a kept one.
+            Ok(response) if is_broken(&response) && upstream.is_gate() => {
+                debug!("Server behind a gate broke off");
+                worker.pool.give_back_unread(response.into_body(), checkout);
+                if forwarded.has_broken.replace(true) || !forwarded.is_idempotent() {
+                    return Err(AttemptError::Broken);
+                }
+                continue;
+            }
             Ok(mut response) => {
                 if let Some(load) = message::load(&mut response) {
                     admitted.job.owners.record_load(target, load);
@@ -188,10 +196,10 @@ async fn send(
 }
 
 fn peer(checkout: &Checkout) -> InterimPeer {
-    match &checkout.upstream.task {
-        _ if checkout.is_shared() => InterimPeer::Http2,
-        Some(task) if is_gate(&task.info) => InterimPeer::Gate,
-        _ => InterimPeer::Http1,
+    match checkout.is_shared() {
+        true => InterimPeer::Http2,
+        false if checkout.upstream.is_gate() => InterimPeer::Gate,
+        false => InterimPeer::Http1,
     }
 }
 

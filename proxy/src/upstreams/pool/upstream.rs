@@ -13,6 +13,7 @@ use http::{HeaderMap, Method, Response};
 use http_body::{Frame, SizeHint};
 use mandoline::http::verdict;
 use mandoline::{Call, RequestCounter, RequestUnderWay, Verdict};
+use mandoline_core::consent::is_gate;
 use mandoline_core::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
@@ -176,6 +177,11 @@ impl Upstream {
         }
     }
 
+    /// Returns true for the gate of a server.
+    pub(crate) fn is_gate(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| is_gate(&task.info))
+    }
+
     /// Says how a request is sent there: `protocol` is what its route says, if it says so.
     pub(crate) fn http_version(
         &self,
@@ -187,6 +193,8 @@ impl Upstream {
             UpstreamProtocol::Http2 => HttpVersion::Http2,
             UpstreamProtocol::Auto if is_grpc => HttpVersion::Http2,
             UpstreamProtocol::Auto if self.transport.tls.is_none() => HttpVersion::Http1,
+            // A long body can wait for its key only by `100 Continue`, which HTTP/2 does not show.
+            UpstreamProtocol::Auto if self.is_gate() => HttpVersion::Http1,
             UpstreamProtocol::Auto => self.chosen.get().unwrap_or(HttpVersion::Negotiated),
         }
     }

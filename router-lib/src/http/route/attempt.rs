@@ -22,7 +22,7 @@ use tracing::debug;
 use crate::clerk::Clerk;
 use crate::gateways::Region;
 use crate::http::grpc_timeout;
-use crate::http::headers::{HOPS, LOAD, SPILL, hops};
+use crate::http::headers::{HOPS, LOAD, SPILL, hops, is_broken};
 use crate::http::http2::NotConnected;
 use crate::http::rejection::Rejection;
 use crate::http::replay::{BodyBuffer, BoxError, ReplayBody};
@@ -101,6 +101,13 @@ where
                     && Rejection::read(&answer).is_none()
                 {
                     call.finish(verdict(&answer));
+                }
+                if is_broken(&answer) && self.is_idempotent() && self.body.rewind() {
+                    let source = "the server behind its gate broke off".into();
+                    return Err(SendError::BrokeOff(RouteError::Task {
+                        address: to.address,
+                        source,
+                    }));
                 }
                 let Some(refusal) = self.refusal(&answer) else { return Ok(answer) };
                 debug!(key = %self.key, task = %to.address, ?refusal, "Request was not taken");

@@ -1,0 +1,13 @@
+//! The rules for forwarding a request, shared by the proxy, the gate and the backhaul.
+//!
+//! Each has a transport of its own. `head` is for all three. The other modules give hyper's client
+//! what the proxy's own client has built in. `docs/forwarding.md` lists the differences that
+//! remain, and `tests/processes/forwarders` checks them.
+
+mod head;
+mod expect;
+mod early_response;
+
+pub use early_response::{UpstreamConnector, UpstreamSocket, keep_early_responses};
+pub use expect::{CONTINUE_TIMEOUT, HeldBody, hold_body};
+pub use head::{NextHop, asked_upgrade, join_cookies, join_lines, prepare_request};
