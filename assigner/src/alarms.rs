@@ -71,6 +71,10 @@ named_enum! {
         WorkLost = "work_lost",
         /// Keys cannot move, because their task cannot store them.
         StoreFailing = "store_failing",
+        /// Several processes take the requests of one gate.
+        SeveralWorkers = "several_workers",
+        /// Callers can reach a server around its gate.
+        ServerExposed = "server_exposed",
         /// A slice is on its way for long.
         MoveStuck = "move_stuck",
         /// Callers do not read the newest assignment.

@@ -12,7 +12,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::task::{SessionId, TASKS_MAX, Task, TaskPhase};
-use mandoline_core::work_report::{PendingWork, WorkReport, describe_losses};
+use mandoline_core::work_report::{PendingWork, ServerFaults, WorkReport, describe_losses};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use tokio::time::Instant;
@@ -131,10 +131,19 @@ impl WorkBoard {
 
     /// Returns the work that the moves of each task wait for.
     pub(crate) fn pending(&self, job: &JobName) -> BTreeMap<SessionId, PendingWork> {
+        self.current(job, |report| report.pending.clone())
+    }
+
+    /// Returns what each gate has found wrong with its server.
+    pub(crate) fn server_faults(&self, job: &JobName) -> BTreeMap<SessionId, ServerFaults> {
+        self.current(job, |report| report.server.unwrap_or_default())
+    }
+
+    fn current<T>(&self, job: &JobName, part: impl Fn(&WorkReport) -> T) -> BTreeMap<SessionId, T> {
         let jobs = self.lock();
         let processes = jobs.get(job).into_iter().flat_map(|job| job.processes.values());
         let current = processes.filter(|process| process.received.elapsed() < CURRENT_FOR);
-        current.map(|process| (process.session, process.report.pending.clone())).collect()
+        current.map(|process| (process.session, part(&process.report))).collect()
     }
 
     /// Returns the number of keys that each task has not stored.

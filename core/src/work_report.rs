@@ -66,6 +66,15 @@ pub struct Losses {
     pub harmed: Vec<SliceKey>,
 }
 
+/// What a gate has found wrong with its server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServerFaults {
+    /// The processes that take the server's requests, if there are several. Otherwise 0.
+    pub workers: u32,
+    /// Whether callers can reach the server around its gate.
+    pub is_exposed: bool,
+}
+
 /// A task's report of its work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkReport {
@@ -75,6 +84,8 @@ pub struct WorkReport {
     pub loaded_keys: u64,
     /// The work that it has lost.
     pub losses: Losses,
+    /// What is wrong with its server, if it is a gate.
+    pub server: Option<ServerFaults>,
 }
 
 impl PendingWork {

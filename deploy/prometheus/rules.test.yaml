@@ -267,6 +267,28 @@ tests:
             exp_annotations: {summary: "Keys cannot move because their task cannot store them", runbook: "docs/operations.md#store_failing"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineSeveralWorkers, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineSeveralWorkers
+        exp_alerts:
+          - exp_labels: {severity: "page", alarm: "several_workers"}
+            exp_annotations: {summary: "Several workers share a gate, so a key can be in two places", runbook: "docs/operations.md#several_workers"}
+  - interval: 1m
+    input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="server_exposed",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="server_exposed",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineServerExposed, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineServerExposed
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "server_exposed"}
+            exp_annotations: {summary: "Callers can reach a server around its gate", runbook: "docs/operations.md#server_exposed"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="move_stuck",instance="a"}', values: '0 0 1x15'}
       - {series: 'mandoline_assigner_alarms{alarm="move_stuck",instance="b"}', values: '0x18'}
     alert_rule_test:

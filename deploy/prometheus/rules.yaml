@@ -170,6 +170,20 @@ groups:
         annotations:
           summary: Keys cannot move because their task cannot store them
           runbook: docs/operations.md#store_failing
+      - alert: MandolineSeveralWorkers
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="several_workers"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: Several workers share a gate, so a key can be in two places
+          runbook: docs/operations.md#several_workers
+      - alert: MandolineServerExposed
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="server_exposed"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: Callers can reach a server around its gate
+          runbook: docs/operations.md#server_exposed
       - alert: MandolineMoveStuck
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="move_stuck"}) > 0
         for: 10m

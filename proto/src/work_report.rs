@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::work_report::{
-    HARMED_KEYS_MAX, Losses, NAMED_KEYS_MAX, PendingWork, StayReason, StayingKey, WorkReport,
+    HARMED_KEYS_MAX, Losses, NAMED_KEYS_MAX, PendingWork, ServerFaults, StayReason, StayingKey,
+    WorkReport,
 };
 
 use crate::error::WireError;
@@ -19,7 +20,8 @@ numbered!(StayReason = StayReason { Unstored, Busy, Answering });
 message!(StayingKey = StayingKey { key, text, reason });
 message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, named });
 message!(Losses = Losses { keys, answers, harmed; age = age_ms });
-message!(WorkReport = WorkReport { pending, loaded_keys, losses });
+message!(ServerFaults = ServerFaults { workers, is_exposed });
+message!(WorkReport = WorkReport { pending, loaded_keys, losses, server });
 
 /// Returns the place of the report in a request, if it has one.
 pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {

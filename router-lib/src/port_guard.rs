@@ -13,6 +13,8 @@ use mandoline_access::caller::{CallCounts, Caller};
 use mandoline_access::caller_list::{CallerList, CallerProofError};
 use mandoline_access::certificate::CertificateName;
 use mandoline_access::proven_names::{ConstrainedRoots, proven_names};
+use mandoline_access::rights::Need;
+use mandoline_core::name::JobName;
 use mandoline_distributor::connect::TokenVerifier;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -40,6 +42,7 @@ pub(crate) struct PortGuard {
 struct ToldCallers {
     /// `None`: nothing, or that the assigners have no access file.
     callers: Option<CallerList>,
+    is_known: bool,
     /// Cancelled when the leader tells something else.
     replaced: CancellationToken,
 }
@@ -55,7 +58,7 @@ pub(crate) struct Admitted {
 impl PortGuard {
     /// Admits callers with this task's token until `stop`.
     pub(crate) fn new(token: TokenVerifier, stop: CancellationToken) -> Self {
-        let told = ToldCallers { callers: None, replaced: stop.child_token() };
+        let told = ToldCallers { callers: None, is_known: false, replaced: stop.child_token() };
         let told = Arc::new(ArcSwap::from_pointee(told));
         let counts = Arc::default();
         Self { token, told, counts, stop, check: None, constrained: None }
@@ -79,9 +82,32 @@ impl PortGuard {
     /// Takes over what the leader tells. Open watches end if that has changed, and their callers
     /// ask again.
     pub(crate) fn set_callers(&self, callers: Option<CallerList>) {
-        if self.told.load().callers != callers {
-            let told = ToldCallers { callers, replaced: self.stop.child_token() };
-            self.told.swap(Arc::new(told)).replaced.cancel();
+        let before = self.told.load();
+        let has_changed = before.callers != callers;
+        let replaced = if has_changed { self.stop.child_token() } else { before.replaced.clone() };
+        self.told.store(Arc::new(ToldCallers { callers, is_known: true, replaced }));
+        if has_changed {
+            before.replaced.cancel();
+        }
+    }
+
+    /// Admits or rejects a caller of `job` by the names in its verified certificate. If the
+    /// assigners have no access file, all names may call.
+    pub(crate) fn admit_certificate(
+        &self,
+        names: &[CertificateName],
+        job: &JobName,
+    ) -> Result<(), Status> {
+        let told = self.told.load();
+        let may_call = |callers: &CallerList| {
+            callers.with_certificate(names).is_some_and(|it| it.allows(Need::Call(job.as_str())))
+        };
+        match &told.callers {
+            _ if !told.is_known => Err(Status::unavailable("no leader has named the callers yet")),
+            Some(callers) if !may_call(callers) => Err(Status::permission_denied(format!(
+                "the certificate names no caller with the right `call {job}`: add it to the access file of the assigners"
+            ))),
+            _ => Ok(()),
         }
     }
 

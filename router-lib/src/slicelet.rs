@@ -30,13 +30,16 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::{Address, SessionId};
+use mandoline_distributor::connect::Connector;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::counters::{ONE_UNIT, ServedTotals, thousandths};
 use crate::key_texts;
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::{OwnershipView, before};
+use crate::port_guard::PortGuard;
 use crate::session::{TaskControl, is_refusal};
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
@@ -48,6 +51,7 @@ mod background;
 mod builder;
 mod health;
 mod work;
+mod gate;
 mod shutdown;
 
 pub use mandoline_core::work_report::{StayReason, StayingKey};
@@ -75,6 +79,7 @@ pub struct Slicelet {
     totals: ServedTotals,
     state: watch::Receiver<State>,
     control: Arc<TaskControl>,
+    port_guard: PortGuard,
     grace: Duration,
     watch_address: Option<Address>,
 }
@@ -115,6 +120,7 @@ impl Slicelet {
             totals: ServedTotals::new(),
             state: watch::channel(State::Stopped).1,
             control: Arc::default(),
+            port_guard: PortGuard::new(Connector::default().admit(), CancellationToken::new()),
             grace: Duration::ZERO,
             watch_address: None,
         }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::alarms::access_findings::access_findings;
 use crate::alarms::failing_tasks::{BrokenLinks, failing_tasks};
 use crate::alarms::job_findings::{
-    caller_findings, job_findings, relay_findings, unstable_tasks, work_findings,
+    caller_findings, job_findings, relay_findings, server_findings, unstable_tasks, work_findings,
 };
 use crate::alarms::node_findings::{NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
@@ -97,6 +97,7 @@ impl AlarmCollector {
             findings.extend(unstable_tasks(name, incidents, wall_time()));
             let losses = work.losses(name, incidents, wall_time());
             findings.extend(work_findings(job, &losses, &work.pending(name)));
+            findings.extend(server_findings(job, &work.server_faults(name)));
         }
         if leads {
             findings.extend(self.failing_tasks().await);

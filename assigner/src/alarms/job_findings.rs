@@ -12,7 +12,7 @@ use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::SessionId;
-use mandoline_core::work_report::PendingWork;
+use mandoline_core::work_report::{PendingWork, ServerFaults};
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
@@ -177,6 +177,40 @@ pub(super) fn work_findings(
         Some(finding(AlarmKind::StoreFailing, task, what, advice))
     };
     lost.chain(pending.iter().filter_map(failing)).collect()
+}
+
+/// Returns a finding for each fault of a server behind a gate.
+pub(super) fn server_findings(
+    job: &Job,
+    faults: &BTreeMap<SessionId, ServerFaults>,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (session, ServerFaults { workers, is_exposed }) in faults {
+        let Some(task) = job.assignment.tasks.get(session).map(|it| &it.info.name) else {
+            continue;
+        };
+        let mut add = |kind, what, advice: &str| {
+            let about = AlarmSubject::Job(job.spec.name.clone());
+            let detail = task.to_string();
+            findings.push(Finding { kind, about, detail, what, advice: advice.to_owned() });
+        };
+        if *workers > 1 {
+            let what = format!(
+                "the server of {task} has {workers} workers, so a key can be in the memory of each"
+            );
+            let advice =
+                "start the server with one worker, and run one gate for each worker that you need";
+            add(AlarmKind::SeveralWorkers, what, advice);
+        }
+        if *is_exposed {
+            let what = format!(
+                "the server of {task} listens on all addresses, so callers can go around its gate"
+            );
+            let advice = "let it listen only on 127.0.0.1, as in app.listen(process.env.PORT, process.env.HOST)";
+            add(AlarmKind::ServerExposed, what, advice);
+        }
+    }
+    findings
 }
 
 /// Returns a finding for each region that is the home of keys and has no task, while other regions

@@ -702,6 +702,18 @@ pub struct WorkReport {
     pub loaded_keys: u64,
     #[prost(message, optional, tag = "3")]
     pub losses: ::core::option::Option<Losses>,
+    #[prost(message, optional, tag = "4")]
+    pub server: ::core::option::Option<ServerFaults>,
+}
+/// What a gate has found wrong with its server.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServerFaults {
+    /// The processes that take its requests, if there are several.
+    #[prost(uint32, tag = "1")]
+    pub workers: u32,
+    /// Callers can reach the server around the gate.
+    #[prost(bool, tag = "2")]
+    pub is_exposed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PendingWork {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mandoline_core::finishing::Finisher;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::{Losses, PendingWork, WorkReport};
+use mandoline_core::work_report::{Losses, PendingWork, ServerFaults, WorkReport};
 use tokio::time::Instant;
 
 use crate::boot_clock::LeaseClock;
@@ -37,6 +37,7 @@ impl KeyWork {
 #[derive(Debug, Default)]
 pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
+    pub(crate) server: Option<ServerFaults>,
     losses: Losses,
     last_loss: Option<Instant>,
 }
@@ -56,7 +57,10 @@ impl WorkLedger {
 
     /// Makes a report, if there is a finisher's `pending` work or anything else to say.
     pub(super) fn report(&self, pending: Option<PendingWork>) -> Option<WorkReport> {
-        let has_news = pending.is_some() || self.loaded_keys > 0 || !self.losses.is_empty();
+        let has_news = pending.is_some()
+            || self.server.is_some()
+            || self.loaded_keys > 0
+            || !self.losses.is_empty();
         has_news.then(|| {
             let age = self.last_loss.map(|at| at.elapsed()).unwrap_or_default();
             let losses = Losses { age, ..self.losses.clone() };
@@ -64,6 +68,7 @@ impl WorkLedger {
                 pending: pending.unwrap_or_default(),
                 loaded_keys: self.loaded_keys,
                 losses,
+                server: self.server,
             }
         })
     }

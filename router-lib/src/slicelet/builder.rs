@@ -379,7 +379,7 @@ impl Builder {
             control,
             state: watch::Sender::new(State::starting()),
             hub,
-            port_guard,
+            port_guard: port_guard.clone(),
             calls: self.calls,
             transfers,
             cached,
@@ -392,6 +392,7 @@ impl Builder {
         let slicelet = Slicelet {
             owned: Arc::clone(&session.owned),
             totals: ServedTotals::new(),
+            port_guard,
             state: session.state.subscribe(),
             control: Arc::clone(&session.control),
             grace: self.grace.unwrap_or(DEFAULT_GRACE),
