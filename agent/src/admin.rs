@@ -11,30 +11,49 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use mandoline::slicelet::State as SessionState;
 use mandoline_server::metric_table::{MetricRow, record};
 use mandoline_server::open_metrics::{self, OpenMetricsRecorder};
 use mandoline_server::process_metrics::with_process_metrics;
 use metrics::labels;
 
-use crate::context::{AgentContext, LastCheck};
+use crate::context::{AgentContext, LastCheck, ServingTask};
+use crate::gate::Gate;
 use crate::gate::state::GateCounts;
 
 /// Serves `/livez`, `/readyz` and `/metrics`, until the port fails.
 pub(crate) async fn serve_admin(listener: TcpListener, agent: Arc<AgentContext>) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let pages = Router::new()
-        .route("/livez", get(async || "ok\n"))
+        .route("/livez", get(liveness))
         .route("/readyz", get(readiness))
         .route("/metrics", get(metrics))
         .with_state(agent);
     axum::serve(tokio::net::TcpListener::from_std(listener)?, pages).await
 }
 
-async fn readiness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, &'static str) {
-    match healthy_servers(&agent) {
-        0 => (StatusCode::SERVICE_UNAVAILABLE, "not ready: no server is healthy, or all leave\n"),
-        _ => (StatusCode::OK, "ok\n"),
+async fn liveness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, &'static str) {
+    match agent.is_silent.load(Relaxed) {
+        true => (StatusCode::SERVICE_UNAVAILABLE, "the server has answered nothing for a minute\n"),
+        false => (StatusCode::OK, "ok\n"),
     }
+}
+
+async fn readiness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, String) {
+    let is_registered = |task: &ServingTask| {
+        let state = task.slicelet.upgrade().map(|slicelet| slicelet.state());
+        task.check == LastCheck::Passed && matches!(state, Some(SessionState::Attached { .. }))
+    };
+    let why = if agent.gate.as_ref().is_some_and(Gate::is_hook_failing) {
+        "the server's hook fails"
+    } else if healthy_servers(&agent) == 0 {
+        "no server is healthy, or all leave"
+    } else if !agent.serving().values().any(is_registered) {
+        "no leader has registered the task"
+    } else {
+        return (StatusCode::OK, "ok\n".to_owned());
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n"))
 }
 
 async fn metrics(State(agent): State<Arc<AgentContext>>) -> impl IntoResponse {
@@ -48,7 +67,7 @@ async fn metrics(State(agent): State<Arc<AgentContext>>) -> impl IntoResponse {
 }
 
 fn healthy_servers(agent: &AgentContext) -> usize {
-    agent.serving().values().filter(|check| **check == LastCheck::Passed).count()
+    agent.serving().values().filter(|task| task.check == LastCheck::Passed).count()
 }
 
 const SERVERS: [MetricRow<AgentContext>; 2] = [

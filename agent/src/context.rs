@@ -1,11 +1,12 @@
 //! The settings that all servers of an agent share, and the slicelet that they make of a server.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use http::uri::Authority;
 use mandoline::Slicelet;
 use mandoline_core::consent::GATE;
 use mandoline_core::hot_keys::PRIVATE_KEY_TEXTS;
@@ -22,6 +23,7 @@ use mandoline_terminal::server_defaults::{GRACE, Label};
 use tracing::warn;
 
 use crate::child::ServerEnd;
+use crate::child::tree::ProcessTree;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
 
@@ -48,13 +50,32 @@ pub(crate) struct AgentContext {
     /// The agent fails if a server is not healthy within this time. `None` means no limit.
     pub(crate) healthy_within: Option<Duration>,
     pub(crate) gate: Option<Gate>,
+    /// Set once the agent has started its command.
+    pub(crate) started: OnceLock<StartedServer>,
+    /// Whether that server has stopped answering for good.
+    pub(crate) is_silent: AtomicBool,
     pub(crate) server_end: ServerEnd,
     /// The requests that were under way when the wait for them ended.
     pub(crate) cut_requests: AtomicU64,
     /// The number of listed servers.
     pub(crate) listed: AtomicUsize,
     /// The servers that are registered and not leaving.
-    pub(crate) serving: Mutex<BTreeMap<TaskName, LastCheck>>,
+    pub(crate) serving: Mutex<BTreeMap<TaskName, ServingTask>>,
+}
+
+/// The server of `-- COMMAND`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StartedServer {
+    pub(crate) tree: ProcessTree,
+    /// Whether the agent chose its port.
+    pub(crate) has_chosen_port: bool,
+}
+
+/// A server that has become a task.
+#[derive(Debug)]
+pub(crate) struct ServingTask {
+    pub(crate) check: LastCheck,
+    pub(crate) slicelet: Weak<Slicelet>,
 }
 
 /// The result of a server's last health check.
@@ -111,6 +132,10 @@ pub(crate) struct HealthArgs {
     /// grpc:// server, else tcp]
     #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
     health: Option<HealthCheck>,
+    /// The header Host of health checks and of the hook, for a server that accepts only its own
+    /// name [default: the server's address]
+    #[arg(long, env = "MANDOLINE_HOST_HEADER", value_name = "NAME")]
+    pub(crate) host_header: Option<Authority>,
     /// Time between two health checks of a server
     #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
     every: HumanDuration,
@@ -142,7 +167,7 @@ impl HealthArgs {
             true => HealthCheck::Grpc(String::new()),
             false => HealthCheck::Connect,
         };
-        let check = self.health.clone().unwrap_or(usual);
+        let check = self.health.clone().unwrap_or(usual).with_host(self.host_header.clone());
         let within = if check == HealthCheck::Connect { CONNECT_WITHIN } else { ANSWER_WITHIN };
         HealthCheckSchedule {
             check,
@@ -231,7 +256,7 @@ impl AgentContext {
     }
 
     /// Returns the servers that are registered and not leaving.
-    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, LastCheck>> {
+    pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, ServingTask>> {
         self.serving.lock().expect("no holder of this lock panics")
     }
 
@@ -240,7 +265,7 @@ impl AgentContext {
     /// one after the other.
     pub(crate) fn may_leave(&self) -> bool {
         self.listed.load(Ordering::Relaxed) == 1
-            || self.serving().values().any(|check| *check == LastCheck::Passed)
+            || self.serving().values().any(|task| task.check == LastCheck::Passed)
     }
 }
 

@@ -13,23 +13,24 @@ mod ip_family;
 mod server_entry;
 mod kubernetes;
 mod server_list;
+mod child;
 mod gate;
 mod hangup;
-mod child;
+mod signals;
 mod context;
 mod admin;
 mod last_traffic;
 mod registrar;
 mod managed_servers;
 mod last_answers;
+mod supervisor;
 
 use std::ffi::OsString;
 use std::future::pending;
 use std::net::{SocketAddr, TcpListener};
-use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -39,27 +40,30 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
 use mandoline_proxy::descriptors;
-use mandoline_server::access_config::connector;
+use mandoline_server::access_config::{AccessConfig, connector};
 use mandoline_terminal::access_args::AccessArgs;
 use mandoline_terminal::server_defaults::{LINGER, default_assigners};
 use mandoline_terminal::{ports, shutdown_signal};
 use rustix::process::{Signal, kill_process};
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use crate::admin::serve_admin;
-use crate::child::{AgentSignal, Child, ServerEnd, find_process, signals};
-use crate::context::{AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, TaskInfoArgs};
+use crate::child::port::with_port;
+use crate::child::{Child, ServerEnd, find_process};
+use crate::context::{
+    AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, StartedServer, TaskInfoArgs,
+};
 use crate::gate::Gate;
-use crate::gate::options::{GateArgs, address_of, check_server_address, free_address};
+use crate::gate::options::{GateArgs, address_of, free_address};
 use crate::hangup::Hangups;
 use crate::kubernetes::KubernetesArgs;
 use crate::last_answers::wait_for_answers;
 use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::server_list::{ServerArgs, ServerSource, ServerUrl, default_name};
+use crate::signals::signals;
+use crate::supervisor::Supervisor;
 
-pub use crate::child::{TIED_COMMAND, TiedArgs};
+pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 
 /// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
 ///
@@ -88,7 +92,8 @@ pub use crate::child::{TIED_COMMAND, TiedArgs};
 ///
 /// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost.
 /// A server behind a gate listens at --for, or without it at the address in its variables HOST and
-/// PORT.
+/// PORT. If it reads neither, write {port} in its command:
+///   mandoline agent --job docs --gate 127.0.0.1:9001 --key path:0 -- uvicorn main:app --port {port}
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct AgentArgs {
@@ -130,8 +135,8 @@ pub struct AgentArgs {
     /// After the drain, wait this long at most until a model server has ended its answers, by its
     /// /metrics
     ///
-    /// The agent reads that page without TLS. If it cannot use the page, it warns and does not
-    /// wait.
+    /// The agent reads that page without TLS. If it cannot use the page, it warns and goes on. The
+    /// server of COMMAND may use the rest of this time after its SIGTERM.
     #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
     finish_answers: Option<HumanDuration>,
     /// How long COMMAND may take to stop before the agent kills it
@@ -139,16 +144,18 @@ pub struct AgentArgs {
     stop_within: HumanDuration,
     /// Start the server of --for with this command, and exit with its exit code
     ///
-    /// The server gets SIGTERM half a second after the drain, and SIGKILL after --stop-within. The
-    /// exit code is 0 if that SIGTERM ended it, and 128 plus the signal's number if another signal
-    /// did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
+    /// `{port}` in a word without spaces or quotes stands for the server's port.
+    ///
+    /// The server gets SIGTERM half a second after the drain. Each of its other processes gets it
+    /// when its parent has ended, or after half of --stop-within. After that time all get SIGKILL.
+    /// The exit code is 0 if that SIGTERM ended the server, and 128 plus the signal's number if
+    /// another signal did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
     /// server ends by itself, its slices move away at once. An end with an error counts as a crash,
     /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
     /// and SIGUSR2, but it drains if its terminal closes.
     ///
-    /// If an agent without --gate gets SIGKILL, the server runs on. The agent reaps no
-    /// grandchildren, so as the first process of a container it needs an init (`docker run
-    /// --init`).
+    /// If an agent with --gate gets SIGKILL, all processes of its server end. Without --gate they
+    /// run on.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
@@ -203,7 +210,7 @@ impl AgentArgs {
 
     /// Opens the gate's port, if there is a gate. It becomes the task's address and its default
     /// name.
-    fn open_gate(&mut self) -> Result<Option<GateSetup>, UserError> {
+    fn open_gate(&mut self, access: &AccessConfig) -> Result<Option<GateSetup>, UserError> {
         let Some(address) = self.gate.gate else { return Ok(None) };
         let listener = ports::bind(address, "callers", "--gate")?;
         let bound = address_of(listener.local_addr().unwrap_or(address));
@@ -216,9 +223,8 @@ impl AgentArgs {
             self.servers.server = Some(ServerUrl { address, grpc: false, tls: false });
         }
         let server = self.servers.server.as_ref().expect("it was given or chosen");
-        check_server_address(&server.address)?;
-        let gate =
-            Gate::new(&self.gate, &server.address, server.grpc, self.health.schedule(server.grpc));
+        let health = self.health.schedule(server.grpc);
+        let gate = Gate::new(&self.gate, server, health, self.health.host_header.clone(), access)?;
         Ok(Some(GateSetup { gate, listener, chosen }))
     }
 }
@@ -234,12 +240,14 @@ struct GateSetup {
 /// Runs until a signal stops the process, or until the command has ended.
 pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     args.check_combination()?;
-    let gate = args.open_gate()?;
+    let access = args.access.load()?;
+    let gate = args.open_gate(&access)?;
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
-    let model_server = server.zip(args.finish_answers);
+    let model_server = server.clone().zip(args.finish_answers);
     let is_waiting = model_server.is_some();
     let port = gate.as_ref().map(|it| it.gate.clone());
+    let server_end = ServerEnd::default();
     // Callers may send requests until they hear of the drain.
     let last_requests = async {
         tokio::time::sleep(LINGER).await;
@@ -247,19 +255,21 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
             gate.close_connections().await;
         }
         if let Some((server, HumanDuration(within))) = model_server {
-            wait_for_answers(&server, within).await;
+            server_end.ended.run_until_cancelled(wait_for_answers(&server, within)).await;
         }
     };
     let setup = Arc::new(AgentContext {
         job: args.job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
-        connector: connector(&args.access.load()?),
+        connector: connector(&access),
         advertise: args.advertise,
         info: args.task,
         health: args.health.schedule(is_grpc),
         healthy_within: args.health.healthy_within.map(|HumanDuration(patience)| patience),
         gate: gate.as_ref().map(|it| it.gate.clone()),
-        server_end: ServerEnd::default(),
+        started: OnceLock::new(),
+        is_silent: AtomicBool::default(),
+        server_end: server_end.clone(),
         cut_requests: AtomicU64::default(),
         listed: AtomicUsize::default(),
         serving: Mutex::default(),
@@ -299,24 +309,30 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         info!("Agent stopped");
         return Ok(exit_code(&setup, ExitCode::SUCCESS));
     }
-    let told = signals()?;
-    let child = match &gate {
-        Some(GateSetup { chosen, .. }) => Child::spawn_tied(&args.command, chosen.as_ref())?,
-        None => Child::spawn(&args.command)?,
+    let server = server.expect("a command goes with one server");
+    let signals = signals()?;
+    let chosen = gate.as_ref().and_then(|gate| gate.chosen.as_ref());
+    let command = with_port(&args.command, &server);
+    let Some(child) = Child::spawn(&command, chosen, gate.is_some()).await? else {
+        return Ok(ExitCode::from(2));
     };
-    let stop = setup.server_end.ended.child_token();
-    let server_end = setup.server_end.clone();
+    let tree = child.tree;
+    setup.started.get_or_init(|| StartedServer { tree, has_chosen_port: chosen.is_some() });
     let gate = async {
         let Some(GateSetup { gate, listener, .. }) = gate else { return pending().await };
         // Each socket takes two. The server has started with the limit that it would have had.
         descriptors::raise();
-        gate.run(listener, server_end.ended.clone()).await
+        gate.run(listener, tree, setup.server_end.ended.clone()).await
     };
+    let stop = setup.server_end.ended.child_token();
     let registered =
         register_all(Arc::clone(&setup), servers, entries, every, stop.clone()).map_ok(drop);
-    let within = args.stop_within.0;
+    let stop_within = args.stop_within.0;
+    let finish_answers = args.finish_answers.map_or(Duration::ZERO, |within| within.0);
+    let supervisor =
+        Supervisor { agent: &setup, child, server, signals, stop, stop_within, finish_answers };
     let code = tokio::select! {
-        ran = run_with_child(registered, last_requests, &stop, &server_end, child, told, within) => ran?,
+        ran = supervisor.run(registered, last_requests) => ran?,
         failure = gate => return Err(failure),
     };
     Ok(exit_code(&setup, code))
@@ -334,58 +350,6 @@ fn exit_code(setup: &AgentContext, of_server: ExitCode) -> ExitCode {
         error!(losses, "Agent ends with keys that were not stored, or answers that were cut");
     }
     if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
-}
-
-/// Runs the agent with a child process. The task leaves before the agent stops the child, and also
-/// if the child ends by itself. The second signal cuts that short. If the child has ended, the
-/// first one does not: it may have gone to the whole control group and ended the child too. `stop`
-/// makes the task leave, and is a child of `end.ended`.
-async fn run_with_child(
-    registered: impl Future<Output = Result<(), UserError>>,
-    last_requests: impl Future<Output = ()>,
-    stop: &CancellationToken,
-    end: &ServerEnd,
-    mut child: Child,
-    mut told: mpsc::Receiver<AgentSignal>,
-    within: Duration,
-) -> Result<ExitCode, UserError> {
-    let mut registered = pin!(registered);
-    let mut last_requests = pin!(last_requests);
-    let mut is_asked = false;
-    let mut is_drained = false;
-    loop {
-        let ended = end.status();
-        tokio::select! {
-            ran = &mut registered, if !is_drained => {
-                if ran.is_err() || ended.is_some() {
-                    let stopped = child.stop(ended, within).await;
-                    return ran.and(stopped);
-                }
-                is_drained = true;
-            }
-            () = &mut last_requests, if is_drained => return child.stop(ended, within).await,
-            status = child.ended(), if ended.is_none() => {
-                let status = status?;
-                info!(%status, "Server has ended");
-                end.record(status);
-            }
-            Some(told) = told.recv() => match told {
-                AgentSignal::Forward(signal) => child.signal(signal),
-                AgentSignal::TerminalClosed => stop.cancel(),
-                AgentSignal::Stop if is_asked => {
-                    info!("Second signal; skipping the drain");
-                    return child.stop(ended, within).await;
-                }
-                AgentSignal::Stop => {
-                    is_asked = true;
-                    stop.cancel();
-                    if ended.is_some() {
-                        info!("Waiting for the drain; send the signal again to skip it");
-                    }
-                }
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -419,6 +383,8 @@ mod tests {
             health: args.health.schedule(false),
             healthy_within: None,
             gate: None,
+            started: OnceLock::new(),
+            is_silent: AtomicBool::default(),
             server_end: ServerEnd::default(),
             cut_requests: AtomicU64::default(),
             listed: AtomicUsize::default(),
@@ -472,10 +438,16 @@ mod tests {
             ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),
             ("--gate 127.0.0.1:0 --key path:0 --for 192.0.2.1:1 -- x", "is not on loopback"),
             ("--gate 0.0.0.0:9001 --key path:0 -- x", "--advertise HOST:9001"),
+            ("--gate 127.0.0.1:0 --key path:0 --hook http://192.0.2.1:1/h -- x", "not on loopback"),
+            ("--gate 127.0.0.1:0 --key path:0 --gate-tls mutual -- x", "--tls-cert"),
+            ("--gate 127.0.0.1:1 --key path:0 --subscriptions Watch -- x", "SERVICE/METHOD"),
+            ("--gate 127.0.0.1:1 --key path:0 --host-header a/b -- x", "--host-header"),
+            ("--for a:1 --gate-tls required", "go with --gate"),
             ("--for a:1 --hook /h", "--key and --hook go with --gate"),
         ] {
-            let open =
-                |mut args: AgentArgs| args.check_combination().and_then(|()| args.open_gate());
+            let open = |mut args: AgentArgs| {
+                args.check_combination().and_then(|()| args.open_gate(&AccessConfig::default()))
+            };
             let opened = parse(&format!("--job kv {line}"));
             let opened = opened.and_then(|args| open(args).map_err(|error| error.to_string()));
             let error = opened.err().unwrap();

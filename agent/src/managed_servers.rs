@@ -235,7 +235,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::LastCheck;
+    use crate::context::{LastCheck, ServingTask};
     use crate::tests::context;
 
     #[tokio::test]
@@ -245,7 +245,8 @@ mod tests {
                 .map(|one| one.parse().unwrap())
                 .into();
             let setup = context("--job kv --for a:1");
-            let serving = entries[..2].iter().map(|entry| (entry.name.clone(), LastCheck::Passed));
+            let task = || ServingTask { check: LastCheck::Passed, slicelet: Default::default() };
+            let serving = entries[..2].iter().map(|entry| (entry.name.clone(), task()));
             setup.serving().extend(serving);
             // Servers without a registrar.
             let servers = entries.iter().map(|entry| {

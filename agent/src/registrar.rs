@@ -17,17 +17,22 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_input::units::HumanDuration;
-use mandoline_proxy::services::health_check::HealthTracker;
+use mandoline_proxy::services::health_check::{CheckFailure, HealthTracker};
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 use mandoline_terminal::server_defaults::GRACE;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::context::{AgentContext, LastCheck};
-use crate::gate::options::check_server_is_private;
+use crate::child::port::{PortWatch, WrongPort};
+use crate::context::{AgentContext, LastCheck, ServingTask, StartedServer};
+use crate::gate::Gate;
+use crate::gate::hook::HOST_ADVICE;
 use crate::last_traffic::{LEADER_WAIT, wait_for_traffic};
 use crate::server_entry::ServerEntry;
+
+/// The silence after which `/livez` fails. A restart loses the server's memory, so it comes last.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
 /// server.
@@ -36,31 +41,26 @@ pub(crate) async fn keep_registered(
     entry: ServerEntry,
     stop: CancellationToken,
 ) -> Result<(), UserError> {
-    let mut keeper = Registrar {
-        health: HealthTracker::new(setup.health.thresholds),
-        slicelet: None,
-        failure_log: LogThrottle::default(),
-        unhealthy_log: LogThrottle::default(),
-        logged_failures: BTreeSet::new(),
-        last_session: None,
-        began: Instant::now(),
-        was_healthy: false,
-        setup,
-        entry,
-    };
+    let mut keeper = Registrar::new(setup, entry);
     let mut tick = interval(keeper.setup.health.every);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let checked = async {
             tick.tick().await;
-            (Instant::now(), keeper.check().await)
+            let began = Instant::now();
+            keeper.check(began).await.map(|outcome| (began, outcome))
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            (began, outcome) = checked => keeper.handle_check(began, outcome).await?,
+            checked = checked => {
+                let (began, outcome) = checked?;
+                keeper.handle_check(began, outcome).await?;
+            }
         }
     }
+    // A restart would only cut the stop short.
+    keeper.setup.is_silent.store(false, Ordering::Relaxed);
     if let Some(gate) = &keeper.setup.gate {
         gate.begin_stop();
         if keeper.setup.server_end.ended.is_cancelled() {
@@ -99,22 +99,75 @@ struct Registrar {
     last_session: Option<Result<(), String>>,
     began: Instant,
     was_healthy: bool,
+    /// Only for the server of `-- COMMAND`, until it first answers.
+    port_watch: Option<PortWatch>,
+    /// When a check last got an answer, even a bad one.
+    last_answer: Option<Instant>,
 }
 
 impl Registrar {
-    /// Checks the server's health. Before it gets keys, its hook has to work, too.
-    async fn check(&self) -> Result<(), String> {
+    fn new(setup: Arc<AgentContext>, entry: ServerEntry) -> Self {
+        let watch =
+            |it: &StartedServer| PortWatch::new(it.tree, &entry.address, it.has_chosen_port);
+        Self {
+            health: HealthTracker::new(setup.health.thresholds),
+            slicelet: None,
+            failure_log: LogThrottle::default(),
+            unhealthy_log: LogThrottle::default(),
+            logged_failures: BTreeSet::new(),
+            last_session: None,
+            began: Instant::now(),
+            was_healthy: false,
+            port_watch: setup.started.get().map(watch),
+            last_answer: None,
+            setup,
+            entry,
+        }
+    }
+
+    /// Checks the server's health. Before it gets keys, its hook has to work, too. The outer error
+    /// ends the agent.
+    async fn check(&mut self, began: Instant) -> Result<Result<(), String>, UserError> {
         let HealthCheckSchedule { check, timeout, .. } = &self.setup.health;
-        let began = Instant::now();
-        check.probe(&self.entry.address, *timeout).await.map_err(|why| {
-            match began.elapsed() >= *timeout {
-                true => format!("{why}; if the server is only slow, raise --within"),
-                false => why,
+        let timeout = *timeout;
+        let outcome = check.probe(&self.entry.address, timeout).await;
+        self.note_answer(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
+        Ok(match outcome {
+            Ok(()) => match &self.setup.gate {
+                Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
+                _ => Ok(()),
+            },
+            Err(CheckFailure::Unhealthy(why)) => Err(why),
+            Err(CheckFailure::BadRequest(why)) => Err(format!("{why}: {HOST_ADVICE}")),
+            Err(why) if began.elapsed() >= timeout => {
+                Err(format!("{why}; if the server is only slow, raise --within"))
             }
-        })?;
-        match &self.setup.gate {
-            Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
-            _ => Ok(()),
+            Err(why) => Err(self.wrong_port().await?.unwrap_or_else(|| why.to_string())),
+        })
+    }
+
+    /// Decides `/livez`. A server that has never answered is starting, which may take any time.
+    fn note_answer(&mut self, has_answered: bool) {
+        if has_answered {
+            self.last_answer = Some(Instant::now());
+            self.port_watch = None;
+        }
+        let last = self.last_answer.max(self.setup.gate.as_ref().and_then(Gate::last_answer));
+        let is_silent = last.is_some_and(|last| last.elapsed() >= SILENCE_MAX);
+        self.setup
+            .is_silent
+            .store(is_silent && self.setup.started.get().is_some(), Ordering::Relaxed);
+    }
+
+    /// Describes a server that listens only at other ports. Fails if it is of no use to wait, unless
+    /// `--healthy-within` says how long to wait.
+    async fn wrong_port(&mut self) -> Result<Option<String>, UserError> {
+        let Some(watch) = &mut self.port_watch else { return Ok(None) };
+        match watch.look().await {
+            Some(WrongPort { error, is_final: true }) if self.setup.healthy_within.is_none() => {
+                Err(error)
+            }
+            wrong => Ok(wrong.map(|it| it.error.line())),
         }
     }
 
@@ -133,13 +186,12 @@ impl Registrar {
         let has_recovered = self.was_healthy;
         self.was_healthy |= healthy;
         let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
-        self.setup.serving().entry(task.clone()).and_modify(|check| *check = last);
+        self.setup.serving().entry(task.clone()).and_modify(|task| task.check = last);
         if healthy && self.slicelet.is_none() {
-            if self.setup.gate.is_some() {
-                check_server_is_private(&address)?;
-            }
-            self.slicelet = Some(self.setup.start(&self.entry, has_recovered)?);
-            self.setup.serving().insert(task.clone(), last);
+            self.setup.gate.iter().try_for_each(Gate::check_exposure)?;
+            let started = self.slicelet.insert(self.setup.start(&self.entry, has_recovered)?);
+            let slicelet = Arc::downgrade(started);
+            self.setup.serving().insert(task.clone(), ServingTask { check: last, slicelet });
             info!(%task, %address, "Server is healthy; registering it");
         }
         let health = match (healthy, last) {
@@ -296,6 +348,9 @@ impl Registrar {
         }
         match shutdown {
             Shutdown::Drained => info!(%task, "Task is drained"),
+            Shutdown::GraceOver { slices } if has_local_disks(setup).await => {
+                info!(%task, slices, "Task has stopped; its slices wait for its return");
+            }
             Shutdown::GraceOver { slices } => warn!(
                 %task,
                 slices,
@@ -304,6 +359,14 @@ impl Registrar {
         }
         self.last_session = None;
     }
+}
+
+/// The wait for a job's spec at the end of a drain. It only decides the words of the log.
+const SPEC_WITHIN: Duration = Duration::from_millis(200);
+
+async fn has_local_disks(agent: &AgentContext) -> bool {
+    let status = timeout(SPEC_WITHIN, agent.client().job_status(&agent.job)).await;
+    status.ok().and_then(|status| status.ok()??.spec?.local_disks).is_some()
 }
 
 /// The time between two lines about a drain's progress.
@@ -368,6 +431,27 @@ mod tests {
     use mandoline::slicelet::SessionProblem;
 
     use super::*;
+    use crate::child::tree::ProcessTree;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_server_that_has_answered_and_then_is_silent_for_a_minute_is_not_alive() {
+        let setup = Arc::new(crate::tests::context("--job kv --for a:1"));
+        let own = rustix::process::getpid();
+        let tree = ProcessTree { reaper: own, main: own };
+        setup.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });
+        let mut registrar = Registrar::new(Arc::clone(&setup), "a=a:1".parse().unwrap());
+        for (after, has_answered, is_silent) in [
+            (600, false, false),
+            (1, true, false),
+            (59, false, false),
+            (1, false, true),
+            (1, true, false),
+        ] {
+            sleep(Duration::from_secs(after)).await;
+            registrar.note_answer(has_answered);
+            assert_eq!(setup.is_silent.load(Ordering::Relaxed), is_silent, "after {after} s");
+        }
+    }
 
     #[test]
     fn a_task_that_has_just_started_is_not_reported_as_a_problem() {

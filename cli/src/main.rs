@@ -101,8 +101,8 @@ enum CliCommand {
     Assigner(Box<assigner_node::AssignerArgs>),
     Proxy(Box<proxy::ProxyCommand>),
     Agent(Box<mandoline_agent::AgentArgs>),
-    #[command(name = mandoline_agent::TIED_COMMAND, hide = true)]
-    TiedTo(mandoline_agent::TiedArgs),
+    #[command(name = mandoline_agent::REAPER_COMMAND, hide = true)]
+    Reaper(mandoline_agent::ReaperArgs),
     Distributor(Box<mandoline_distributor_process::DistributorArgs>),
     Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
@@ -222,6 +222,9 @@ fn main() -> ExitCode {
 }
 
 fn start(cli: Cli) -> Result<ExitCode, UserError> {
+    if let CliCommand::Reaper(args) = cli.command {
+        return args.run();
+    }
     logging::start(cli.log_format, cli.command.usual_log(), assigner_node::RAFT_LOG_TARGET)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -252,7 +255,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Cluster(command) => Box::pin(admin_commands::cluster(command)).await,
             CliCommand::Assigner(args) => Box::pin(assigner_node::run(*args)).await,
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
-            CliCommand::TiedTo(args) => Err(args.exec()),
+            CliCommand::Reaper(_) => unreachable!("it has run without a runtime"),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
             CliCommand::Distributor(args) => {
                 Box::pin(mandoline_distributor_process::run(*args)).await
@@ -315,7 +318,7 @@ mod tests {
             }
             for below in command
                 .get_subcommands()
-                .filter(|it| it.get_name() != mandoline_agent::TIED_COMMAND)
+                .filter(|it| it.get_name() != mandoline_agent::REAPER_COMMAND)
             {
                 add(below, &format!("{words} {}", below.get_name()), has, to);
             }

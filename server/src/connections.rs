@@ -51,6 +51,9 @@ pub enum PortKind {
     Clients,
     /// The other nodes.
     Peers,
+    /// The callers of a gate. If it has TLS, it still takes plain connections, and judges their
+    /// requests itself.
+    Gate,
 }
 
 impl PortKind {
@@ -59,7 +62,7 @@ impl PortKind {
     fn connections_max(self, descriptors: usize) -> usize {
         let peers = (descriptors / 4).min(PEERS_MAX);
         match self {
-            Self::Clients => {
+            Self::Clients | Self::Gate => {
                 descriptors.saturating_sub(peers + RESERVED_DESCRIPTORS).min(CLIENTS_MAX)
             }
             Self::Peers => peers,
@@ -161,6 +164,10 @@ async fn handshake(
     tls: Option<(Arc<ServerTls>, PortKind)>,
 ) -> io::Result<ClientConnection> {
     let mut certificate_ends: Option<BoxFuture<'static, ()>> = None;
+    let tls = match tls {
+        Some((_, PortKind::Gate)) if !begins_with_tls(&stream, &slot).await? => None,
+        tls => tls,
+    };
     let stream = match tls {
         None => Either::Left(stream),
         Some((tls, port)) => tokio::select! {
@@ -171,7 +178,7 @@ async fn handshake(
                         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                         // Nodes stay connected if their certificates expire. Otherwise the cluster
                         // would stop at once.
-                        let may_expire = port == PortKind::Clients;
+                        let may_expire = port != PortKind::Peers;
                         let ends = Arc::clone(&tls).until_invalid(chain.to_vec(), may_expire);
                         certificate_ends = Some(Box::pin(ends));
                     }
@@ -183,6 +190,15 @@ async fn handshake(
         },
     };
     Ok(ClientConnection { certificate_ends, ..ClientConnection::new(stream, slot) })
+}
+
+/// Waits for a client's first byte. No HTTP request begins like a TLS handshake.
+async fn begins_with_tls(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool> {
+    let mut first = [0];
+    let peeked =
+        slot.0.gone.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)));
+    peeked.await.ok_or_else(displaced_error)?.map_err(|_| silence_error())??;
+    Ok(first[0] == u8::from(rustls::ContentType::Handshake))
 }
 
 fn silence_error() -> io::Error {
@@ -298,6 +314,11 @@ impl ClientConnection {
         let certificate_ends = None;
         let received_bytes = 0;
         Self { stream, slot, displaced, certificate_ends, first_request_timeout, received_bytes }
+    }
+
+    /// Returns true if the connection has TLS.
+    pub const fn is_tls(&self) -> bool {
+        matches!(self.stream, Either::Right(_))
     }
 }
 

@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Response, StatusCode, header};
-use mandoline::http::headers::SPILL;
+use mandoline::http::headers::{BROKEN, SPILL};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
+use mandoline_access::certificate::CertificateName;
 use mandoline_shield::spelling::plain_path;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -34,6 +35,8 @@ pub(super) enum GateError {
         "the path must begin with one slash, and have no backslash and no . or .. segment: send the resolved path"
     )]
     Path,
+    #[error("{0}")]
+    Forbidden(String),
     #[error("this path is not served")]
     HookPath,
     #[error("the key is not UTF-8, so the server's hook could not name it")]
@@ -42,15 +45,19 @@ pub(super) enum GateError {
     Unloading,
     #[error("the server accepts no connection: retry in a moment")]
     Unreached(Generation),
-    #[error("the server gave no valid answer; the request may have had an effect")]
+    #[error("the server broke off before it answered; the request may have had an effect")]
     Broken,
+    #[error("the server gave no valid answer; the request may have had an effect")]
+    Garbled,
+    #[error("the key is moving to another task: call again")]
+    SubscriptionEnded,
     #[error("the key had to leave before its server answered; the request may have had an effect")]
     Cut,
 }
 
 impl GateError {
-    /// Returns the answer. Only a request that the server has not seen gets a status that callers
-    /// repeat.
+    /// Returns the answer. Only a request that the server has not seen gets a refusal, which
+    /// callers always repeat. After a break they decide as they would without a gate.
     pub(super) fn answer(&self, is_grpc: bool) -> Response<Bytes> {
         let (status, code) = match self {
             Self::Rejected(rejection) => return rejection.answer(is_grpc),
@@ -61,16 +68,31 @@ impl GateError {
             }
             Self::Path | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
-            Self::Unloading => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
-            Self::Broken | Self::Cut => (StatusCode::BAD_GATEWAY, Code::Internal),
+            Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),
+            Self::Unloading | Self::SubscriptionEnded => {
+                (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
+            }
+            Self::Broken | Self::Cut => (StatusCode::BAD_GATEWAY, Code::Unavailable),
+            Self::Garbled => (StatusCode::BAD_GATEWAY, Code::Internal),
         };
         if is_grpc {
             return Status::new(code, self.to_string()).into_http();
         }
-        let answer = Response::builder().status(status);
+        let mut answer = Response::builder().status(status);
+        if matches!(self, Self::Broken) {
+            answer = answer.header(BROKEN, "1");
+        }
         let answer = answer.header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
         answer.body(format!("{self}\n").into()).expect("the head is valid")
     }
+}
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Caller<'a> {
+    pub(super) address: IpAddr,
+    /// The names in its certificate, if it needs a right to the job.
+    pub(super) names: Option<&'a [CertificateName]>,
 }
 
 /// The right of a request to reach the server. A move of its key waits until it is dropped.
@@ -89,6 +111,12 @@ impl Admission {
     /// Returns true if bytes of the server may go to the caller.
     pub(super) fn may_answer(&self) -> bool {
         !self.is_exclusive || self.guard.still_owned()
+    }
+
+    /// Returns true if neither a hook nor a next owner waits for the request's handler. Then the gate
+    /// need not learn of its end, and can pass on that the caller has left.
+    pub(super) const fn is_unwatched(&self) -> bool {
+        !self.is_exclusive && self.key_use.is_none()
     }
 
     /// Waits until the request has to end, for one whose client comes back by itself. A move does
@@ -145,7 +173,11 @@ pub(super) struct AdmissionRules {
 
 impl AdmissionRules {
     /// Admits a request for a key of this task. It waits while the key is being stored.
-    pub(super) async fn admit(&self, head: &Parts, caller: IpAddr) -> Result<Admission, GateError> {
+    pub(super) async fn admit(
+        &self,
+        head: &Parts,
+        caller: Caller<'_>,
+    ) -> Result<Admission, GateError> {
         self.check_path(head.uri.path())?;
         let place = self.key.find(head).map_err(Rejection::NoKey)?;
         let deadline = Instant::now() + ADMIT_WITHIN;
@@ -181,7 +213,7 @@ impl AdmissionRules {
             return Err(GateError::Path);
         }
         match &self.keys {
-            Some(keys) if keys.hook.path.covers(&plain) => Err(GateError::HookPath),
+            Some(keys) if keys.hook.covers(&plain) => Err(GateError::HookPath),
             _ => Ok(()),
         }
     }
@@ -190,20 +222,28 @@ impl AdmissionRules {
         &self,
         head: &Parts,
         key: SliceKey,
-        caller: IpAddr,
+        caller: Caller<'_>,
     ) -> Result<Admission, GateError> {
         let Some(slicelet) = self.state.slicelet() else {
             return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
         };
+        if let Some(Err(refusal)) = caller.names.map(|names| slicelet.check_caller(names)) {
+            return Err(match refusal.code() {
+                Code::Unavailable => {
+                    Rejection::NoLease { generation: slicelet.generation() }.into()
+                }
+                _ => GateError::Forbidden(refusal.message().to_owned()),
+            });
+        }
         // The cost is counted with the answer.
         let acquired = slicelet.acquire_when_open(key, 0.0).await;
         let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
             // A caller has no better place for a key without an owner, and it spills on purpose.
             let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(_), .. })
                 && !head.headers.contains_key(SPILL);
-            if is_misrouted && slicelet.note_misrouted(caller) {
+            if is_misrouted && slicelet.note_misrouted(caller.address) {
                 warn!(
-                    %caller,
+                    caller = %caller.address,
                     key = %self.key,
                     "Caller keeps sending keys of other tasks; let it route by the same key as the gate"
                 );

@@ -11,6 +11,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use mandoline::http::grpc_end::{is_in_trailers, unavailable_because};
 use mandoline::http::headers::is_event_stream;
 use mandoline_proxy::tunnel::flow::{TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -25,8 +26,33 @@ const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
 /// A WebSocket without any byte for this long has most likely lost its client.
 const SOCKET_SILENCE: Duration = Duration::from_secs(3_600);
 
-/// A body on its way to the caller. `None` marks its end, so a body without that mark was cut.
-pub(super) struct AnswerBody(mpsc::Receiver<Option<Frame<Bytes>>>);
+/// A body on its way to the caller.
+pub(super) struct AnswerBody {
+    /// `None` marks the end, so a body without that mark was cut.
+    frames: mpsc::Receiver<Option<Frame<Bytes>>>,
+    end: BodyEnd,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BodyEnd {
+    /// A cut body fails.
+    Plain,
+    /// A cut call of gRPC ends with `UNAVAILABLE`, as one whose server has gone.
+    OwesStatus,
+    HasStatus,
+}
+
+/// What a request is, as far as a move goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// A GET without a body.
+    Get,
+    /// A call of gRPC.
+    Call,
+    /// A call whose method is one of `--subscriptions`.
+    Subscription,
+    Other,
+}
 
 /// The writing side of an [`AnswerBody`].
 pub(super) struct BodyWriter {
@@ -36,7 +62,8 @@ pub(super) struct BodyWriter {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyKind {
-    /// Server-sent events for a GET. They are endless, and their client reconnects at their end.
+    /// Server-sent events for a GET, or a stream of gRPC that is named so. They are endless, and
+    /// their client reconnects at their end.
     Subscription,
     /// Server-sent events for another request. Their server stops its work when the caller leaves.
     EventAnswer,
@@ -45,15 +72,18 @@ enum BodyKind {
 
 impl AnswerBody {
     /// Makes the body for an answer with these headers.
-    pub(super) fn new(headers: &HeaderMap, is_get: bool) -> (BodyWriter, Self) {
-        let kind = match is_event_stream(headers) {
-            true if is_get => BodyKind::Subscription,
-            true => BodyKind::EventAnswer,
-            false => BodyKind::Other,
+    pub(super) fn new(headers: &HeaderMap, request: RequestKind) -> (BodyWriter, Self) {
+        let kind = match (request, is_event_stream(headers)) {
+            (RequestKind::Get, true) | (RequestKind::Subscription, _) => BodyKind::Subscription,
+            (_, true) => BodyKind::EventAnswer,
+            (_, false) => BodyKind::Other,
         };
+        let is_call = matches!(request, RequestKind::Call | RequestKind::Subscription);
+        let end =
+            if is_call && is_in_trailers(headers) { BodyEnd::OwesStatus } else { BodyEnd::Plain };
         // A slow caller slows the server down. The second place is for the mark of the end.
         let (frames, receiver) = mpsc::channel(2);
-        (BodyWriter { frames, kind }, Self(receiver))
+        (BodyWriter { frames, kind }, Self { frames: receiver, end })
     }
 }
 
@@ -65,8 +95,24 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let next = ready!(self.0.poll_recv(context));
-        Poll::Ready(next.ok_or_else(|| io::Error::other("the answer was cut")).transpose())
+        let frame = match self.end {
+            BodyEnd::HasStatus => return Poll::Ready(None),
+            BodyEnd::OwesStatus => ready!(self.frames.poll_recv(context)).flatten(),
+            BodyEnd::Plain => {
+                let next = ready!(self.frames.poll_recv(context));
+                let next = next.ok_or_else(|| io::Error::other("the answer was cut"));
+                return Poll::Ready(next.transpose());
+            }
+        };
+        let frame = frame.unwrap_or_else(|| {
+            Frame::trailers(unavailable_because(
+                "mandoline: the key has moved, or its server broke off",
+            ))
+        });
+        if frame.is_trailers() {
+            self.end = BodyEnd::HasStatus;
+        }
+        Poll::Ready(Some(Ok(frame)))
     }
 }
 
@@ -102,6 +148,7 @@ impl BodyWriter {
         let is_lost = !admission.may_answer();
         let rest = async { while let Some(Ok(_)) = body.frame().await {} };
         let has_ended = kind == BodyKind::Other
+            && !admission.is_unwatched()
             && tokio::select! {
                 biased;
                 ended = timeout(UNREAD_BODY_WAIT, rest) => ended.is_ok(),

@@ -1,5 +1,6 @@
 //! Sends an admitted request to the server, with the headers that only the gate may set.
 
+use std::error::Error as _;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,8 +15,14 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use mandoline::http::headers::{COST, GENERATION, OWNER, TRANSIT, lists, strip_hop_by_hop};
-use mandoline_core::task::Address;
+use mandoline::http::forwarding::{
+    HeldBody, NextHop, UpstreamConnector, asked_upgrade, hold_body, join_cookies, join_lines,
+    keep_early_responses, prepare_request,
+};
+use mandoline::http::headers::{
+    BROKEN, COST, GENERATION, OWN_EXPECT, OWNER, TRANSIT, lists, remove_rare, strip_hop_by_hop,
+};
+use mandoline::http::rejection::is_grpc;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -23,15 +30,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
-use crate::gate::answer::{AnswerBody, carry_socket};
+use crate::gate::answer::{AnswerBody, RequestKind, carry_socket};
+use crate::gate::options::GateArgs;
 use crate::gate::state::ServerState;
 use crate::gate::upload::Upload;
+use crate::server_list::ServerUrl;
 
 /// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
 const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
 /// The generation since which no other task has had the key.
 const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
 /// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
 /// request that meets the close could not be repeated.
@@ -41,6 +51,11 @@ const KEEP_CONNECTION: Duration = Duration::from_secs(1);
 const UNHEARD_WAIT: Duration = Duration::from_secs(60);
 /// A GET without an answer for this long is taken for a long poll. Ordinary requests are quicker.
 const POLL_AFTER: Duration = Duration::from_secs(3);
+/// The most bytes that wait for one stream of HTTP/2. Within a data centre that is no brake.
+pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The largest window. All callers share the connection to the server, so slow ones must not fill
+/// its window.
+const SERVER_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
 /// An answer to a caller.
 pub(super) type Answer = Response<Either<Full<Bytes>, AnswerBody>>;
@@ -48,45 +63,60 @@ pub(super) type Answer = Response<Either<Full<Bytes>, AnswerBody>>;
 pub(super) type Reply = oneshot::Sender<Result<Answer, GateError>>;
 
 /// The client of the server.
-#[derive(Clone)]
 pub(super) struct ServerClient {
     authority: Authority,
-    client: Client<HttpConnector, Upload>,
+    is_http2: bool,
+    client: Client<UpstreamConnector, HeldBody<Upload>>,
     /// Whether a move may give up a GET that waits, so that the next owner answers it.
     repeats_gets: bool,
+    /// The paths of the gRPC methods that a move ends at once.
+    subscriptions: Vec<String>,
 }
 
 impl ServerClient {
-    pub(super) fn new(server: &Address, is_http2: bool, repeats_gets: bool) -> Self {
+    pub(super) fn new(server: &ServerUrl, args: &GateArgs) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(KEEP_CONNECTION)
-            .http2_only(is_http2)
-            .build(connector);
-        let authority = server.as_str().parse().expect("an address is an authority");
-        Self { authority, client, repeats_gets }
+            .http2_only(server.grpc)
+            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .http2_initial_connection_window_size(SERVER_WINDOW_BYTES)
+            .build(keep_early_responses(connector));
+        Self {
+            authority: server.address.as_str().parse().expect("an address is an authority"),
+            is_http2: server.grpc,
+            client,
+            repeats_gets: !args.finish_gets,
+            subscriptions: args.subscriptions.clone(),
+        }
     }
 
-    /// Carries out a request. It goes on if the caller leaves, because the server does.
+    /// Carries out a request. If anybody waits for its handler, it goes on after the caller has
+    /// left, because the handler may do so too.
     pub(super) async fn exchange(
         &self,
-        mut request: Request<Incoming>,
+        request: Request<Incoming>,
         caller: IpAddr,
         admission: Admission,
         mut reply: Reply,
     ) {
-        let upgrade = is_websocket(request.headers()).then(|| hyper::upgrade::on(&mut request));
+        let kind = self.kind_of(&request);
         let (mut head, body) = request.into_parts();
-        self.rewrite(&mut head, caller, &admission);
-        let is_get = head.method == Method::GET && body.is_end_stream();
-        let may_repeat = is_get && self.repeats_gets && admission.is_exclusive;
-        match self.send(Request::from_parts(head, body), may_repeat, &admission, &mut reply).await {
+        let is_socket = asked_upgrade(&head).is_some() && is_websocket(&head.headers);
+        self.rewrite(&mut head, !body.is_end_stream(), is_socket, caller, &admission);
+        let cut = CancellationToken::new();
+        // The server sees the end of a call only when its upload ends, too.
+        let is_call = matches!(kind, RequestKind::Call | RequestKind::Subscription);
+        let _call = is_call.then(|| cut.clone().drop_guard());
+        let mut request = Request::from_parts(head, Upload::new(body, cut.clone()));
+        let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
+        match self.send(request, kind, cut, &admission, &mut reply).await {
             Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 pass_on_socket(answer, upgrade, &admission, reply).await;
             }
-            Ok(answer) => pass_on_body(answer, is_get, &admission, reply).await,
+            Ok(answer) => pass_on_body(answer, kind, &admission, reply).await,
             Err(error) => {
                 count(&admission, None);
                 drop(reply.send(Err(error)));
@@ -94,24 +124,40 @@ impl ServerClient {
         }
     }
 
+    fn kind_of(&self, request: &Request<Incoming>) -> RequestKind {
+        if request.method() == Method::GET && request.body().is_end_stream() {
+            RequestKind::Get
+        } else if request.version() != Version::HTTP_2 || !is_grpc(request.headers()) {
+            RequestKind::Other
+        } else if self.subscriptions.iter().any(|path| path == request.uri().path()) {
+            RequestKind::Subscription
+        } else {
+            RequestKind::Call
+        }
+    }
+
     /// Waits for the head of the server's answer. If the key is lost meanwhile, the caller gets its
-    /// error at once, and `reply` leads nowhere afterwards.
+    /// error at once, and `reply` leads nowhere afterwards. `cut` ends the upload.
     async fn send(
         &self,
-        request: Request<Incoming>,
-        may_repeat: bool,
+        request: Request<Upload>,
+        kind: RequestKind,
+        cut: CancellationToken,
         admission: &Admission,
         reply: &mut Reply,
     ) -> Result<Response<Incoming>, GateError> {
-        let cut = CancellationToken::new();
-        let mut sent = self.client.request(request.map(|body| Upload::new(body, cut.clone())));
+        let may_repeat = kind == RequestKind::Get && self.repeats_gets && admission.is_exclusive;
+        let is_subscription = kind == RequestKind::Subscription;
+        let mut sent = self.client.request(hold_body(request));
         let given_up = async {
             sleep(POLL_AFTER).await;
             admission.leaving_sound_server().await;
         };
         let unheard = async {
             reply.closed().await;
-            sleep(UNHEARD_WAIT).await;
+            if !is_subscription && !admission.is_unwatched() {
+                sleep(UNHEARD_WAIT).await;
+            }
         };
         let late = tokio::select! {
             biased;
@@ -124,15 +170,23 @@ impl ServerClient {
                 Some(answer)
             }
             () = given_up, if may_repeat => None,
+            () = admission.leaving(), if is_subscription => None,
             () = admission.overdue() => None,
             () = unheard => None,
         };
         cut.cancel();
-        if may_repeat && admission.state.conditions().server == ServerState::Answering {
+        if is_subscription {
+            admission.abandon();
+            return Err(GateError::SubscriptionEnded);
+        }
+        let server = admission.state.conditions().server;
+        if may_repeat && server == ServerState::Answering {
             admission.abandon();
             return Err(admission.refusal().into());
         }
-        if std::mem::replace(reply, oneshot::channel().0).send(Err(GateError::Cut)).is_ok() {
+        // The end of a server may show before the break of its connections.
+        let error = if server == ServerState::GivenUp { GateError::Broken } else { GateError::Cut };
+        if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
             admission.state.note_cut_answer(admission.key);
         }
         // A lost key has no store that would wait for its handler. So the hook can come after it.
@@ -145,22 +199,30 @@ impl ServerClient {
         late.ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
     }
 
-    fn rewrite(&self, head: &mut Parts, caller: IpAddr, admission: &Admission) {
+    fn rewrite(
+        &self,
+        head: &mut Parts,
+        has_body: bool,
+        is_socket: bool,
+        caller: IpAddr,
+        admission: &Admission,
+    ) {
+        join_cookies(head);
+        let upgrade = is_socket.then_some(&WEBSOCKET);
+        let next = if self.is_http2 { NextHop::Http2 } else { NextHop::Http1(upgrade) };
+        prepare_request(head, has_body, next);
         let Parts { headers, uri, version, .. } = head;
-        let is_socket = is_websocket(headers);
-        let has_trailers = lists(headers.get_all(header::TE), "trailers");
-        strip_hop_by_hop(headers);
         // Trailers could carry the gate's headers. Without this header, none are sent.
-        headers.remove(header::TRAILER);
-        // The gate answers this itself, when it begins to read the body.
-        headers.remove(header::EXPECT);
+        remove_rare(headers, &header::TRAILER);
+        // Without `Expect` the body is read at once, and that makes hyper ask the caller for it.
+        if remove_rare(headers, &OWN_EXPECT).is_some()
+            || self.is_http2
+            || *version != Version::HTTP_11
+        {
+            headers.remove(header::EXPECT);
+        }
         while let Some(forged) = headers.keys().find(|name| is_own(name)).cloned() {
             headers.remove(forged);
-        }
-        if is_socket {
-            set_websocket(headers);
-        } else if has_trailers {
-            headers.insert(header::TE, HeaderValue::from_static("trailers"));
         }
         if let Some(host) = uri.authority() {
             headers.insert(header::HOST, value(host));
@@ -168,8 +230,9 @@ impl ServerClient {
         let token = u128::from_be_bytes(admission.guard.fencing_token().to_be_bytes());
         headers.insert(FENCING_TOKEN, value(format_args!("{token:032x}")));
         headers.insert(SINCE, value(admission.guard.since()));
-        // Servers trust this header from loopback.
+        // Servers trust this header from loopback, and some read only one of its lines.
         headers.append(FORWARDED_FOR, value(caller.to_canonical()));
+        join_lines(headers, FORWARDED_FOR, ", ");
         let mut target = std::mem::take(uri).into_parts();
         target.scheme = Some(Scheme::HTTP);
         target.authority = Some(self.authority.clone());
@@ -180,30 +243,31 @@ impl ServerClient {
 
 fn failure(error: &legacy::Error, admission: &Admission) -> GateError {
     debug!(key = %admission.key, error = chain(error), "Server gave no answer");
-    match error.is_connect() {
-        true => GateError::Unreached(admission.slicelet.generation()),
-        false => GateError::Broken,
+    match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
+        _ if error.is_connect() => GateError::Unreached(admission.slicelet.generation()),
+        Some(cause) if cause.is_parse() => GateError::Garbled,
+        _ => GateError::Broken,
     }
 }
 
 async fn pass_on_body(
     answer: Response<Incoming>,
-    is_get: bool,
+    kind: RequestKind,
     admission: &Admission,
     reply: Reply,
 ) {
     let (mut head, body) = answer.into_parts();
     count(admission, head.headers.get(COST));
     strip_hop_by_hop(&mut head.headers);
-    // With these, callers would take the server's 421 or 503 for a refusal, and repeat the request.
-    for refusal in [OWNER, GENERATION, TRANSIT] {
-        head.headers.remove(refusal);
+    // With these, callers would take the server's error for the gate's, and repeat the request.
+    for refusal in [OWNER, GENERATION, TRANSIT, BROKEN] {
+        remove_rare(&mut head.headers, &refusal);
     }
     head.version = Version::HTTP_11;
     if body.is_end_stream() {
         return drop(reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))));
     }
-    let (writer, reader) = AnswerBody::new(&head.headers, is_get);
+    let (writer, reader) = AnswerBody::new(&head.headers, kind);
     drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
     writer.copy(body, admission).await;
 }
@@ -216,7 +280,7 @@ async fn pass_on_socket(
 ) {
     // Requests inside another protocol would pass unchecked.
     let Some(caller) = caller.filter(|_| is_websocket(answer.headers())) else {
-        return drop(reply.send(Err(GateError::Broken)));
+        return drop(reply.send(Err(GateError::Garbled)));
     };
     let server = hyper::upgrade::on(&mut answer);
     strip_hop_by_hop(answer.headers_mut());
@@ -249,7 +313,7 @@ fn is_websocket(headers: &HeaderMap) -> bool {
 
 fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(header::UPGRADE, WEBSOCKET.clone());
 }
 
 fn value(text: impl ToString) -> HeaderValue {

@@ -1,61 +1,63 @@
 //! The server's hook: one POST that names the keys to forget.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::str::FromStr;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::uri::PathAndQuery;
-use http::{Request, StatusCode, header};
+use http::uri::{Authority, PathAndQuery};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use mandoline_core::task::Address;
+use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
 use mandoline_shield::spelling::plain_path;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use crate::child::port::port_of;
 use crate::gate::key_table::{NamedKey, UnloadReason};
+use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most bytes of an answer that are kept. That is enough to name all keys of a call.
 const ANSWER_MAX_BYTES: usize = 128 << 10;
+/// A hook counts as failing for this long after a failed call. Most calls are repeated sooner.
+const FAILING_FOR: Duration = Duration::from_secs(30);
+/// What to do about a server that answers 400.
+pub(crate) const HOST_ADVICE: &str = "if it accepts only its own name, give --host-header NAME";
 
-/// The path of the hook.
+/// The place of the hook.
 #[derive(Clone, Debug)]
-pub(crate) struct HookPath(PathAndQuery);
-
-impl HookPath {
-    /// Returns true if a server might take a caller's path for the hook's. Servers differ in case,
-    /// encodings and endings, so this covers every path that begins with it.
-    pub(super) fn covers(&self, plain: &[u8]) -> bool {
-        let own = self.0.as_str().trim_end_matches('/').as_bytes();
-        plain.get(..own.len()).is_some_and(|start| start.eq_ignore_ascii_case(own))
-    }
+pub(crate) struct HookTarget {
+    /// The address, if it is not the server's.
+    pub(super) at: Option<Address>,
+    path: PathAndQuery,
 }
 
-impl FromStr for HookPath {
+impl FromStr for HookTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_plain = text.len() > 1
-            && text.starts_with('/')
-            && !text.contains(['?', '#'])
-            && !text.contains("..")
-            && plain_path(text).eq_ignore_ascii_case(text.as_bytes());
-        let path = text.parse().ok().filter(|_| is_plain);
-        path.map(Self).ok_or_else(|| "give a plain path, such as /_mandoline/unload".to_owned())
-    }
-}
-
-impl fmt::Display for HookPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        let advice = "give a plain path, such as /_mandoline/unload, or http://127.0.0.1:PORT/PATH";
+        let (at, path) = match text.strip_prefix("http://") {
+            Some(rest) => {
+                let (at, path) = rest.split_at(rest.find('/').ok_or(advice)?);
+                (Some(at.parse().map_err(|error: AddressError| error.to_string())?), path)
+            }
+            None => (None, text),
+        };
+        let is_plain = path.len() > 1
+            && path.starts_with('/')
+            && !path.contains(['?', '#'])
+            && !path.contains("..")
+            && plain_path(path).eq_ignore_ascii_case(path.as_bytes());
+        Ok(Self { at, path: path.parse().ok().filter(|_| is_plain).ok_or(advice)? })
     }
 }
 
@@ -75,17 +77,40 @@ struct BusyAnswer {
 
 /// The client of the hook.
 pub(super) struct Hook {
-    pub(super) path: HookPath,
-    server: Address,
+    pub(super) address: Address,
+    path: PathAndQuery,
+    host: Option<Authority>,
+    /// Whether the requests of callers go to the same port.
+    shares_port: bool,
+    is_http2: bool,
     client: Client<HttpConnector, Full<Bytes>>,
+    /// When the last call ended, if it failed.
+    failed_at: Mutex<Option<Instant>>,
 }
 
 impl Hook {
-    pub(super) fn new(path: HookPath, server: Address, is_http2: bool) -> Self {
+    pub(super) fn new(target: HookTarget, server: &ServerUrl, host: Option<Authority>) -> Self {
+        let HookTarget { at, path } = target;
+        let address = at.unwrap_or_else(|| server.address.clone());
+        let shares_port = port_of(&address) == port_of(&server.address);
+        let is_http2 = server.grpc && shares_port;
         let mut builder = Client::builder(TokioExecutor::new());
         // Calls are rare, and a kept connection may be closing at that moment.
         let client = builder.pool_max_idle_per_host(0).http2_only(is_http2).build_http();
-        Self { path, server, client }
+        Self { address, path, host, shares_port, is_http2, client, failed_at: Mutex::default() }
+    }
+
+    /// Returns true if a server might take a caller's path for the hook's. Servers differ in case,
+    /// encodings and endings, so this covers every path that begins with it.
+    pub(super) fn covers(&self, plain: &[u8]) -> bool {
+        let own = self.path.as_str().trim_end_matches('/').as_bytes();
+        self.shares_port && plain.get(..own.len()).is_some_and(|it| it.eq_ignore_ascii_case(own))
+    }
+
+    /// Returns true if the last call has failed, and not long ago.
+    pub(super) fn is_failing(&self) -> bool {
+        let failed_at = self.failed_at.lock().expect("no holder of this lock panics");
+        failed_at.is_some_and(|at| at.elapsed() < FAILING_FOR)
     }
 
     /// Calls the hook, and returns the keys that it calls busy.
@@ -94,22 +119,54 @@ impl Hook {
         reason: UnloadReason,
         keys: &[NamedKey],
     ) -> Result<Vec<NamedKey>, HookError> {
+        let result = self.call_unrecorded(reason, keys).await;
+        *self.failed_at.lock().expect("no holder of this lock panics") =
+            result.is_err().then(Instant::now);
+        result
+    }
+
+    /// Returns true if the server gives any answer to a call without keys. That says nothing about
+    /// its store.
+    pub(super) async fn answers(&self) -> bool {
+        let result = self.call_unrecorded(UnloadReason::Lost, &[]).await;
+        result.err().is_none_or(|error| error.has_answered)
+    }
+
+    async fn call_unrecorded(
+        &self,
+        reason: UnloadReason,
+        keys: &[NamedKey],
+    ) -> Result<Vec<NamedKey>, HookError> {
         let path = &self.path;
-        let unanswered = |why| HookError { why, has_answered: false };
-        let (status, body) = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
+        let failed = |mut why: String, has_answered| {
+            if self.is_http2 {
+                why +=
+                    "; a gRPC server needs another port for it: --hook http://127.0.0.1:PORT/PATH";
+            }
+            HookError { why, has_answered }
+        };
+        let answer = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
-                return Err(unanswered(format!("POST {path} got no answer: {error}")));
+                return Err(failed(format!("POST {path} got no answer: {error}"), false));
             }
             Err(_) => {
-                return Err(unanswered(format!(
+                let why = format!(
                     "POST {path} got no answer within {HOOK_TIMEOUT:?}: give the hook's work a timeout"
-                )));
+                );
+                return Err(HookError { why, has_answered: false });
             }
         };
-        busy_keys(status, &body, keys).map_err(|advice| HookError {
-            why: format!("the server answers POST {path} with {status}: {advice}"),
-            has_answered: true,
+        // gRPC's errors come with the status 200.
+        if answer.headers().get("grpc-status").is_some_and(|code| code != "0") {
+            return Err(failed(
+                format!("the server answers POST {path} with an error of gRPC"),
+                true,
+            ));
+        }
+        let status = answer.status();
+        busy_keys(status, answer.body(), keys).map_err(|advice| {
+            failed(format!("the server answers POST {path} with {status}: {advice}"), true)
         })
     }
 
@@ -117,15 +174,19 @@ impl Hook {
         &self,
         reason: UnloadReason,
         keys: &[NamedKey],
-    ) -> Result<(StatusCode, Vec<u8>), String> {
-        let Self { path, server, client } = self;
+    ) -> Result<Response<Vec<u8>>, String> {
+        let Self { address, path, host, client, .. } = self;
         let reason = match reason {
             UnloadReason::Idle => "idle",
             UnloadReason::Moved | UnloadReason::Left => "moved",
             UnloadReason::Lost => "lost",
         };
         let keys: Vec<&str> = keys.iter().map(|key| &*key.text).collect();
-        let request = Request::post(format!("http://{server}{path}"))
+        let mut request = Request::post(format!("http://{address}{path}"));
+        if let Some(host) = host.as_ref().filter(|_| !self.is_http2) {
+            request = request.header(header::HOST, host.as_str());
+        }
+        let request = request
             .header(header::CONTENT_TYPE, "application/json")
             .body(json!({"reason": reason, "keys": keys}).to_string().into())
             .expect("the address and the path were checked");
@@ -136,7 +197,7 @@ impl Hook {
             let data = frame.map_err(|error| chain(&error))?.into_data().unwrap_or_default();
             body.extend(data.iter().take(ANSWER_MAX_BYTES - body.len()));
         }
-        Ok((answer.status(), body))
+        Ok(answer.map(|_| body))
     }
 }
 
@@ -155,6 +216,8 @@ fn busy_keys(
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
             return Err("add the hook to the server, or leave out --hook");
         }
+        StatusCode::BAD_REQUEST | StatusCode::MISDIRECTED_REQUEST => return Err(HOST_ADVICE),
+        StatusCode::FORBIDDEN => return Err("exempt the hook from logins and checks against CSRF"),
         _ => return Err("read the server's log"),
     }
     let answer = serde_json::from_slice(body).ok().filter(|it: &BusyAnswer| !it.busy.is_empty());

@@ -14,33 +14,49 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
+use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_server::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::server::Connected as _;
-use tracing::debug;
+use tracing::{debug, warn};
 
-use crate::gate::admission::{AdmissionRules, GateError};
-use crate::gate::forward::{Answer, ServerClient};
+use crate::gate::admission::{AdmissionRules, Caller, GateError};
+use crate::gate::forward::{Answer, STREAM_WINDOW_BYTES, ServerClient};
+use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.
 const ARRIVALS_MAX: usize = 16;
 /// The most bytes that are buffered for a connection. That is the longest head, too.
 const BUFFER_MAX_BYTES: usize = 128 << 10;
+/// The most calls on one connection of HTTP/2. A gRPC client has one connection, and its further
+/// calls wait.
+const STREAMS_MAX: u32 = 10_000;
+/// The most bytes of uploads that wait on such a connection. It takes 64 stalled ones to fill it.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
 /// What each request needs.
 pub(super) struct GatePort {
     pub(super) rules: AdmissionRules,
+    pub(super) tls: Option<GateTls>,
     server: ServerClient,
+    refusal_log: LogThrottle,
     connections: TaskTracker,
     closing: CancellationToken,
 }
 
 impl GatePort {
-    pub(super) fn new(rules: AdmissionRules, server: ServerClient) -> Self {
-        Self { rules, server, connections: TaskTracker::new(), closing: CancellationToken::new() }
+    pub(super) fn new(rules: AdmissionRules, server: ServerClient, tls: Option<GateTls>) -> Self {
+        Self {
+            rules,
+            tls,
+            server,
+            refusal_log: LogThrottle::default(),
+            connections: TaskTracker::new(),
+            closing: CancellationToken::new(),
+        }
     }
 
     /// Closes each connection after its last answer. Returns the number that are open after
@@ -60,17 +76,24 @@ impl GatePort {
                 drop(self.connections.spawn(Arc::clone(&self).serve_connection(connection)));
             }
         };
-        tokio::join!(accept(listener, PortKind::Clients, None, None, arrivals), serve).0
+        let tls = self.tls.as_ref().map(|tls| Arc::clone(&tls.server));
+        tokio::join!(accept(listener, PortKind::Gate, tls, None, arrivals), serve).0
     }
 
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {
         let slot = connection.connect_info();
-        let service = service_fn(|request| Arc::clone(&self).answer(request, slot.clone()));
+        let is_tls = connection.is_tls();
+        let service = service_fn(|request| Arc::clone(&self).answer(request, slot.clone(), is_tls));
         let mut builder = auto::Builder::new(TokioExecutor::new());
         // A proxy keeps idle connections for longer than hyper's timeout for a head. The port
         // closes idle ones when it needs their slots.
         builder.http1().header_read_timeout(None).max_buf_size(BUFFER_MAX_BYTES);
-        builder.http2().timer(TokioTimer::new());
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let mut served =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
         let result = match self.closing.run_until_cancelled(served.as_mut()).await {
@@ -89,23 +112,33 @@ impl GatePort {
         self: Arc<Self>,
         request: Request<Incoming>,
         slot: ConnectionSlot,
+        is_tls: bool,
     ) -> Result<Answer, Infallible> {
         let is_grpc = is_grpc(request.headers());
-        let refusal = |error: GateError| error.answer(is_grpc).map(Full::new).map(Either::Left);
-        Ok(self.forward(request, slot).await.unwrap_or_else(refusal))
+        let caller = slot.peer();
+        Ok(Arc::clone(&self).forward(request, slot, is_tls).await.unwrap_or_else(|why| {
+            if matches!(why, GateError::Forbidden(_)) && self.refusal_log.is_due(Instant::now()) {
+                warn!(%caller, %why, "Gate refuses a caller");
+            }
+            why.answer(is_grpc).map(Full::new).map(Either::Left)
+        }))
     }
 
     async fn forward(
         self: Arc<Self>,
         request: Request<Incoming>,
         slot: ConnectionSlot,
+        is_tls: bool,
     ) -> Result<Answer, GateError> {
         let in_progress = slot.begin_request();
         let caller = slot.peer();
+        let names =
+            self.tls.as_ref().map_or(Ok(None), |it| it.mode.check(is_tls, slot.client_names()));
+        let names = names.map_err(|why| GateError::Forbidden(why.to_owned()))?;
         let (head, body) = request.into_parts();
         let admission = self
             .rules
-            .admit(&head, caller)
+            .admit(&head, Caller { address: caller, names })
             .await
             .inspect_err(|why| debug!(%caller, %why, "Request refused"))?;
         let (reply, replied) = oneshot::channel();
@@ -114,6 +147,6 @@ impl GatePort {
             self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
             drop(in_progress);
         }));
-        replied.await.unwrap_or(Err(GateError::Broken))
+        replied.await.unwrap_or(Err(GateError::Garbled))
     }
 }

@@ -5,11 +5,14 @@
 //! keys out of the server's memory.
 
 mod key_table;
-mod hook;
+pub(crate) mod hook;
+mod tls;
 pub(crate) mod options;
+mod exposure;
 pub(crate) mod state;
 mod lease_watch;
 mod silence;
+mod workers;
 mod release;
 mod admission;
 mod upload;
@@ -23,17 +26,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use http::uri::Authority;
 use mandoline::Slicelet;
 use mandoline::slicelet::{Builder, StartError};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_server::access_config::AccessConfig;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
+use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
 use crate::gate::hook::Hook;
 use crate::gate::key_table::{KeyTable, UnloadReason};
@@ -43,6 +50,9 @@ use crate::gate::options::GateArgs;
 use crate::gate::release::LoadedKeys;
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateCounts, GateState, Pressure, ServerState};
+use crate::gate::tls::{GateTls, TlsMode};
+use crate::gate::workers::watch_workers;
+use crate::server_list::ServerUrl;
 
 /// How long the last release waits for a hook that stores no further key, once the time for answers
 /// is over. The agent gives its server as long to stop.
@@ -57,42 +67,51 @@ const COUNT_EVERY: Duration = Duration::from_millis(20);
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Gate {
+    server: Address,
     port: Arc<GatePort>,
     silence: Arc<SilenceWatch>,
     finish_within: Duration,
 }
 
 impl Gate {
-    /// Makes a gate that admits nothing yet.
+    /// Makes a gate that admits nothing yet. `host` is the header of the hook's calls.
     pub(crate) fn new(
         args: &GateArgs,
-        server: &Address,
-        is_http2: bool,
+        server: &ServerUrl,
         health: HealthCheckSchedule,
-    ) -> Self {
+        host: Option<Authority>,
+        access: &AccessConfig,
+    ) -> Result<Self, UserError> {
+        check_address("--for", &server.address)?;
+        args.hook
+            .iter()
+            .flat_map(|hook| &hook.at)
+            .try_for_each(|at| check_address("--hook", at))?;
+        let tls = args.gate_tls.map(|mode| GateTls::new(mode, access)).transpose()?;
         let state = Arc::<GateState>::default();
         // So `wait` returns whenever no request is under way.
         state.requests.close();
         let key = args.key.clone().expect("clap requires --key with --gate");
-        let keys = args.hook.clone().map(|path| {
-            let hook = Hook::new(path, server.clone(), is_http2);
+        let keys = args.hook.clone().map(|target| {
+            let hook = Hook::new(target, server, host);
             let table = KeyTable::new(args.max_keys.get());
             let state = Arc::clone(&state);
             Arc::new(LoadedKeys::new(hook, table, args.idle_after.0, key.is_public(), state))
         });
         let rules = AdmissionRules { key, state, keys };
-        let client = ServerClient::new(server, is_http2, !args.finish_gets);
-        Self {
-            port: Arc::new(GatePort::new(rules, client)),
-            silence: Arc::new(SilenceWatch::new(server.clone(), health)),
+        Ok(Self {
+            server: server.address.clone(),
+            port: Arc::new(GatePort::new(rules, ServerClient::new(server, args), tls)),
+            silence: Arc::new(SilenceWatch::new(server.address.clone(), health)),
             finish_within: args.finish_within.0,
-        }
+        })
     }
 
     /// Serves callers and calls the hook, until the port fails.
     pub(crate) async fn run(
         self,
         listener: TcpListener,
+        tree: ProcessTree,
         server_ended: CancellationToken,
     ) -> UserError {
         let hook_calls = async {
@@ -101,8 +120,9 @@ impl Gate {
         };
         let silence = self.silence.run(self.state(), self.keys().map(|keys| &keys.hook));
         let with_server = async {
-            let both = Box::pin(async { tokio::join!(hook_calls, silence) });
-            server_ended.run_until_cancelled(both).await;
+            let workers = watch_workers(tree, &self.server, self.state());
+            let all = Box::pin(async { tokio::join!(hook_calls, silence, workers) });
+            server_ended.run_until_cancelled(all).await;
             self.note_server_end();
             pending::<()>().await;
         };
@@ -117,6 +137,22 @@ impl Gate {
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return Ok(()) };
         keys.hook.call(UnloadReason::Lost, &[]).await.map(drop).map_err(|error| error.why)
+    }
+
+    /// Checks that callers cannot reach the running server directly. That is an error only for a
+    /// gate that checks its callers, and otherwise an alarm.
+    pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
+        let mut addresses =
+            [&self.server].into_iter().chain(self.keys().map(|it| &it.hook.address));
+        let checked = addresses.try_for_each(check_is_private);
+        self.state().change_faults(|faults| faults.is_exposed = checked.is_err());
+        if let Err(error) = &checked
+            && self.port.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Mutual)
+        {
+            warn!(why = error.line(), "Callers can go around the gate");
+            return Ok(());
+        }
+        checked
     }
 
     /// Takes the result of a health check that `began` at this time.
@@ -139,6 +175,7 @@ impl Gate {
         let slicelet = Arc::new(builder.finish_within(self.finish_within).start()?);
         self.state().change(|conditions| conditions.last_release = Pressure::None);
         self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
+        self.state().change_faults(|_| ());
         Ok(slicelet)
     }
 
@@ -194,6 +231,15 @@ impl Gate {
 
     pub(crate) fn has_hook(&self) -> bool {
         self.keys().is_some()
+    }
+
+    pub(crate) fn is_hook_failing(&self) -> bool {
+        self.keys().is_some_and(|keys| keys.hook.is_failing())
+    }
+
+    /// Returns when the server last sent the gate something.
+    pub(crate) fn last_answer(&self) -> Option<Instant> {
+        self.silence.last_answer()
     }
 
     pub(crate) fn counts(&self) -> &GateCounts {

@@ -1,6 +1,6 @@
-//! The gate's options, and the checks that callers cannot go around the gate.
+//! The gate's options.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_input::units::HumanDuration;
 
-use crate::gate::hook::HookPath;
+use crate::gate::hook::HookTarget;
+use crate::gate::tls::TlsMode;
 
 /// With less time, each move for balance would be called off. The library allows no more.
 const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
@@ -23,10 +24,11 @@ const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
 pub(crate) struct GateArgs {
     /// Take the server's requests at this address, and pass on only those for keys that it owns
     ///
-    /// The gate takes HTTP/1.1, WebSocket, HTTP/2 and gRPC, without TLS. For 0.0.0.0, add
-    /// --advertise. It speaks HTTP/2 to the server if --for begins with `grpc://`, and adds the
-    /// caller's address to `x-forwarded-for`. The agent ends with an error if the server listens on
-    /// all addresses, or another process has its port, because callers could go around the gate.
+    /// The gate takes HTTP/1.1, WebSocket, HTTP/2 and gRPC. For 0.0.0.0, add --advertise. It
+    /// speaks HTTP/2 to the server if --for begins with `grpc://`, and adds the caller's address to
+    /// `x-forwarded-for`. The agent ends with an error if another process has the server's port. A
+    /// server that listens on all addresses raises an alarm, because callers could go around the
+    /// gate. With `--gate-tls mutual` that is an error, too.
     ///
     /// A request gets 400 if it has no key, or a path that a server may read as another: with a `.`
     /// or `..` segment, a backslash, or two slashes at its start.
@@ -42,6 +44,9 @@ pub(crate) struct GateArgs {
         conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
     )]
     pub(crate) gate: Option<SocketAddr>,
+    /// Speak TLS at the gate, with --tls-cert and --tls-key [default: no TLS]
+    #[arg(long, env = "MANDOLINE_GATE_TLS", value_enum, value_name = "MODE")]
+    pub(crate) gate_tls: Option<TlsMode>,
     /// The place of the key in a request, the same as for the callers: path:0, header:x-room,
     /// query:room
     ///
@@ -50,14 +55,26 @@ pub(crate) struct GateArgs {
     pub(crate) key: Option<KeyFrom>,
     /// The server's path for a POST with the keys that it has to store and forget
     ///
-    /// Callers get 404 for every path that begins with this one. While the hook has a key, the
+    /// A gRPC server can take it at an address of its own, such as http://127.0.0.1:9100/unload.
+    /// Otherwise callers get 404 for every path that begins with this one. While the hook has a key, the
     /// key's requests wait, for 10 s at most. A call may take a minute. If it fails, or answers
     /// 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again later.
     ///
     /// If a key is lost while the server works on a request for it, the hook gets the key when the
     /// server has answered, or after a minute. Only then does the gate admit the key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
-    pub(crate) hook: Option<HookPath>,
+    pub(crate) hook: Option<HookTarget>,
+    /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
+    ///
+    /// A move ends their calls at once, with UNAVAILABLE. It waits for all other calls.
+    #[arg(
+        long,
+        env = "MANDOLINE_GATE_SUBSCRIPTIONS",
+        value_name = "SERVICE/METHOD,..",
+        value_delimiter = ',',
+        value_parser = parse_method
+    )]
+    pub(crate) subscriptions: Vec<String>,
     /// How long a key's answers and its hook may take before it moves
     ///
     /// After that a move for balance is called off, and a drain cuts the answers and stores the
@@ -91,11 +108,15 @@ impl GateArgs {
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
         let Some(key) = self.key.as_ref().filter(|_| self.gate.is_some()) else {
-            return match self.key.is_some() || self.hook.is_some() {
-                true => Err(UserError::new("--key and --hook go with --gate")
-                    .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND")),
-                false => Ok(()),
+            let options = if self.key.is_some() || self.hook.is_some() {
+                "--key and --hook"
+            } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {
+                "--gate-tls and --subscriptions"
+            } else {
+                return Ok(());
             };
+            return Err(UserError::new(format!("{options} go with --gate"))
+                .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND"));
         };
         if !FINISH_WITHIN_RANGE.contains(&self.finish_within.0) {
             return Err(UserError::new(format!("--finish-within is {}", self.finish_within))
@@ -111,6 +132,18 @@ impl GateArgs {
                 .try_this("use one part of the request as the key"));
         }
         Ok(())
+    }
+}
+
+/// Returns the path of a gRPC method.
+fn parse_method(text: &str) -> Result<String, &'static str> {
+    let is_name =
+        |it: &str| !it.is_empty() && it.chars().all(|c| c.is_alphanumeric() || "._".contains(c));
+    match text.trim().trim_start_matches('/').split_once('/') {
+        Some((service, method)) if is_name(service) && is_name(method) => {
+            Ok(format!("/{service}/{method}"))
+        }
+        _ => Err("give SERVICE/METHOD, with the package, such as chat.v1.Chat/Watch"),
     }
 }
 
@@ -136,41 +169,3 @@ pub(crate) fn address_of(mut socket: SocketAddr) -> Address {
     }
     socket.to_string().parse().expect("a bound socket has a port")
 }
-
-/// Checks the address of a server that is about to start. It must be on loopback, and free.
-pub(crate) fn check_server_address(server: &Address) -> Result<(), UserError> {
-    let sockets: Vec<SocketAddr> =
-        server.as_str().to_socket_addrs().into_iter().flatten().collect();
-    if sockets.is_empty() || !sockets.iter().all(|socket| socket.ip().is_loopback()) {
-        return Err(UserError::new(format!("--for {server} is not on loopback"))
-            .because("callers could go around the gate")
-            .try_this("--for http://127.0.0.1:9000"));
-    }
-    if sockets.iter().any(accepts) {
-        return Err(UserError::new(format!("a server already listens at {server}"))
-            .because("it may have another agent, or keys in its memory that it has lost")
-            .try_this("stop that server, or give this one another port"));
-    }
-    Ok(())
-}
-
-/// Checks that a running server does not listen on all addresses. Linux has all of 127.0.0.0/8 on
-/// loopback, so only such a server accepts a connection at an address that nobody uses.
-pub(crate) fn check_server_is_private(server: &Address) -> Result<(), UserError> {
-    let (_, port) = server.as_str().rsplit_once(':').expect("an address has a port");
-    let unused = SocketAddr::from((UNUSED_LOOPBACK, port.parse().expect("it was checked")));
-    if cfg!(target_os = "linux") && accepts(&unused) {
-        return Err(UserError::new(format!("the server listens on all addresses, at port {port}"))
-            .because("callers could go around the gate, and forge its headers")
-            .try_this(format!("let the server listen only at {server}")));
-    }
-    Ok(())
-}
-
-fn accepts(socket: &SocketAddr) -> bool {
-    TcpStream::connect_timeout(socket, CONNECT_TIMEOUT).is_ok()
-}
-
-const UNUSED_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 109, 97, 110);
-/// Loopback answers at once, unless a firewall drops the packets.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::gate::hook::Hook;
-use crate::gate::key_table::UnloadReason;
 use crate::gate::state::{GateState, Pressure, ServerState};
 
 /// The silence after which a server with a hook is given up. With the last probe that is within a
@@ -65,6 +64,11 @@ impl SilenceWatch {
         }
     }
 
+    /// Returns when the server last sent something, to the second.
+    pub(super) fn last_answer(&self) -> Option<Instant> {
+        self.record().heard
+    }
+
     /// Judges the server, for as long as it runs.
     pub(super) async fn run(&self, state: &GateState, hook: Option<&Hook>) {
         let limit = if hook.is_some() { HOOK_SILENCE } else { Duration::ZERO };
@@ -106,8 +110,7 @@ impl SilenceWatch {
             drop(self.health.check.probe(&self.server, self.health.timeout).await);
             return began.elapsed() < self.health.timeout;
         };
-        let called = timeout(PROBE_TIMEOUT, hook.call(UnloadReason::Lost, &[])).await;
-        called.is_ok_and(|result| result.err().is_none_or(|error| error.has_answered))
+        timeout(PROBE_TIMEOUT, hook.answers()).await.unwrap_or(false)
     }
 
     fn note_silence(&self, state: &GateState, began: Instant) {

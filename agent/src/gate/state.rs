@@ -1,9 +1,10 @@
 //! What all parts of a gate share: its slicelet, the pressure to let all keys go, and its losses.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use mandoline::{SliceKey, Slicelet};
+use mandoline_core::work_report::ServerFaults;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
@@ -63,6 +64,7 @@ pub(super) struct GateState {
     pub(super) requests: TaskTracker,
     /// Set by each byte of the server, and taken by the watch for its silence.
     pub(super) has_answered: AtomicBool,
+    faults: Mutex<ServerFaults>,
     pub(super) counts: GateCounts,
 }
 
@@ -93,6 +95,13 @@ impl GateState {
             change(conditions);
             before != *conditions
         });
+    }
+
+    /// Changes what is wrong with the server, and lets the slicelet report it.
+    pub(super) fn change_faults(&self, change: impl FnOnce(&mut ServerFaults)) {
+        let mut faults = self.faults.lock().expect("no holder of this lock panics");
+        change(&mut faults);
+        self.slicelet().inspect(|slicelet| slicelet.report_server(*faults));
     }
 
     /// Waits until the conditions pass a test.

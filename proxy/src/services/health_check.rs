@@ -3,11 +3,14 @@
 //! Each check opens a connection of its own: one that is kept would not notice that nobody is
 //! accepted any more.
 
+use std::error::Error as _;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::StatusCode;
+use http::uri::Authority;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
 use mandoline_access::tls_advice::describe;
@@ -21,6 +24,7 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 use tower::service_fn;
 
+use self::CheckFailure::{BadRequest, Unanswered, Unhealthy};
 use crate::config::invalid_text::InvalidText;
 use crate::config::tls::UpstreamTls;
 use crate::upstreams::http_client::connect;
@@ -38,6 +42,8 @@ pub enum HealthCheck {
         at: Option<Address>,
         /// The path and query to ask for.
         path: String,
+        /// The header `Host`, if it is not the address.
+        host: Option<Authority>,
     },
     /// It says SERVING of this service, or of itself where there is no name: `grpc.health.v1`.
     Grpc(String),
@@ -76,7 +82,7 @@ impl FromStr for HealthCheck {
         };
         path.parse::<http::uri::PathAndQuery>()
             .map_err(|error| refuse(&format!("its path: {error}")))?;
-        Ok(Self::Http { at, path: path.to_owned() })
+        Ok(Self::Http { at, path: path.to_owned(), host: None })
     }
 }
 
@@ -84,17 +90,40 @@ impl fmt::Display for HealthCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connect => f.write_str("tcp"),
-            Self::Http { at: None, path } => f.write_str(path),
-            Self::Http { at: Some(at), path } => write!(f, "http://{at}{path}"),
+            Self::Http { at: None, path, .. } => f.write_str(path),
+            Self::Http { at: Some(at), path, .. } => write!(f, "http://{at}{path}"),
             Self::Grpc(service) if service.is_empty() => f.write_str("grpc"),
             Self::Grpc(service) => write!(f, "grpc:{service}"),
         }
     }
 }
 
+/// Why a check has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CheckFailure {
+    /// The server has answered, and is not healthy.
+    #[error("{0}")]
+    Unhealthy(String),
+    /// The server has answered 400, as servers do that accept only certain hosts.
+    #[error("{0}")]
+    BadRequest(String),
+    /// The server has not answered.
+    #[error("{0}")]
+    Unanswered(String),
+}
+
 impl HealthCheck {
+    /// Sets the header `Host`, if this check has one.
+    #[must_use]
+    pub fn with_host(self, host: Option<Authority>) -> Self {
+        match self {
+            Self::Http { at, path, .. } => Self::Http { at, path, host },
+            other => other,
+        }
+    }
+
     /// Asks once; says what is wrong, if something is.
-    pub async fn probe(&self, server: &Address, within: Duration) -> Result<(), String> {
+    pub async fn probe(&self, server: &Address, within: Duration) -> Result<(), CheckFailure> {
         self.probe_with_tls(server, None, within).await
     }
 
@@ -105,18 +134,20 @@ impl HealthCheck {
         server: &Address,
         tls: Option<&Arc<UpstreamTls>>,
         within: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), CheckFailure> {
         let asked = async {
             match self {
-                Self::Connect => open(server, tls, HttpVersion::Http1).await.map(drop),
-                Self::Http { at: None, path } => get(server, tls, path).await,
-                Self::Http { at: Some(at), path } => get(at, None, path).await,
+                Self::Connect => {
+                    open(server, tls, HttpVersion::Http1).await.map(drop).map_err(Unanswered)
+                }
+                Self::Http { at: None, path, host } => get(server, tls, path, host.as_ref()).await,
+                Self::Http { at: Some(at), path, host } => get(at, None, path, host.as_ref()).await,
                 Self::Grpc(service) => serving(server, tls, service).await,
             }
         };
         timeout(within, asked)
             .await
-            .unwrap_or_else(|_| Err(format!("{server}: no answer within {within:?}")))
+            .unwrap_or_else(|_| Err(Unanswered(format!("{server}: no answer within {within:?}"))))
     }
 }
 
@@ -129,29 +160,38 @@ async fn open(
     opened.map(|(io, _)| io).map_err(|error| describe(&error))
 }
 
-async fn get(address: &Address, tls: Option<&Arc<UpstreamTls>>, path: &str) -> Result<(), String> {
+async fn get(
+    address: &Address,
+    tls: Option<&Arc<UpstreamTls>>,
+    path: &str,
+    host: Option<&Authority>,
+) -> Result<(), CheckFailure> {
     let connected = connect(&address.clone().into(), tls.map(Arc::as_ref)).await;
-    let mut connection = connected.map_err(|error| describe(&error))?;
+    let mut connection = connected.map_err(|error| Unanswered(describe(&error)))?;
+    let host = host.map_or(address.as_str(), Authority::as_str);
     let request = http::Request::get(path)
-        .header("host", address.as_str())
+        .header("host", host)
         .header("user-agent", "mandoline-health")
         .header("connection", "close")
         .body(Empty::new())
-        .map_err(|error| format!("{address}: {error}"))?;
+        .map_err(|error| Unanswered(format!("{address}: {error}")))?;
     let answer = connection.send_request(request).await;
-    let status = answer.map_err(|error| format!("{address}: {}", chain(&error)))?.status();
-    if status.is_success() {
-        return Ok(());
+    let answer = answer.map_err(|error| Unanswered(format!("{address}: {}", chain(&error))))?;
+    let why = || format!("{address} answers GET {path} with {}", answer.status());
+    match answer.status() {
+        status if status.is_success() => Ok(()),
+        StatusCode::BAD_REQUEST => Err(BadRequest(format!("{} for the host {host}", why()))),
+        _ => Err(Unhealthy(why())),
     }
-    Err(format!("{address} answers GET {path} with {status}"))
 }
 
 async fn serving(
     address: &Address,
     tls: Option<&Arc<UpstreamTls>>,
     service: &str,
-) -> Result<(), String> {
-    let broke = |error: tonic::transport::Error| format!("{address}: {}", chain(&error));
+) -> Result<(), CheckFailure> {
+    let broke =
+        |error: tonic::transport::Error| Unanswered(format!("{address}: {}", chain(&error)));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(broke)?;
     let server = address.clone();
     let tls = tls.cloned();
@@ -162,20 +202,24 @@ async fn serving(
     });
     let channel = endpoint.connect_with_connector(connector).await.map_err(broke)?;
     let request = HealthCheckRequest { service: service.to_owned() };
-    match HealthClient::new(channel).check(request).await {
-        Ok(reply) if reply.get_ref().status() == ServingStatus::Serving => Ok(()),
+    Err(match HealthClient::new(channel).check(request).await {
+        Ok(reply) if reply.get_ref().status() == ServingStatus::Serving => return Ok(()),
         Ok(reply) => {
             let status = reply.get_ref().status;
-            Err(format!("{address} says that it does not serve (grpc.health.v1 status {status})"))
+            Unhealthy(format!(
+                "{address} says that it does not serve (grpc.health.v1 status {status})"
+            ))
         }
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(format!("{address} has no grpc.health.v1: add that service, or give --health tcp"))
-        }
+        Err(status) if status.code() == Code::Unimplemented => Unhealthy(format!(
+            "{address} has no grpc.health.v1: add that service, or give --health tcp"
+        )),
         Err(status) if status.code() == Code::NotFound => {
-            Err(format!("{address} knows no service {service:?} by grpc.health.v1"))
+            Unhealthy(format!("{address} knows no service {service:?} by grpc.health.v1"))
         }
-        Err(status) => Err(format!("{address}: {}", chain(&status))),
-    }
+        // Only a failure of the transport has a source.
+        Err(status) if status.source().is_none() => Unhealthy(format!("{address}: {status}")),
+        Err(status) => Unanswered(format!("{address}: {}", chain(&status))),
+    })
 }
 
 /// How many checks in a row it takes.
@@ -298,7 +342,9 @@ mod tests {
             ("tcp", &gone, SOON, "refused"),
             ("grpc", &mute, short, "no answer within 100ms"),
         ] {
-            let why = check(text, server, within).await.unwrap_err();
+            let failure = check(text, server, within).await.unwrap_err();
+            assert_eq!(matches!(failure, Unanswered(_)), *server != bad, "{text}: {failure}");
+            let why = failure.to_string();
             assert!(why.contains(says) && why.contains(server.as_str()), "{text}: {why}");
         }
     }
@@ -334,7 +380,7 @@ mod tests {
             (&[], "5", "knows no service \"kv.v1.Kv\""),
         ] {
             let why = check.probe(&grpc(message, status).await, SOON).await.unwrap_err();
-            assert!(why.contains(says), "{why}");
+            assert!(matches!(&why, Unhealthy(why) if why.contains(says)), "{why}");
         }
     }
 

@@ -143,7 +143,11 @@ async fn watch_health(
                 let asked =
                     rounds.check.probe_with_tls(&server, tls.as_ref(), rounds.timeout).await;
                 let is_healthy = judge.record(asked.is_ok());
-                if tell.send((place, is_healthy, asked.err())).await.is_err() {
+                if tell
+                    .send((place, is_healthy, asked.err().map(|why| why.to_string())))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }

@@ -5,7 +5,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::gate::scene::{Scene, Task};
 use crate::gate::server::{HEALTH, HookMode};
 use crate::gate::{EXCLUSIVE, child_of, header, story};
-use crate::harness::{free_ports, local, until};
+use crate::harness::{ask, free_ports, local, until};
 
 fn start(scene: &Scene, name: &'static str) -> Task {
     let mut task = scene.start_gate(name, HookMode::Works, &["--health", HEALTH]);
@@ -34,6 +34,31 @@ fn unhealthy_servers_keep_their_keys_until_one_of_them_is_healthy() {
     b.until_served();
     a.agent.event("Task is drained", &[]);
     assert_eq!(story(&a), ["moved ann"]);
+}
+
+#[test]
+fn a_gate_is_ready_with_a_healthy_server_a_hook_and_a_leader_and_alive_without_them() {
+    let scene = Scene::start(EXCLUSIVE);
+    let admin = local(free_ports(1)[0]);
+    let options = ["--health", HEALTH, "--admin", &admin.to_string(), "--idle-after", "100ms"];
+    let task = scene.start_gate("a", HookMode::Missing, &options);
+    let until_readiness = |says: &str| {
+        until(says, || ask(admin, "GET", "/readyz", "").filter(|it| it.body.contains(says)));
+        assert_eq!(ask(admin, "GET", "/livez", "").unwrap().status, 200, "{says}");
+    };
+    until_readiness("hook fails");
+    task.server.set_hook(HookMode::Works);
+    until_readiness("ok\n");
+    task.server.set_hook(HookMode::Missing);
+    task.until_served();
+    until_readiness("hook fails");
+    task.server.set_hook(HookMode::Works);
+    task.server.set_healthy(false);
+    until_readiness("no server is healthy");
+    task.server.set_healthy(true);
+    until_readiness("ok\n");
+    scene.node.signal(Signal::KILL);
+    until_readiness("no leader");
 }
 
 #[test]

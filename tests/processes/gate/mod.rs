@@ -5,6 +5,10 @@ mod scene;
 mod health;
 mod moves;
 mod stops;
+#[cfg(target_os = "linux")]
+mod process_tree;
+mod forwarders;
+mod tls;
 mod local_disks;
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -31,10 +35,14 @@ fn header<'a>(headers: &'a str, name: &str) -> &'a str {
     headers.lines().find_map(|line| line.strip_prefix(name)).unwrap()
 }
 
-/// Returns the process id of an agent's child.
+/// Returns the process id of an agent's command, which is the child of its reaper.
 pub(crate) fn child_of(agent: &Process) -> i32 {
-    let list = format!("/proc/{0}/task/{0}/children", agent.id());
-    until("the agent's child", || std::fs::read_to_string(&list).ok()?.trim().parse().ok())
+    first_child(first_child(agent.id().cast_signed()))
+}
+
+fn first_child(parent: i32) -> i32 {
+    let list = format!("/proc/{parent}/task/{parent}/children");
+    until("a child", || std::fs::read_to_string(&list).ok()?.split(' ').next()?.parse().ok())
 }
 
 #[test]
@@ -160,7 +168,7 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_server_dies_with_its_gate_and_no_caller_or_second_agent_reaches_it() {
+fn a_gate_refuses_a_port_in_use_and_reports_a_server_on_all_addresses() {
     let scene = Scene::start(EXCLUSIVE);
     let server = local(free_ports(1)[0]);
     let gate = || {
@@ -174,18 +182,13 @@ fn a_server_dies_with_its_gate_and_no_caller_or_second_agent_reaches_it() {
     assert_eq!(second.ended(), Some(2));
     assert!(second.stderr().contains("a server already listens at"), "{}", second.stderr());
 
-    let stat = format!("/proc/{}/stat", child_of(&first));
-    let runs = || std::fs::read_to_string(&stat).is_ok_and(|it| it.contains("(sleep) S"));
-    until("the server to run", || runs().then_some(()));
-    first.signal(Signal::KILL);
-    until("the server to die", || (!runs()).then_some(()));
-
+    drop(first);
     drop(listener);
     let mut public = gate();
     public.event("Health check failed", &[]);
     let _listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
-    assert_eq!(public.ended(), Some(2));
-    assert!(public.stderr().contains("listens on all addresses"), "{}", public.stderr());
+    public.event("Callers can go around the gate", &[("why", "listens on all addresses")]);
+    until("the alarm", || scene.run("check").contains("server_exposed").then_some(()));
 }
 
 #[test]

@@ -51,6 +51,8 @@ struct HealthSection {
     #[serde(deserialize_with = "from_text")]
     #[cfg_attr(test, schemars(with = "Text<HealthCheck>"))]
     check: HealthCheck,
+    /// The header `Host` of a check with a path. The default is the server's address.
+    host: Option<String>,
     /// The time between two checks.
     #[serde(default = "usual_interval", with = "AsDuration")]
     every: Duration,
@@ -117,6 +119,10 @@ impl HealthSection {
         if thresholds.healthy_after == 0 || thresholds.unhealthy_after == 0 {
             return refuse("good and bad must be at least 1");
         }
-        Ok(HealthCheckSchedule { check: self.check.clone(), every, timeout: within, thresholds })
+        let Ok(host) = self.host.as_deref().map(str::parse).transpose() else {
+            return refuse("host must be a name such as shop.example.com");
+        };
+        let check = self.check.clone().with_host(host);
+        Ok(HealthCheckSchedule { check, every, timeout: within, thresholds })
     }
 }

@@ -1,0 +1,106 @@
+//! Tells a command its port, and notices a server that listens at another one.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
+
+const PLACEHOLDER: &str = "{port}";
+/// A server that only waits at other ports for this long has finished its start. One that still
+/// starts may have opened a port for metrics or a debugger, but then it works.
+const IDLE_FOR: Duration = Duration::from_secs(30);
+/// More CPU time than an idle server takes in that time.
+const IDLE_CPU_MAX: Duration = Duration::from_millis(500);
+
+pub(crate) fn port_of(address: &Address) -> u16 {
+    let port = address.as_str().rsplit(':').next().and_then(|port| port.parse().ok());
+    port.expect("an address has a port")
+}
+
+/// Replaces `{port}` in the words of a command. A word with a space or a quote is a script, which
+/// may mean something else by the braces.
+pub(crate) fn with_port(command: &[OsString], server: &Address) -> Vec<OsString> {
+    let port = port_of(server).to_string();
+    let is_script = |word: &str| word.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
+    let fill = |word: &OsString| match word.to_str() {
+        Some(word) if !is_script(word) => word.replace(PLACEHOLDER, &port).into(),
+        _ => word.clone(),
+    };
+    command.iter().map(fill).collect()
+}
+
+/// The watch over a server that has not listened at its port yet.
+pub(crate) struct PortWatch {
+    tree: ProcessTree,
+    port: u16,
+    /// Whether the agent chose the port.
+    is_chosen: bool,
+    /// Since when the server has been idle at other ports, and its CPU time then.
+    idle_since: Option<(Instant, Duration)>,
+}
+
+/// A server that listens only at other ports.
+pub(crate) struct WrongPort {
+    pub(crate) error: UserError,
+    /// Whether it is of no use to wait.
+    pub(crate) is_final: bool,
+}
+
+impl PortWatch {
+    pub(crate) fn new(tree: ProcessTree, server: &Address, is_chosen: bool) -> Self {
+        Self { tree, port: port_of(server), is_chosen, idle_since: None }
+    }
+
+    /// Looks at the server's ports.
+    pub(crate) async fn look(&mut self) -> Option<WrongPort> {
+        let Self { tree, port, .. } = *self;
+        let idle_since = self.idle_since.take();
+        let (ports, cpu_time) = spawn_blocking(move || listening(tree)).await.ok()??;
+        let other = ports.first().filter(|_| !ports.contains(&port))?;
+        let is_idle = |(_, before): &(Instant, Duration)| cpu_time <= *before + IDLE_CPU_MAX;
+        let idle_since = idle_since.filter(is_idle).unwrap_or_else(|| (Instant::now(), cpu_time));
+        self.idle_since = Some(idle_since);
+        let error =
+            UserError::new(format!("the server listens at port {other}, and not at {port}"));
+        let given = format!("--for http://127.0.0.1:{other}");
+        let error = match self.is_chosen {
+            true => error.because("it does not read the variable PORT").try_this(format!(
+                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {given}"
+            )),
+            false => error.try_this(given),
+        };
+        Some(WrongPort { error, is_final: self.is_chosen && idle_since.0.elapsed() >= IDLE_FOR })
+    }
+}
+
+/// Returns the ports at which a server listens, and its CPU time.
+fn listening(tree: ProcessTree) -> Option<(BTreeSet<u16>, Duration)> {
+    let processes = tree.processes()?;
+    let own: BTreeSet<u64> = processes.iter().flat_map(ServerProcess::sockets).collect();
+    let sockets = if own.is_empty() { Vec::new() } else { TcpSocket::all() };
+    let listeners = sockets.iter().filter(|it| it.peer.is_none() && own.contains(&it.inode));
+    Some((listeners.map(|it| it.port).collect(), processes.iter().map(|it| it.cpu_time).sum()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_replaces_its_placeholder_but_not_in_a_script() {
+        for (word, filled) in [
+            ("{port}", "81"),
+            ("--bind=127.0.0.1:{port}", "--bind=127.0.0.1:81"),
+            ("print(f'{port}')", "print(f'{port}')"),
+            ("serve --port ${port}", "serve --port ${port}"),
+        ] {
+            assert_eq!(with_port(&[word.into()], &"a:81".parse().unwrap()), [filled]);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! The reaper: a second process of this program, between the agent and its server.
+//!
+//! It adopts the server's orphans, so all of the server's processes stay its descendants, whatever
+//! they do to their group, session or user. It ends when none is left. If the agent of a gate ends
+//! first, the reaper kills them all, because they must not outlive the lease.
+//!
+//! Its standard input is a socket. The agent sends the server's standard input through it. The
+//! reaper answers with two lines: the server's process id, and later its wait status.
+
+use std::ffi::OsString;
+use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use clap::Args;
+use mandoline_core::user_error::UserError;
+use rustix::io::{Errno, FdFlags, fcntl_setfd};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use rustix::process::{Pid, WaitOptions, getpid, setsid, wait};
+use tokio::io::AsyncReadExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+
+use crate::child::tree::ProcessTree;
+
+/// The name of the hidden subcommand for [`ReaperArgs`].
+pub const REAPER_COMMAND: &str = "reaper";
+/// The longest pause between two kills of a tree.
+pub(super) const KILL_EVERY: Duration = Duration::from_millis(100);
+
+/// Runs the server of an agent
+#[derive(Debug, Args)]
+pub struct ReaperArgs {
+    /// Kill the server when the agent ends
+    #[arg(long)]
+    tied: bool,
+    /// Do not reap, but become the server, and die with this process
+    #[arg(long, value_name = "PID")]
+    child_of: Option<u32>,
+    /// The command
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl ReaperArgs {
+    /// Runs until the server has no process left. Call this on the main thread, without a runtime.
+    pub fn run(self) -> Result<ExitCode, UserError> {
+        if let Some(parent) = self.child_of {
+            return Err(self.become_server(parent));
+        }
+        let failed = |error| UserError::new("cannot watch the server's processes").because(error);
+        let (mut agent, input) = connect().map_err(failed)?;
+        let mut server = if self.tied { self.tied_server()? } else { self.server() };
+        let started = server.stdin(input).process_group(0).spawn();
+        drop(server);
+        let main = Pid::from_child(&started.map_err(|error| self.cannot_start(&error))?);
+        // If the agent has ended, the loop notices that.
+        writeln!(agent, "{main}").ok();
+        let tree = ProcessTree { reaper: getpid(), main };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.and_then(|it| it.block_on(reap(agent, tree, self.tied))).map_err(failed)?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn server(&self) -> Command {
+        let mut server = Command::new(&self.command[0]);
+        server.args(&self.command[1..]);
+        server
+    }
+
+    /// The reaper may be killed together with the agent. Linux can then still kill the server's
+    /// first process, but only if that process has asked for it.
+    fn tied_server(&self) -> Result<Command, UserError> {
+        let mut server = reaper_command()?;
+        server.args(["--child-of", &std::process::id().to_string(), "--"]).args(&self.command);
+        Ok(server)
+    }
+
+    /// Returns only if it fails.
+    fn become_server(&self, parent: u32) -> UserError {
+        #[cfg(target_os = "linux")]
+        if let Err(error) =
+            rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        {
+            return UserError::new("cannot tie the server to its agent").because(error);
+        }
+        if std::os::unix::process::parent_id() != parent {
+            return UserError::new("the agent has ended before its server began");
+        }
+        self.cannot_start(&self.server().exec())
+    }
+
+    fn cannot_start(&self, error: &io::Error) -> UserError {
+        let has_spaces = self.command[0].as_encoded_bytes().contains(&b' ');
+        UserError::new(format!("cannot start {}", self.command[0].display()))
+            .because(error)
+            .try_this(match has_spaces {
+                true => "write the command after `--` without quotes around it",
+                false => "check the command after `--`",
+            })
+    }
+}
+
+/// Returns the start of the command line of a reaper.
+pub(super) fn reaper_command() -> Result<Command, UserError> {
+    let own = std::env::current_exe()
+        .map_err(|error| UserError::new("cannot find this program's file").because(error))?;
+    let mut command = Command::new(own);
+    command.arg(REAPER_COMMAND);
+    Ok(command)
+}
+
+/// Sends a reaper the standard input of its server.
+pub(super) fn send_input(reaper: &UnixStream, input: BorrowedFd<'_>) -> io::Result<()> {
+    let mut space = [const { MaybeUninit::uninit() }; rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let inputs = [input];
+    assert!(control.push(SendAncillaryMessage::ScmRights(&inputs)), "there is room for one");
+    sendmsg(reaper, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok(())
+}
+
+/// Takes up the reaper's role. Returns the agent's socket, and the server's standard input.
+fn connect() -> io::Result<(UnixStream, OwnedFd)> {
+    // Without a controlling terminal, Ctrl-C reaches only the agent, and no read freezes a server.
+    setsid()?;
+    #[cfg(target_os = "linux")]
+    {
+        rustix::process::set_child_subreaper(Some(getpid()))?;
+        // `pkill -9 mandoline` has to leave this process.
+        rustix::thread::set_name(c"server-reaper")?;
+    }
+    let agent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut space = [const { MaybeUninit::uninit() }; rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(&agent, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
+    let input = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut inputs) => inputs.next(),
+        _ => None,
+    });
+    let input = input.ok_or(io::ErrorKind::UnexpectedEof)?;
+    fcntl_setfd(&input, FdFlags::CLOEXEC)?;
+    Ok((agent, input))
+}
+
+async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::Result<()> {
+    // A supervisor may signal all processes of the service, and the agent decides what follows. The
+    // handlers stay. They come after the server's start, which inherits what `nohup` ignores.
+    use SignalKind as Kind;
+    for kind in [Kind::terminate, Kind::interrupt, Kind::hangup, Kind::user_defined1] {
+        drop(signal(kind())?);
+    }
+    let mut ended = signal(Kind::child())?;
+    reports.set_nonblocking(true)?;
+    let mut agent = tokio::net::UnixStream::from_std(reports.try_clone()?)?;
+    let mut must_kill = false;
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) if pid == tree.main => {
+                writeln!(reports, "{}", status.as_raw()).ok();
+            }
+            Ok(Some(_)) => {}
+            Err(Errno::CHILD) => return Ok(()),
+            Err(error) => return Err(error.into()),
+            Ok(None) if must_kill => {
+                tree.kill();
+                timeout(KILL_EVERY, ended.recv()).await.ok();
+            }
+            Ok(None) => tokio::select! {
+                _ = ended.recv() => {}
+                // The agent sends nothing more, so this is the end of its socket.
+                _ = agent.read_u8(), if is_tied => must_kill = true,
+            },
+        }
+    }
+}

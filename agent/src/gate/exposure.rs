@@ -1,0 +1,48 @@
+//! The checks that callers cannot go around the gate.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::time::Duration;
+
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+
+use crate::child::port::port_of;
+
+/// Checks an address of a server that is about to start. It must be on loopback, and free.
+pub(super) fn check_address(option: &str, server: &Address) -> Result<(), UserError> {
+    let sockets: Vec<SocketAddr> =
+        server.as_str().to_socket_addrs().into_iter().flatten().collect();
+    if sockets.is_empty() || !sockets.iter().all(|socket| socket.ip().is_loopback()) {
+        return Err(UserError::new(format!("{option} {server} is not on loopback"))
+            .because("callers could go around the gate")
+            .try_this(format!("let the server listen at 127.0.0.1:{}", port_of(server))));
+    }
+    if sockets.iter().any(accepts) {
+        return Err(UserError::new(format!("a server already listens at {server}"))
+            .because("it may have another agent, or keys in its memory that it has lost")
+            .try_this("stop that server, or give this one another port"));
+    }
+    Ok(())
+}
+
+/// Checks that a running server does not listen on all addresses. Linux has all of 127.0.0.0/8 on
+/// loopback, so only such a server accepts a connection at an address that nobody uses.
+pub(super) fn check_is_private(server: &Address) -> Result<(), UserError> {
+    let port = port_of(server);
+    if cfg!(target_os = "linux") && accepts(&SocketAddr::from((UNUSED_LOOPBACK, port))) {
+        return Err(UserError::new(format!("the server listens on all addresses, at port {port}"))
+            .because("callers could go around the gate, and forge its headers")
+            .try_this(format!(
+                "let it listen only at {server}, as in app.listen(process.env.PORT, process.env.HOST)"
+            )));
+    }
+    Ok(())
+}
+
+fn accepts(socket: &SocketAddr) -> bool {
+    TcpStream::connect_timeout(socket, CONNECT_TIMEOUT).is_ok()
+}
+
+const UNUSED_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 109, 97, 110);
+/// Loopback answers at once, unless a firewall drops the packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);

@@ -1,0 +1,63 @@
+//! TLS at the gate's port, and what a caller has to prove there.
+//!
+//! A caller proves its name by a certificate. A token would need the header `Authorization`, which
+//! belongs to the server.
+
+use std::sync::Arc;
+
+use clap::ValueEnum;
+use mandoline_access::certificate::CertificateName;
+use mandoline_core::user_error::UserError;
+use mandoline_server::access_config::AccessConfig;
+use mandoline_server::certificates::ServerTls;
+use mandoline_server::client_certificate::ClientNames;
+
+/// What the gate demands of its callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TlsMode {
+    /// Take callers with and without TLS, while you turn it on
+    Optional,
+    /// Take only callers with TLS
+    Required,
+    /// Also demand a certificate of --tls-ca. If the assigners have an access file, it has to name
+    /// a caller with the right to call the job
+    Mutual,
+}
+
+/// The TLS of a gate.
+pub(super) struct GateTls {
+    pub(super) mode: TlsMode,
+    pub(super) server: Arc<ServerTls>,
+}
+
+impl GateTls {
+    pub(super) fn new(mode: TlsMode, access: &AccessConfig) -> Result<Self, UserError> {
+        let files = access.tls.as_ref().filter(|tls| tls.has_certificate()).ok_or_else(|| {
+            UserError::new("--gate-tls needs a certificate")
+                .try_this("give --tls-cert, --tls-key and --tls-ca")
+        })?;
+        let server = ServerTls::new(files, mode == TlsMode::Mutual)
+            .map_err(|error| UserError::new("the gate cannot speak TLS").caused_by(&error))?;
+        Ok(Self { mode, server })
+    }
+}
+
+impl TlsMode {
+    /// Checks a connection. Returns the names that still need a right to the job, or the reason for
+    /// a refusal.
+    pub(super) fn check(
+        self,
+        is_tls: bool,
+        names: Option<&ClientNames>,
+    ) -> Result<Option<&[CertificateName]>, &'static str> {
+        match self {
+            Self::Required | Self::Mutual if !is_tls => {
+                Err("this gate needs TLS: in a proxy's file, add `tls` to the job")
+            }
+            Self::Optional | Self::Required => Ok(None),
+            Self::Mutual => names.ok_or(NO_CERTIFICATE)?.as_deref().map(Some).map_err(|why| *why),
+        }
+    }
+}
+
+const NO_CERTIFICATE: &str = "this gate needs a client certificate: in a proxy's file, add `cert` and `key` to the job's `tls`";

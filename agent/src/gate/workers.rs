@@ -1,0 +1,92 @@
+//! Notices a server with several workers. The system spreads connections over them, so each has a
+//! state of its own for the same key.
+//!
+//! Holding the listening socket proves nothing: a forked pool inherits it, and Node's workers lack
+//! it. So the watch opens a connection, and looks which process has accepted it. The workers are
+//! that process and its like.
+
+use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use mandoline_core::task::Address;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::child::port::port_of;
+use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
+use crate::gate::state::GateState;
+
+/// The pauses between two looks. They grow while nothing changes, since a look reads all of /proc.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The time for a server to accept the connection. One that serves a request at a time waits as
+/// long.
+const ACCEPT_WITHIN: Duration = Duration::from_millis(50);
+/// So many looks in a row have to find several workers. A server that replaces its one worker has
+/// two for a moment.
+const LOOKS: usize = 3;
+
+/// Counts the workers, for as long as the server runs.
+pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
+    drop(state.slicelet.subscribe().wait_for(Option::is_some).await);
+    let mut pause = PAUSE_MIN;
+    let mut streak = 0;
+    loop {
+        let server = server.clone();
+        match spawn_blocking(move || count_workers(tree, &server)).await.ok().flatten() {
+            Some(workers @ 2..) => {
+                streak += 1;
+                if streak == LOOKS {
+                    warn!(
+                        workers,
+                        "Server has several workers, so a key can be in the memory of each; start it with one worker, and run one gate for each worker that you need"
+                    );
+                }
+                if streak >= LOOKS {
+                    state.change_faults(|faults| faults.workers = workers);
+                }
+            }
+            Some(_) => {
+                streak = 0;
+                state.change_faults(|faults| faults.workers = 0);
+            }
+            None => {}
+        }
+        pause = if (1..LOOKS).contains(&streak) { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+        sleep(pause).await;
+    }
+}
+
+/// Returns `None` if that cannot be seen now.
+fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
+    let processes = tree.processes()?;
+    let parents: BTreeSet<_> = processes.iter().map(|it| it.parent.as_raw_pid()).collect();
+    if parents.len() == processes.len() {
+        // No process has a sibling.
+        return Some(1);
+    }
+    let probe = TcpStream::connect(server.as_str()).ok()?;
+    let own_port = probe.local_addr().ok()?.port();
+    std::thread::sleep(ACCEPT_WITHIN);
+    let mut sockets = TcpSocket::all();
+    sockets.retain(|socket| socket.port == port_of(server));
+    let held: Vec<_> = processes.iter().map(|process| (process, process.sockets())).collect();
+    drop(probe);
+
+    let accepted = sockets.iter().find(|it| it.peer.is_some_and(|peer| peer.port() == own_port))?;
+    let (worker, own) = held.iter().find(|(_, inodes)| inodes.contains(&accepted.inode))?;
+    let listens = |inodes: &BTreeSet<u64>| {
+        sockets.iter().any(|socket| socket.peer.is_none() && inodes.contains(&socket.inode))
+    };
+    let is_alike = |(other, inodes): &&(&ServerProcess, BTreeSet<u64>)| {
+        other.parent == worker.parent
+            && if listens(own) {
+                listens(inodes)
+            } else {
+                other.command_line() == worker.command_line()
+            }
+    };
+    u32::try_from(held.iter().filter(is_alike).count()).ok()
+}

@@ -1,0 +1,53 @@
+//! The signals of an agent that has started its server.
+
+use mandoline_core::user_error::UserError;
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use crate::hangup::{Hangup, Hangups};
+
+/// A signal to the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AgentSignal {
+    /// SIGTERM or SIGINT: drain and stop.
+    Stop,
+    /// The terminal has closed: drain and stop. Its shell may say so more than once.
+    TerminalClosed,
+    /// A signal for the server, such as SIGHUP.
+    Forward(Signal),
+}
+
+/// Listens for signals, for as long as the process lives.
+pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
+    // More than one place for each kind of signal. If the queue is full, the system merges further
+    // signals of a kind.
+    let (tell, told) = mpsc::channel(8);
+    let heard = [
+        (SignalKind::terminate(), AgentSignal::Stop),
+        (SignalKind::interrupt(), AgentSignal::Stop),
+        (SignalKind::quit(), AgentSignal::Forward(Signal::QUIT)),
+        (SignalKind::user_defined1(), AgentSignal::Forward(Signal::USR1)),
+        (SignalKind::user_defined2(), AgentSignal::Forward(Signal::USR2)),
+    ];
+    for (kind, means) in heard {
+        let mut listener = signal(kind)
+            .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
+        let tell = tell.clone();
+        drop(tokio::spawn(async move {
+            while listener.recv().await.is_some() && tell.send(means).await.is_ok() {}
+        }));
+    }
+    if let Some(mut hangups) = Hangups::listen()? {
+        drop(tokio::spawn(async move {
+            let meaning = |hangup| match hangup {
+                Hangup::TerminalClosed => AgentSignal::TerminalClosed,
+                Hangup::Sent => AgentSignal::Forward(Signal::HUP),
+            };
+            while let Some(hangup) = hangups.next().await
+                && tell.send(meaning(hangup)).await.is_ok()
+            {}
+        }));
+    }
+    Ok(told)
+}

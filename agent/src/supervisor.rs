@@ -1,0 +1,117 @@
+//! The life of an agent with `-- COMMAND`: the task leaves first, and then the server stops.
+
+use std::pin::pin;
+use std::process::{ExitCode, ExitStatus};
+use std::time::Duration;
+
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::child::Child;
+use crate::context::AgentContext;
+use crate::signals::AgentSignal;
+
+/// The owner of the running server.
+pub(crate) struct Supervisor<'a> {
+    pub(crate) agent: &'a AgentContext,
+    pub(crate) child: Child,
+    pub(crate) server: Address,
+    pub(crate) signals: mpsc::Receiver<AgentSignal>,
+    /// Makes the task leave. The end of the server does that, too.
+    pub(crate) stop: CancellationToken,
+    pub(crate) stop_within: Duration,
+    /// How long a model server may finish its answers after the drain, before and after SIGTERM.
+    pub(crate) finish_answers: Duration,
+}
+
+impl Supervisor<'_> {
+    /// Runs until the server has no process left, and returns its exit code. `registered` ends when
+    /// the task has left, and `last_requests` follows it.
+    ///
+    /// The second signal cuts the drain short. If the server has ended, the first one does not: it
+    /// may have gone to the whole control group and ended the server too.
+    pub(crate) async fn run(
+        mut self,
+        registered: impl Future<Output = Result<(), UserError>>,
+        last_requests: impl Future<Output = ()>,
+    ) -> Result<ExitCode, UserError> {
+        let mut registered = pin!(registered);
+        let mut last_requests = pin!(last_requests);
+        let mut is_asked = false;
+        let mut drained_at = None;
+        let mut outcome = Ok(());
+        let answers_left = loop {
+            let has_ended = self.agent.server_end.status().is_some();
+            tokio::select! {
+                ran = &mut registered, if drained_at.is_none() => {
+                    outcome = outcome.and(ran);
+                    // A gate outlasts its server. Its own end would break the retries of callers.
+                    if outcome.is_err() || (has_ended && self.agent.gate.is_none()) {
+                        break Duration::ZERO;
+                    }
+                    drained_at = Some(Instant::now());
+                }
+                () = &mut last_requests, if drained_at.is_some() => {
+                    let waited = drained_at.filter(|_| !has_ended).map(|at| at.elapsed());
+                    break self.finish_answers.saturating_sub(waited.unwrap_or(Duration::MAX));
+                }
+                status = self.child.ended(), if !has_ended => {
+                    outcome = self.handle_end(status).await;
+                }
+                Some(signal) = self.signals.recv() => match signal {
+                    AgentSignal::Forward(signal) => self.child.signal(signal),
+                    AgentSignal::TerminalClosed => self.stop.cancel(),
+                    AgentSignal::Stop if is_asked => {
+                        info!("Second signal; skipping the drain");
+                        break Duration::ZERO;
+                    }
+                    AgentSignal::Stop => {
+                        is_asked = true;
+                        self.stop.cancel();
+                        if has_ended {
+                            info!("Waiting for the drain; send the signal again to skip it");
+                        }
+                    }
+                }
+            }
+        };
+        let code = self.stop_server(answers_left).await;
+        outcome.map(|()| code)
+    }
+
+    /// Takes the end of the command's own process. Fails if the server has gone on without it.
+    async fn handle_end(&mut self, status: ExitStatus) -> Result<(), UserError> {
+        info!(%status, "Server has ended");
+        let may_have_detached = status.success() && !self.stop.is_cancelled();
+        let has_served = !self.agent.serving().is_empty();
+        self.agent.server_end.record(status);
+        let has_detached = may_have_detached
+            && self.child.has_survivors().await
+            && (!has_served || TcpStream::connect(self.server.as_str()).await.is_ok());
+        self.child.terminate_roots();
+        if !has_detached {
+            return Ok(());
+        }
+        Err(UserError::new(format!("{} went into the background", self.child.program))
+            .because("the agent has to see the server's end, so it has stopped the server")
+            .try_this("keep the command after `--` in the foreground: leave out --daemon, -d or &"))
+    }
+
+    async fn stop_server(self, answers_left: Duration) -> ExitCode {
+        let Self { child, mut signals, stop_within, .. } = self;
+        let answers = async {
+            let again =
+                async { while signals.recv().await.is_some_and(|it| it != AgentSignal::Stop) {} };
+            tokio::select! {
+                () = sleep(answers_left) => {}
+                () = again => {}
+            }
+        };
+        child.stop(stop_within, answers).await
+    }
+}

@@ -1,0 +1,101 @@
+//! A server is a tree of processes. `tests/servers` has the same for real servers.
+
+use std::path::Path;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::gate::first_child;
+use crate::harness::{Process, free_ports, local};
+
+/// A wrapper with a child, and with an orphan. Each prints its id.
+const TREE: &str = "(sleep 600 & echo orphan $!); sleep 600 & echo child $!; echo wrapper $$; wait";
+
+/// Starts a gate for a shell script. It waits for assigners, which do not exist.
+fn start(options: &[&str], script: &str) -> Process {
+    start_command(options, &["sh", "-c", script])
+}
+
+fn start_command(options: &[&str], command: &[&str]) -> Process {
+    let assigners = local(free_ports(1)[0]).to_string();
+    let agent = ["agent", "--job", "rooms", "--assigners", &assigners];
+    let gate = ["--gate", "127.0.0.1:0", "--key", "path:0"];
+    Process::start(&[&agent[..], &gate, options, &["--"], command].concat())
+}
+
+fn runs(pid: &str) -> bool {
+    Path::new("/proc").join(pid).exists()
+}
+
+#[test]
+fn no_process_is_left_after_a_stop_or_after_a_kill_of_the_gate() {
+    for (signal, code) in [(Signal::TERM, Some(0)), (Signal::KILL, None)] {
+        let mut agent = start(&["--stop-within", "10m"], TREE);
+        let processes = ["orphan", "child", "wrapper"].map(|name| agent.line(name));
+        agent.signal(signal);
+        assert_eq!(agent.ended(), code);
+        assert!(!processes.iter().any(|pid| runs(pid)), "{signal:?}");
+    }
+}
+
+#[test]
+fn the_death_of_the_reaper_is_a_crash_of_the_server() {
+    let mut agent = start(&[], TREE);
+    agent.line("wrapper");
+    let reaper = Pid::from_raw(first_child(agent.id().cast_signed())).unwrap();
+    kill_process(reaper, Signal::KILL).unwrap();
+    // This waits until no process holds the agent's output.
+    assert_eq!(agent.ended(), Some(128 + 9));
+}
+
+#[test]
+fn a_stop_reaches_the_child_of_a_wrapper_that_keeps_the_signal_to_itself() {
+    let child = "trap \"echo stored; exit\" TERM; echo child $$; while sleep 0.1; do :; done";
+    let mut agent = start(&["--stop-within", "6s"], &format!("trap : TERM; sh -c '{child}'; :"));
+    agent.line("child");
+    agent.signal(Signal::TERM);
+    assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
+    assert!(agent.stdout().contains("stored"));
+}
+
+#[test]
+fn a_server_that_ignores_sigterm_is_named_and_killed() {
+    let mut agent = start(&["--stop-within", "200ms"], &format!("trap '' TERM; {TREE}"));
+    let child = agent.line("child");
+    agent.signal(Signal::TERM);
+    assert_eq!(agent.ended(), Some(128 + 9));
+    agent.event("Server did not stop within --stop-within", &[("processes", &child)]);
+    assert!(!runs(&child));
+}
+
+#[test]
+fn a_model_server_may_finish_its_answers_after_sigterm() {
+    let script =
+        "trap 'sleep 2; echo answered; exit' TERM; echo started; while sleep 0.1; do :; done";
+    let mut agent = start(&["--stop-within", "200ms", "--finish-answers", "10m"], script);
+    agent.line("started");
+    agent.signal(Signal::TERM);
+    assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
+    assert!(agent.stdout().contains("answered"));
+}
+
+#[test]
+fn a_command_that_cannot_work_is_explained_and_leaves_nothing() {
+    for (command, says) in [
+        (&["no-such-server"][..], "cannot start no-such-server"),
+        (&["npm start"], "without quotes"),
+        (&["sh", "-c", "sleep 600 &"], "sh went into the background"),
+    ] {
+        let mut agent = start_command(&[], command);
+        assert_eq!(agent.ended(), Some(2), "{command:?}");
+        assert!(agent.stderr().contains(says), "{}", agent.stderr());
+    }
+}
+
+#[test]
+fn a_server_gets_its_port_by_a_placeholder() {
+    let mut agent =
+        start_command(&[], &["sh", "-c", "echo ports $PORT $1; exec sleep 600", "sh", "{port}"]);
+    let line = agent.line("ports");
+    let (variable, word) = line.split_once(' ').unwrap();
+    assert_eq!(variable.parse::<u16>().unwrap().to_string(), word);
+}

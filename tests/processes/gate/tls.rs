@@ -1,0 +1,165 @@
+//! A gate speaks TLS, and admits only callers with a right to its job.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tempfile::TempDir;
+
+use crate::gate::server::{HookMode, Server};
+use crate::harness::{Process, ask, free_ports, local, run_with, until};
+
+const ACCESS: &str = "callers:
+  nodes: {certificates: localhost, may: [peer, admin]}
+  ann: {certificates: 'spiffe://example.org/ann', may: call rooms}
+  carts: {certificates: 'spiffe://example.org/carts', may: call carts}
+";
+
+fn file(name: &str) -> String {
+    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// An assigner with an access file, and the job `rooms`.
+struct GuardedCluster {
+    /// The options of all its processes.
+    options: Vec<String>,
+    folder: TempDir,
+    _node: Process,
+}
+
+impl GuardedCluster {
+    fn start() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        let authorities =
+            ["authority.pem", "callers.pem"].map(|it| std::fs::read(file(it)).unwrap());
+        std::fs::write(path("ca.pem"), authorities.concat()).unwrap();
+        std::fs::write(path("access.yaml"), ACCESS).unwrap();
+        let ports = free_ports(2);
+        let mut options = vec![
+            format!("--tls-ca={}", path("ca.pem")),
+            format!("--tls-cert={}", file("node.pem")),
+            format!("--tls-key={}", file("node.key")),
+        ];
+        let own = [
+            format!("--data-dir={}", path("data")),
+            format!("--access-file={}", path("access.yaml")),
+            format!("--listen={}", local(ports[0])),
+            format!("--peer-listen={}", local(ports[1])),
+        ];
+        let node = Process::start(&words(&["assigner", "--init"], &[&options[..], &own].concat()));
+        options.push(format!("--assigners={}", local(ports[0])));
+        let apply = words(&["job", "apply", "-"], &options);
+        until("the job", || run_with(&apply, "name: rooms").status.success().then_some(()));
+        Self { options, folder, _node: node }
+    }
+
+    /// Starts a gate. Returns it with its address, and with that of its server.
+    fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
+        let ports = free_ports(2);
+        let [gate, server] = [ports[0], ports[1]].map(local);
+        let own = [
+            format!("--gate={gate}"),
+            format!("--for={server}"),
+            format!("--gate-tls={mode}"),
+            format!("--tls-crl={}", file("callers.crl")),
+        ];
+        let options = [&self.options[..], &own].concat();
+        let agent = words(&["agent", "--job=rooms", "--key=path:0", "--every=100ms"], &options);
+        let mut agent = Process::start(&[&agent[..], &["--", "sleep", "600"]].concat());
+        agent.event("Health check failed", &[]);
+        (agent, gate, server)
+    }
+}
+
+fn words<'a>(first: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
+    first.iter().copied().chain(more.iter().map(String::as_str)).collect()
+}
+
+/// Asks for a key by TLS, with the certificate of a caller. Returns the whole answer.
+fn ask_by_tls(gate: SocketAddr, caller: Option<&str>, key: &str) -> String {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(file("authority.pem")).unwrap()).unwrap();
+    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = match caller {
+        None => config.with_no_client_auth(),
+        Some(name) => {
+            let chain = CertificateDer::from_pem_file(file(&format!("caller-{name}.pem"))).unwrap();
+            let key = PrivateKeyDer::from_pem_file(file("caller.key")).unwrap();
+            config.with_client_auth_cert(vec![chain], key).unwrap()
+        }
+    };
+    let client = ClientConnection::new(Arc::new(config), gate.ip().into()).unwrap();
+    let mut stream = StreamOwned::new(client, TcpStream::connect(gate).unwrap());
+    write!(stream, "GET /{key} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
+}
+
+fn until_served(gate: SocketAddr, caller: Option<&str>) {
+    until("the key", || ask_by_tls(gate, caller, "ann").starts_with("HTTP/1.1 200").then_some(()));
+}
+
+#[test]
+fn a_caller_without_a_right_never_reaches_the_server() {
+    let cluster = GuardedCluster::start();
+    let (_agent, gate, server) = cluster.gate("mutual");
+    let server = Server::start(server, HookMode::Works);
+    until_served(gate, Some("ann"));
+    for (caller, says) in [
+        (None, "needs a client certificate"),
+        (Some("carts"), "`call rooms`"),
+        (Some("stranger"), "`call rooms`"),
+        (Some("expired"), "expired"),
+        (Some("revoked"), "revoked"),
+        (Some("foreign"), "authority"),
+    ] {
+        let answer = ask_by_tls(gate, caller, "secret");
+        assert!(
+            answer.starts_with("HTTP/1.1 403") && answer.contains(says),
+            "{caller:?}: {answer}"
+        );
+    }
+    let plain = ask(gate, "GET", "/secret", "").unwrap();
+    assert!(plain.status == 403 && plain.body.contains("needs TLS"), "{plain:?}");
+    assert!(!server.events().contains(&"request secret".to_owned()));
+
+    let ports = free_ports(2);
+    let [front, admin] = [ports[0], ports[1]].map(local);
+    let [ca, cert, key] = ["authority.pem", "caller-ann.pem", "caller.key"].map(file);
+    let config = cluster.folder.path().join("proxy.yaml");
+    let yaml = format!(
+        "{{listen: '{front}', admin: '{admin}', routes: [{{job: rooms, key: 'path:0'}}], jobs: {{rooms: {{tls: {{ca: {ca}, cert: {cert}, key: {key}}}}}}}}}"
+    );
+    std::fs::write(&config, yaml).unwrap();
+    let _proxy =
+        Process::start(&words(&["proxy", "--config", config.to_str().unwrap()], &cluster.options));
+    until("the proxy", || ask(front, "GET", "/ann", "").filter(|it| it.status == 200));
+}
+
+#[test]
+fn a_gate_takes_plain_callers_only_while_tls_is_optional() {
+    let cluster = GuardedCluster::start();
+    for (mode, status) in [("optional", 200), ("required", 403)] {
+        let (mut agent, gate, server) = cluster.gate(mode);
+        let _server = Server::start(server, HookMode::Works);
+        until_served(gate, None);
+        assert_eq!(ask(gate, "GET", "/ann", "").unwrap().status, status);
+        agent.signal(rustix::process::Signal::TERM);
+        assert_eq!(agent.ended(), Some(0));
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_gate_that_checks_its_callers_refuses_a_server_on_all_addresses() {
+    let cluster = GuardedCluster::start();
+    let (mut agent, _, server) = cluster.gate("mutual");
+    let _listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
+    assert_eq!(agent.ended(), Some(2));
+    assert!(agent.stderr().contains("listens on all addresses"), "{}", agent.stderr());
+}
