@@ -100,11 +100,18 @@ proxy:
 # [{job: kv, service: my-server, port: http, health: /livez, args: [--within=5s]}]
 agents: []
 
-# Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline. `hook`, `replicas` (3), `port` (of the
-# server on loopback; without it the server gets HOST and PORT), `health`, `args` (further options of `mandoline agent`),
-# `terminationGracePeriodSeconds` (355; the chart sets the agent's grace 25 s below it), `extraEnv`
-# and `resources` are optional:
+# Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline:
 # [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
+# All other fields are optional:
+#   hook, health   as the options of `mandoline agent`; `args` has further ones
+#   replicas       3
+#   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
+#   probes         `agent`: /readyz and /livez at port 7490. `tcp`: only the gate's port, for an image with the program of a80eeecd
+#   networkPolicy  {enabled: true} admits only the proxies to the gate. `from` lists further peers, as in a NetworkPolicy
+#   terminationGracePeriodSeconds  355; the chart sets the agent's grace 25 s below it
+# As in a pod: `affinity`, `nodeSelector`, `tolerations`, `topologySpreadConstraints`, `serviceAccountName`, `priorityClassName`, `initContainers`,
+# `podAnnotations`, `podLabels`, `extraVolumes`, `volumeClaimTemplates`. As in its container: `resources`, `extraEnv`, `envFrom`, `extraVolumeMounts`,
+# `imagePullPolicy`. These replace the chart's own: `podSecurityContext`, `securityContext`, `startupProbe`, `readinessProbe`, `livenessProbe`.
 gates: []
 
 # Endpoint pickers for a gateway, one entry for each job. They use the secret `proxies-token`. docs/picker.md has an example.

@@ -34,14 +34,18 @@ imagePullPolicy: {{ . }}
 {{/* What all pods have, and where those of one kind (the second in the list) may run. That kind may have its own service account. */}}
 {{- define "mandoline.pod" -}}
 {{- $values := (index . 0).Values -}}
+{{ with (index . 1).podSecurityContext -}}
+securityContext: {{- toYaml . | nindent 2 }}
+{{- else -}}
 securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+{{- end }}
 {{- with (index . 1).serviceAccountName | default $values.serviceAccount.name }}
 serviceAccountName: {{ . }}
 {{- end }}
 {{- with $values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- range $name, $value := pick (index . 1) "affinity" "nodeSelector" "tolerations" "topologySpreadConstraints" }}
+{{- range $name, $value := pick (index . 1) "affinity" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" "initContainers" }}
 {{- with $value }}
 {{ $name }}: {{- toYaml . | nindent 2 }}
 {{- end }}

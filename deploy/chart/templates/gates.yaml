@@ -4,6 +4,7 @@
 {{- range .extraEnv }}
 {{- $variables = append $variables .name }}
 {{- end }}
+{{- $probes := .probes | default (include "mandoline.gateProbes" (list $ .)) }}
 ---
 apiVersion: v1
 kind: Service
@@ -26,16 +27,24 @@ spec:
   serviceName: {{ .job }}
   replicas: {{ hasKey . "replicas" | ternary .replicas 3 }}
   podManagementPolicy: Parallel
-  # The gate's port opens before its server is up. An update waits this long before the next pod.
+  # An update goes on only if the new server has stayed ready with its first keys.
   minReadySeconds: 15
   selector:
     matchLabels: {app: {{ .job }}}
   template:
     metadata:
-      labels: {app: {{ .job }}, mandoline: caller}
+      {{- with .podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      labels:
+        app: {{ .job }}
+        mandoline: caller
+        {{- with .podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
       terminationGracePeriodSeconds: {{ $limit }}
-      {{- include "mandoline.pod" (list $ dict) | nindent 6 }}
+      {{- include "mandoline.pod" (list $ .) | nindent 6 }}
       containers:
         - name: server
           image: {{ .image | quote }}
@@ -70,22 +79,61 @@ spec:
             # The drain's part of terminationGracePeriodSeconds. `--grace` in `args` overrides it.
             - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}
             {{- end }}
+            {{- if eq $probes "agent" }}
+            - {name: MANDOLINE_AGENT_ADMIN, value: '{{ include "mandoline.anyAddress" $ }}:7490'}
+            {{- end }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: gate, containerPort: 9000}
-          readinessProbe:
-            tcpSocket: {port: gate}
-            periodSeconds: 2
-          {{- with .resources }}
-          resources: {{- toYaml . | nindent 12 }}
+            {{- if eq $probes "agent" }}
+            - {name: admin, containerPort: 7490}
+            {{- end }}
+          {{- $settings := include (print "mandoline.probes." $probes) $ | fromYaml }}
+          {{- $settings = set $settings "securityContext" (dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL"))) }}
+          {{- range $name, $value := pick . "startupProbe" "readinessProbe" "livenessProbe" "securityContext" "resources" "envFrom" "imagePullPolicy" }}
+          {{- $settings = set $settings $name $value }}
           {{- end }}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          {{- toYaml $settings | nindent 10 }}
           volumeMounts:
             - {name: access, mountPath: /access}
+            {{- with .extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         {{- include "mandoline.access" (list $ .job) | nindent 8 }}
+        {{- with .extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  {{- with .volumeClaimTemplates }}
+  volumeClaimTemplates: {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- if dig "networkPolicy" "enabled" false . }}
+---
+# Whoever reaches a gate goes around the proxy's authentication.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .job }}-gate
+  labels: {app: {{ .job }}, {{ include "mandoline.labels" $ }}}
+spec:
+  podSelector:
+    matchLabels: {app: {{ .job }}}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: proxy}
+        {{- with .networkPolicy.from }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      ports:
+        - {port: 9000}
+    - from: {{- include "mandoline.prometheus" $ | nindent 8 }}
+      ports:
+        - {port: 7490}
+{{- end }}
 {{- if $.Values.podDisruptionBudget.enabled }}
 ---
 apiVersion: policy/v1

@@ -14,7 +14,8 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
         mkdir released; git -C {REPOSITORY} archive {RELEASED} deploy | tar -x -C released
         helm package released/deploy/chart --app-version released --destination released
         helm package deploy/chart --version 0.2.0""")
-    chart.install("released/mandoline-0.1.0.tgz", {})
+    gate = {"job": "files", "image": "files:0.1", "command": ["files"], "key": "path:0", "replicas": 0}
+    chart.install("released/mandoline-0.1.0.tgz", {"gates": [gate]})
     chart.check_proxy()
     chart.operate("job apply - <<<'name: carts'")
     secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"
@@ -27,6 +28,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
     assert "carts" in chart.operate("job list")
     assert chart.kubelet.fewest_assigners == 2
     chart.check_proxy()
+    assert "/readyz" not in chart.run("kubectl get statefulset files -o yaml"), "the gate's program may be as old"
 
 
 def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) -> None:
@@ -55,7 +57,7 @@ def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) 
 
 def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: Installation) -> None:
     server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
-    gate = {"job": "files", "image": "files:0.1.0", "command": server, "port": 8000, "key": "path:0", "replicas": 1}
+    gate = {"job": "files", "image": "files:0.1.0", "command": server, "port": 8000, "key": "path:0", "replicas": 2}
     values = {
         "ipFamilies": ["IPv6"],
         "access": {"namespaces": ["shop"]},
@@ -66,15 +68,28 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     chart.check_proxy()
 
     chart.operate("job apply - <<<'name: files'")
-    chart.wait_for_answer(f"{chart.endpoint('files-', 9000)}/etc/", "hosts")
+    chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=2' --timeout=5m")
     tasks = chart.operate("job get files --json")
-    assert chart.endpoint("files-", 9000) in tasks and '"far"' in tasks, tasks
+    assert chart.endpoint("files-0", 9000) in tasks and '"far"' in tasks, tasks
 
     chart.run("kubectl rollout status deployment/kv-picker")
     picked = ask_picker(chart)
     assert any(chart.endpoint(f"kv-{index}", 9000).encode() in picked for index in range(3)), picked
     certificate = chart.run("kubectl get secret kv-picker -o 'jsonpath={.data.tls\\.crt}'")
     assert f"tls.crt: {certificate}" in chart.run(f"{UPGRADE} --dry-run=server"), "an update replaces the certificate"
+    check_bad_image(chart)
+
+
+def check_bad_image(chart: Installation) -> None:
+    """Rolls out a server that never listens. The first pod does not get ready, so the other one serves all keys."""
+    first, second = (chart.kubelet.containers[f"files-{index}"] for index in range(2))
+    chart.run(f"{UPGRADE} --set 'gates[0].command={{sleep,600}}' --values values.json")
+    until("the new pod", lambda: chart.kubelet.containers["files-1"] is not second)
+    chart.wait_for_answer(f"{chart.endpoint('files-1', 7490)}/livez", "ok")
+    chart.wait_for_answer(f"--no-fail {chart.endpoint('files-1', 7490)}/readyz", "no server is healthy")
+    for key in "etc", "usr", "dev", "tmp", "access":
+        chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/{key}/", "Directory listing")
+    assert chart.kubelet.containers["files-0"] is first and "files-1" not in chart.kubelet.ready
 
 
 def members(chart: Installation) -> list[tuple[str, int, str]]:

@@ -38,6 +38,23 @@ gates:
     terminationGracePeriodSeconds: 150
     extraEnv: [{name: PGHOST, value: postgres}]
     resources: {requests: {cpu: 500m}}
+    networkPolicy: {enabled: true, from: [{podSelector: {matchLabels: {app: shop}}}]}
+    envFrom: [{secretRef: {name: carts}}]
+    extraVolumes: *volume
+    extraVolumeMounts: [{name: data, mountPath: /data}]
+    volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]
+    initContainers: [{name: migrate, image: 'registry.example/carts:1', command: [migrate]}]
+    imagePullPolicy: Always
+    serviceAccountName: carts
+    priorityClassName: high
+    nodeSelector: {disk: ssd}
+    tolerations: [{key: dedicated, operator: Exists}]
+    podAnnotations: {example.com/team: shop}
+    podLabels: {team: shop}
+    podSecurityContext: {runAsUser: 1000}
+    securityContext: {readOnlyRootFilesystem: true}
+    readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 5}
+  - {job: chats, image: 'registry.example/chats:1', command: [chats], key: host, hook: 'http://127.0.0.1:9100/unload', probes: tcp}
 pickers:
   - {job: chat, gateway: {podLabels: {app: envoy}}}
   - job: code
