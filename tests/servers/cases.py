@@ -1,0 +1,198 @@
+"""What a gate does for real servers, each started as its own docs start it."""
+
+import os
+import signal
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import grpc
+from cluster import PATIENCE_SECONDS, PORTS, Job, Process, ask, mandoline, until
+
+HTTP = "--key path:0 --hook /_unload"
+UVICORN = f"{HTTP} -- uvicorn asgi_app:app --port {{port}}"
+GUNICORN = f"{HTTP} --health /health --host-header shop.example -- gunicorn -b 127.0.0.1:{{port}} django_site"
+KEY = (("x-key", "ann"),)
+
+
+def gets_keys_drains_and_leaves_nothing(name: str, line: str, folder: str) -> None:
+    job = Job(name)
+    first = job.gate("a", line, folder)
+    until("the key", lambda: ask(first.port, "/ann") == (200, "ann"))
+    second = job.gate("b", line, folder)
+    job.until_spread(2)
+    job.drain("a")
+    assert ask(second.port, "/ann") == (200, "ann")
+    first.stop()
+    second.kill()
+
+
+def a_process_in_a_session_of_its_own_ends_with_its_gate() -> None:
+    gate = Job("sessions").gate("a", f"{HTTP} -- setsid --fork --wait uvicorn asgi_app:app --port {{port}}")
+    gate.until_logged("Task is registered")
+    gate.kill()
+
+
+def only_several_workers_raise_the_alarm() -> None:
+    # `check` shows one alarm of a kind for each job.
+    single = [
+        Job("npm").gate("npm", f"{HTTP} -- npm start", "express"),
+        Job("gunicorn").gate("a", GUNICORN),
+        Job("pool").gate("a", UVICORN, POOL="yes"),
+    ]
+    for gate in single:
+        gate.until_logged("Task is registered")
+    commands = {
+        "uvicorn-2": (f"{UVICORN} --workers 2", "python"),
+        "gunicorn-2": (f"{GUNICORN} --workers 2", "python"),
+        "cluster-2": (f"{HTTP} -- node cluster.mjs", "express"),
+    }
+    several = [Job(name).gate(name, line, folder) for name, (line, folder) in commands.items()]
+    for name in commands:
+        until(name, partial(has_alarm, f"the server of {name} has 2 workers"))
+    assert has_alarm("the server of npm listens on all addresses")
+    assert not any("several workers" in gate.log() for gate in single)
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(Process.kill, single + several))
+
+
+def has_alarm(text: str) -> bool:
+    return text in mandoline("check").stdout
+
+
+def a_server_that_ignores_its_port_or_its_host_is_explained() -> None:
+    job = Job("mistakes")
+    deaf = job.gate("a", f"{HTTP} -- uvicorn asgi_app:app")
+    strict = job.gate("b", GUNICORN.replace("--host-header shop.example", ""))
+    strict.until_logged("give --host-header NAME")
+    strict.stop()
+    assert deaf.process.wait(PATIENCE_SECONDS) == 2
+    assert "listens at port 8000" in deaf.log() and "--port {port}" in deaf.log()
+    assert not deaf.processes()
+
+
+def a_server_takes_no_input_from_a_terminal() -> None:
+    keyboard, terminal = os.openpty()
+    gate = Job("terminal").gate("a", "--key path:0 -- sh -c 'test -t 0; echo exit $?; read line'", stdin=terminal)
+    os.write(keyboard, b"typed\n")
+    gate.until_logged("exit 1")
+    gate.stop()
+    assert os.read(terminal, 99) == b"typed\n"
+
+
+def grpc_gate(job: Job, task: str, has_hook: bool) -> Process:
+    port, hook = next(PORTS), next(PORTS)
+    options = f"--key header:x-key --for grpc://127.0.0.1:{port} --health tcp --subscriptions test.Test/Watch"
+    options += f" --hook http://127.0.0.1:{hook}/unload" * has_hook
+    gate = job.gate(task, f"{options} -- python3 grpc_server.py {{port}} {hook}")
+    gate.until_logged("Task is registered")
+    return gate
+
+
+def echo(channel: grpc.Channel) -> bytes | None:
+    method: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test.Test/Echo")
+    call = method.future(b"hi", metadata=KEY, timeout=PATIENCE_SECONDS)
+    return None if call.exception() else call.result()
+
+
+def a_move_ends_subscriptions_of_grpc_at_once() -> None:
+    job = Job("grpc")
+    first = grpc_gate(job, "a", has_hook=True)
+    # The pin keeps the key here when the second task joins.
+    mandoline("assignment pin grpc key:ann a")
+    second = grpc_gate(job, "b", has_hook=True)
+    job.until_spread(2)
+    proxy = job.proxy("header:x-key")
+    direct, proxied = (grpc.insecure_channel(f"127.0.0.1:{it.port}") for it in (first, proxy))
+    until("the key", lambda: echo(direct) == echo(proxied) == b"hi")
+    # More than hyper allows by default. Half of them have no head yet.
+    calls = [(direct, b"first")] * 105 + [(direct, b"")] * 105 + [(proxied, b"first"), (proxied, b"")]
+    streams = [channel.unary_stream("/test.Test/Watch")(request, metadata=KEY) for channel, request in calls]
+    for stream, (_, request) in zip(streams, calls, strict=True):
+        assert not request or next(stream) == request
+    first.until_logged("call began", len(streams))
+    assert echo(direct) == b"hi"
+
+    job.drain("a")
+    assert {stream.code() for stream in streams} == {grpc.StatusCode.UNAVAILABLE}
+    first.until_logged("call was cancelled", len(streams))
+    assert '"keys":["ann"],"reason":"moved"' in first.log()
+    assert echo(proxied) == b"hi"
+    first.stop()
+    second.kill()
+
+
+def a_cancel_reaches_a_server_that_nobody_waits_for() -> None:
+    job = Job("cancels", "consistency: affinity")
+    gate = grpc_gate(job, "a", has_hook=False)
+    channel = grpc.insecure_channel(f"127.0.0.1:{job.proxy('header:x-key').port}")
+    call = channel.unary_unary("/test.Test/Wait").future(b"", metadata=KEY)
+    gate.until_logged("call began")
+    call.cancel()
+    # The stop would cut a call that is still under way, and exit with 1.
+    gate.stop()
+    assert "call was cancelled" in gate.log()
+
+
+def no_tenant_on_a_local_disk_gets_an_empty_database() -> None:
+    job = Job("tenants", "consistency: exclusive, local_disks: 3")
+    disks = {name: Path(os.environ["TMPDIR"]) / f"disk-{name}" for name in "abc"}
+
+    def start(name: str) -> Process:
+        disks[name].mkdir(exist_ok=True)
+        gate = job.gate(name, GUNICORN, DISK=str(disks[name]))
+        gate.until_logged("Task is registered")
+        return gate
+
+    gates = {name: start(name) for name in disks}
+    job.until_spread(3)
+    port, done, statuses = job.proxy().port, threading.Event(), Counter[int]()
+
+    def write(tenant: int) -> None:
+        last, is_last = 0, False
+        while not is_last:
+            is_last = done.is_set()
+            status, row = ask(port, f"/t{tenant}/rows", "POST")
+            statuses[status] += 1
+            assert status == 200 or not is_last, row
+            if status == 200:
+                assert int(row) > last, f"t{tenant} got an empty database"
+                last = int(row)
+            time.sleep(0.5)
+
+    def databases() -> list[int]:
+        return [len(list(disk.glob("*.db"))) for disk in disks.values()]
+
+    with ThreadPoolExecutor(45) as threads:
+        tenants = threads.map(write, range(45))
+        try:
+            until("all tenants", lambda: sum(databases()) == 45)
+            os.kill(gates["b"].processes()[2], signal.SIGKILL)
+            assert gates["b"].process.wait(PATIENCE_SECONDS) == 128 + signal.SIGKILL
+            gates["b"] = start("b")
+            for name, gate in list(gates.items()):
+                gate.stop()
+                gates[name] = start(name)
+        finally:
+            done.set()
+        list(tenants)
+    print(f"  databases on each disk: {databases()}; answers by status: {dict(statuses)}")
+    assert sum(databases()) == 45 and all(databases())
+
+
+CASES = {
+    "mistakes": a_server_that_ignores_its_port_or_its_host_is_explained,
+    "express": partial(gets_keys_drains_and_leaves_nothing, "express", f"{HTTP} -- npm start", "express"),
+    "uvicorn": partial(gets_keys_drains_and_leaves_nothing, "uvicorn", UVICORN, "python"),
+    "django": partial(gets_keys_drains_and_leaves_nothing, "django", GUNICORN, "python"),
+    "go": partial(gets_keys_drains_and_leaves_nothing, "go", f"{HTTP} -- go run .", "go"),
+    "grpc": a_move_ends_subscriptions_of_grpc_at_once,
+    "cancel": a_cancel_reaches_a_server_that_nobody_waits_for,
+    "session": a_process_in_a_session_of_its_own_ends_with_its_gate,
+    "terminal": a_server_takes_no_input_from_a_terminal,
+    "workers": only_several_workers_raise_the_alarm,
+    "disks": no_tenant_on_a_local_disk_gets_an_empty_database,
+}

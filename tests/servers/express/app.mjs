@@ -1,0 +1,7 @@
+// Express as its guide starts it, so it listens on all addresses.
+import express from "express";
+
+const app = express();
+app.post("/_unload", (_, response) => response.end());
+app.get("/:key", (request, response) => response.send(request.params.key));
+app.listen(process.env.PORT);

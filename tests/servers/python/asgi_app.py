@@ -1,0 +1,25 @@
+"""A server for uvicorn. With $POOL it also forks helpers, which inherit its listening socket."""
+
+import multiprocessing
+import os
+from functools import cache
+from multiprocessing.pool import Pool
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+
+
+@cache
+def pool() -> Pool:
+    return multiprocessing.get_context("fork").Pool(3)
+
+
+async def echo(request: Request) -> PlainTextResponse:
+    if "POOL" in os.environ:
+        pool()
+    return PlainTextResponse(request.path_params["key"])
+
+
+app = Starlette(routes=[Route("/{key}", echo, methods=["GET", "POST"])])
