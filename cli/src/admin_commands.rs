@@ -83,9 +83,6 @@ pub(crate) enum TaskCommand {
     /// Moves all slices of a task to other tasks, and gives it no new ones
     ///
     /// Example: mandoline task drain kv-3 --wait && kill $PID
-    ///
-    /// In a job with `local_disks`, the data does not move along. There this also takes the slices
-    /// of an absent task, which needs --job.
     Drain {
         #[command(flatten)]
         which: TaskSelector,
@@ -96,6 +93,11 @@ pub(crate) enum TaskCommand {
         /// How long --wait waits [default: 1m, plus the --finish-within of a gate]
         #[arg(long, value_name = "DURATION")]
         within: Option<HumanDuration>,
+        /// Drain in a job with `local_disks`, although the keys leave their data behind
+        ///
+        /// With --job, this also takes the slices of a task that is away.
+        #[arg(long)]
+        without_data: bool,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -234,8 +236,9 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
         TaskCommand::List { job, job_option, ask } => {
             return list_tasks(job.or(job_option), &ask).await;
         }
-        TaskCommand::Drain { which, wait, within, ask } => {
-            return drain_task(&which, wait, within.map(|it| it.0), &ask).await;
+        TaskCommand::Drain { which, wait, within, without_data, ask } => {
+            let request = pb::DrainTaskRequest { without_data, ..Default::default() };
+            return drain_task(&which, request, wait, within.map(|it| it.0), &ask).await;
         }
         TaskCommand::MayRestart { which, ask } => return may_restart(&which, &ask).await,
         TaskCommand::BelieveLost { job, ask } => {
@@ -249,7 +252,8 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
         TaskCommand::Undrain { which, ask } => {
             let client = ask.client()?;
             let job = which.job(&client).await?;
-            set_phase(&client, &job, &which.name, true).await?;
+            let request = pb::DrainTaskRequest { undrain: true, ..Default::default() };
+            set_phase(&client, &job, &which.name, request).await?;
             let json = json!({ "job": job, "task": which.name.as_str() });
             ask.output.print(&json, format!("task {} may get slices again\n", which.name));
         }
@@ -281,6 +285,7 @@ async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, U
 /// Drains a task, and may `wait` for the end of the drain.
 async fn drain_task(
     which: &TaskSelector,
+    request: pb::DrainTaskRequest,
     wait: bool,
     within: Option<Duration>,
     ask: &AdminArgs,
@@ -290,7 +295,7 @@ async fn drain_task(
     let job = which.job(&client).await?;
     let waiting = OptionFuture::from(wait.then(|| DrainWait::prepare(&client, &job, name)));
     let waiting = waiting.await.transpose()?;
-    set_phase(&client, &job, name, false).await?;
+    set_phase(&client, &job, name, request).await?;
     let state = OptionFuture::from(waiting.map(|it| it.run(within))).await.transpose()?;
     let state = state.as_ref();
     let json = json!({
@@ -369,9 +374,9 @@ async fn set_phase(
     client: &AssignerClient,
     job: &str,
     task: &TaskName,
-    undrain: bool,
+    request: pb::DrainTaskRequest,
 ) -> Result<(), UserError> {
-    let request = pb::DrainTaskRequest { job: job.to_owned(), task: task.to_string(), undrain };
+    let request = pb::DrainTaskRequest { job: job.to_owned(), task: task.to_string(), ..request };
     let look = format!("mandoline task list {job}");
     client.change(request, &look, AdminStub::drain_task).await.map(drop)
 }

@@ -370,14 +370,18 @@ impl ClusterState {
         if let Some(kind) = kind.filter(|kind| *kind != asked) {
             return Err(CommandError::Consistency { job: spec.name, kind, asked });
         }
+        let gets_disks = |job: &Job| job.spec.local_disks.is_none() && spec.local_disks.is_some();
+        if known.is_some_and(|job| gets_disks(job) && job.has_forgotten_owners()) {
+            return Err(CommandError::DisksUnknown(spec.name));
+        }
+        // A new generation invalidates a plan in progress, which would still move slices.
+        let gets_disks = known.is_some_and(gets_disks);
         if version == 0 && self.jobs.len() >= JOBS_MAX {
             return Err(CommandError::Limit { what: "jobs of a cluster", max: JOBS_MAX });
         }
         let first = Generation { incarnation: self.incarnation, number: self.last_deleted + 1 };
         let job =
             self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
-        // A new generation invalidates a plan in progress, which would still move slices.
-        let gets_disks = job.spec.local_disks.is_none() && spec.local_disks.is_some();
         job.set_spec(spec, origin);
         // Callers learn of the cap only from the assignment.
         let differs = gets_disks || job.assignment.spill != job.spill();

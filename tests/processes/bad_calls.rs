@@ -78,7 +78,7 @@ async fn refuses_drains(admin: &mut Admin) {
     ] {
         let job = job.to_owned();
         let task = task.to_owned();
-        let request = pb::DrainTaskRequest { job, task, undrain: false };
+        let request = pb::DrainTaskRequest { job, task, ..Default::default() };
         refused(admin.drain_task(request).await, code, "");
     }
 }

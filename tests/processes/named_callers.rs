@@ -214,7 +214,7 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         "Admin/GetJob" => pb::GetJobRequest { name: job() }.encode_to_vec(),
         "Admin/ListJobs" => pb::ListJobsRequest {}.encode_to_vec(),
         "Admin/DrainTask" => {
-            pb::DrainTaskRequest { job: job(), task: task(), undrain: false }.encode_to_vec()
+            pb::DrainTaskRequest { job: job(), task: task(), ..Default::default() }.encode_to_vec()
         }
         "Admin/MayRestart" => pb::MayRestartRequest { job: job(), task: task() }.encode_to_vec(),
         "Admin/FreezeJob" => pb::FreezeJobRequest { job: job(), unfreeze: false }.encode_to_vec(),

@@ -130,7 +130,7 @@ fn unserved_advice(job: &Job) -> String {
     match job.missing_disks() {
         missing @ 1.. => format!("start {missing} more of the tasks that `local_disks` waits for"),
         _ if job.is_on_disks() && !job.reserved.is_empty() => format!(
-            "start {} again. If a disk is lost for good: mandoline task drain NAME --job {name}",
+            "start {} again. If a disk is lost for good: mandoline task drain NAME --job {name} --without-data",
             task_list(job.reserved.keys().map(TaskName::as_str))
         ),
         _ if job.assignment.tasks.is_empty() => "start tasks of the job".to_owned(),

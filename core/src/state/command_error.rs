@@ -145,6 +145,11 @@ pub enum CommandError {
     /// Some nodes would lose the field.
     #[error("some assigner nodes are too old for {0}: update them first")]
     FieldTooNew(&'static str),
+    /// The job cannot get `local_disks`, because it does not know the last tasks of its keys.
+    #[error(
+        "the tasks of job {0} have stopped, so it does not know which disk has which keys: set local_disks while all tasks run, or make a new job"
+    )]
+    DisksUnknown(JobName),
     /// The plan does not fit its own assignment: a bug in the planner.
     #[error("the plan does not fit: {0}")]
     PlanMismatch(#[from] EditError),

@@ -328,6 +328,15 @@ impl Job {
             && (!self.reserved.is_empty() || self.assignment.slices.iter().any(is_served))
     }
 
+    /// Returns true if keys have had a task, and are neither served nor reserved now.
+    pub(super) fn has_forgotten_owners(&self) -> bool {
+        let reserved = self.reserved_slices();
+        let is_forgotten = |(slice, it): (Slice, &SliceAssignment)| {
+            it.replicas.as_slice().is_empty() && !reserved.contains(&slice)
+        };
+        self.churn.moves > 0 && self.assignment.slices.iter().any(is_forgotten)
+    }
+
     /// Returns the number of tasks that the first placement on local disks still waits for.
     pub fn missing_disks(&self) -> usize {
         let wanted = self.spec.local_disks.filter(|_| !self.is_on_disks());

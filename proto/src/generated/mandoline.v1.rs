@@ -3905,6 +3905,9 @@ pub struct DrainTaskRequest {
     pub task: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
     pub undrain: bool,
+    /// The caller knows that the keys leave their data behind. A job with `local_disks` needs it.
+    #[prost(bool, tag = "4")]
+    pub without_data: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainTaskReply {}

@@ -25,7 +25,8 @@ fn keys_wait_through_a_restart_and_leave_an_absent_task_only_by_a_drain() {
     a.agent.signal(Signal::TERM);
     assert_eq!(a.agent.ended(), Some(0));
     until("the alarm", || scene.run("check").contains("start a again").then_some(()));
+    assert!(scene.run("task drain a --job rooms").contains("give --without-data"));
     assert_ne!(b.get("/ann").status, 200);
-    scene.run("task drain a --job rooms");
+    scene.run("task drain a --job rooms --without-data");
     b.until_served();
 }

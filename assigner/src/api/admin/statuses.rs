@@ -93,6 +93,7 @@ pub(super) fn refused(refusal: &CommandError) -> Status {
         | CommandError::PlanOutdated(_)
         | CommandError::CannotApplyPlans
         | CommandError::FieldTooNew(_)
+        | CommandError::DisksUnknown(_)
         | CommandError::AlreadyFounded(_)
         | CommandError::Pinned { .. }
         | CommandError::QuarantineOverlap(_) => Code::FailedPrecondition,

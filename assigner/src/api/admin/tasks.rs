@@ -21,10 +21,18 @@ pub(super) async fn drain(
 ) -> Result<pb::DrainTaskReply, Status> {
     let job = job_name(&request.get_ref().job)?;
     let task = task_name(&request.get_ref().task)?;
-    let undrain = request.get_ref().undrain;
+    let pb::DrainTaskRequest { undrain, without_data, .. } = *request.get_ref();
     let by = operator_of(&request);
     at_leader!(context, request, drain_task, async {
-        let command = drain_command(context.consensus.state().job(&job)?, &task, undrain)?;
+        let state = context.consensus.state();
+        let known = state.job(&job)?;
+        let command = drain_command(known, &task, undrain)?;
+        // Deploy scripts drain each task that they stop.
+        if known.spec.local_disks.is_some() && !undrain && !without_data {
+            return Err(LeaderCallError::Final(Status::failed_precondition(format!(
+                "job {job} has local_disks, so the keys of {task} would leave their data behind: stop it without a drain, or give --without-data"
+            ))));
+        }
         context.change(&by, command).await?;
         Ok(pb::DrainTaskReply {})
     })

@@ -106,3 +106,15 @@ fn a_restored_cluster_knows_the_disk_of_each_key() {
     scene.register(1);
     assert_eq!(owners(&scene), without(&before, 2));
 }
+
+#[test]
+fn a_job_gets_local_disks_only_while_it_knows_the_task_of_each_key() {
+    let mut scene = Scene::new();
+    scene.propose(Command::EnableFeature { feature: Feature::LocalDisks });
+    let session = scene.register(1);
+    let spec = JobSpec { local_disks: Some(1), ..JobSpec::new(kv()) };
+    let apply = Command::ApplyJob { spec, if_version: None };
+    assert!(scene.state.clone().apply(apply.clone()).is_ok());
+    scene.propose(Command::EndSession { job: kv(), session, reason: EndReason::Left });
+    assert_eq!(scene.state.apply(apply), Err(CommandError::DisksUnknown(kv())));
+}
