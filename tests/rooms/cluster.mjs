@@ -35,7 +35,7 @@ export async function until(what, look) {
 /** Below the ports that the system gives to clients. */
 let lastPort = 24_000 + (process.pid % 50) * 100;
 
-async function freeAddress() {
+export async function freeAddress() {
   for (;;) {
     const port = ++lastPort;
     const probe = createServer().listen(port, "127.0.0.1");
@@ -68,7 +68,11 @@ export class Cluster {
 
   spawn(args, variables = {}) {
     const env = { ...process.env, MANDOLINE_ASSIGNERS: this.assigner, ...variables };
-    const child = spawn(PROGRAM, args, { env, stdio: ["ignore", "ignore", "pipe"] });
+    return this.adopt(spawn(PROGRAM, args, { env, stdio: ["ignore", "ignore", "pipe"] }));
+  }
+
+  /** Logs the errors of a process, and ends it with the cluster. */
+  adopt(child) {
     child.stderr.on("data", (text) => {
       this.log += text;
     });

@@ -2,14 +2,14 @@
 //
 //   cd tests/rooms && npm install && MANDOLINE_BIN=../../target/release/mandoline node measure.mjs NAME
 //
-// `hop` and `keys` need wrk. `storm` and `sockets` need a limit of 20,000 open files.
+// `hop` and `keys` need wrk, and `hop` also nginx. `storm` and `sockets` need a limit of 20,000 open files.
 
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
-import { file, until, withCluster } from "./cluster.mjs";
+import { file, freeAddress, until, withCluster } from "./cluster.mjs";
 
 const ECHO = file("echo.mjs");
 const GATE = { gate: ["--key", "path:0", "--hook", "/_unload"] };
@@ -72,6 +72,24 @@ function wrk(address, ...options) {
   return { requests: Number(report.match(/(\d+) requests/)[1]), p50_us: median * (unit === "ms" ? 1000 : 1), failed };
 }
 
+/** Starts nginx before a server, with kept connections and the headers that a sidecar sets. */
+async function nginx(cluster, server) {
+  const [address, config] = [await freeAddress(), join(cluster.folder, "nginx.conf")];
+  const headers = "proxy_set_header Host $host; proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;";
+  const pass = `proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; ${headers}`;
+  const http = `access_log off; upstream app { server ${server}; keepalive 64; }`;
+  const site = `server { listen ${address}; location / { ${pass} } }`;
+  writeFileSync(config, `daemon off; master_process off; pid ${config}.pid; events {} http { ${http} ${site} }`);
+  return Object.assign(cluster.adopt(spawn("nginx", ["-e", "stderr", "-c", config])), { address });
+}
+
+async function poolProxy(cluster, server) {
+  const [address, admin, config] = [await freeAddress(), await freeAddress(), join(cluster.folder, "proxy.json")];
+  const settings = { listen: address, admin, routes: [{ pool: "app" }], pools: { app: { servers: [server] } } };
+  writeFileSync(config, JSON.stringify(settings));
+  return Object.assign(cluster.spawn(["proxy", "--config", config]), { address });
+}
+
 const MEASURES = {
   /** Twenty busy rooms begin on one of four servers. */
   busy: () =>
@@ -131,24 +149,30 @@ const MEASURES = {
       };
     }),
 
-  /** Requests to a server: directly, through its gate, and through a proxy. */
-  async hop() {
-    const measure = (process, address) => {
-      const [alone, before] = [wrk(address, "-c1", "-d5s"), cpuSeconds(process)];
-      const { requests, failed } = wrk(address, "-c32", "-d10s");
-      return { p50_us: alone.p50_us, cpu_us: ((cpuSeconds(process) - before) * 1e6) / requests, failed };
-    };
-    const gated = await withCluster(EXCLUSIVE, async (cluster) => {
-      const agent = await cluster.server("a", ECHO, GATE);
-      await until("the gate", async () => (await fetch(`http://${agent.address}/room`)).ok);
-      return { direct_p50_us: measure(agent, agent.server).p50_us, gate: measure(agent, agent.address) };
-    });
-    return withCluster("", async (cluster) => {
-      await cluster.server("a", ECHO);
-      const proxy = await cluster.proxy("path:0");
-      return { ...gated, proxy: measure(proxy, proxy.address) };
-    });
-  },
+  /** Requests to one server, in turns: through its gate, through nginx as a sidecar, and through a proxy. */
+  hop: () =>
+    withCluster(EXCLUSIVE, async (cluster) => {
+      const gate = await cluster.server("a", ECHO, GATE);
+      const hops = { gate, nginx: await nginx(cluster, gate.server), proxy: await poolProxy(cluster, gate.server) };
+      for (const { address } of Object.values(hops)) {
+        await until(address, async () => (await fetch(`http://${address}/room`)).ok);
+      }
+      const cpuMicros = (hop) => {
+        const before = cpuSeconds(hop);
+        const { requests, failed } = wrk(hop.address, "-c32", "-d2s");
+        if (failed) throw new Error(`requests to ${hop.address} have failed`);
+        return ((cpuSeconds(hop) - before) * 1e6) / requests;
+      };
+      const each = (read) => Object.fromEntries(Object.entries(hops).map(([name, hop]) => [name, read(hop, name)]));
+      const rounds = Array.from({ length: 9 }, () => each(cpuMicros));
+      const median = (read) => rounds.map(read).sort((a, b) => a - b)[4];
+      const alone = (address) => wrk(address, "-c1", "-d3s").p50_us;
+      return {
+        cpu_us: each((_, name) => median((round) => round[name])),
+        gate_ratio_nginx: median((round) => round.gate / round.nginx),
+        p50_us: { direct: alone(gate.server), ...each((hop) => alone(hop.address)) },
+      };
+    }),
 
   /** Ten thousand quiet sockets through two proxies and two gates. */
   sockets: () =>

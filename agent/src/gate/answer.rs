@@ -6,8 +6,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
-use http_body_util::BodyExt as _;
+use http_body_util::BodyStream;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -118,11 +119,17 @@ impl Body for AnswerBody {
 
 impl BodyWriter {
     /// Copies the server's body until it ends or has to end. Only a subscription ends cleanly
-    /// before its server ends it.
-    pub(super) async fn copy(self, mut body: Incoming, admission: &Admission) {
+    /// before its server ends it. `first` was read from the body already.
+    pub(super) async fn copy(
+        self,
+        first: Option<hyper::Result<Frame<Bytes>>>,
+        body: Incoming,
+        admission: &Admission,
+    ) {
         let Self { frames, kind } = self;
+        let mut body = stream::iter(first).chain(BodyStream::new(body));
         let pass_on = async {
-            while let Some(frame) = body.frame().await {
+            while let Some(frame) = body.next().await {
                 admission.state.note_answer();
                 let place = frames.reserve().await.ok()?;
                 place.send(Some(frame.ok().filter(|_| admission.may_answer())?));
@@ -146,7 +153,7 @@ impl BodyWriter {
         drop(frames);
         // A lost key has no store that would wait for this.
         let is_lost = !admission.may_answer();
-        let rest = async { while let Some(Ok(_)) = body.frame().await {} };
+        let rest = async { while let Some(Ok(_)) = body.next().await {} };
         let has_ended = kind == BodyKind::Other
             && !admission.is_unwatched()
             && tokio::select! {

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::{Authority, Scheme};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
-use http_body_util::{Either, Full};
+use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -114,7 +115,7 @@ impl ServerClient {
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
         match self.send(request, kind, cut, &admission, &mut reply).await {
             Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                pass_on_socket(answer, upgrade, &admission, reply).await;
+                Box::pin(pass_on_socket(answer, upgrade, &admission, reply)).await;
             }
             Ok(answer) => pass_on_body(answer, kind, &admission, reply).await,
             Err(error) => {
@@ -256,7 +257,7 @@ async fn pass_on_body(
     admission: &Admission,
     reply: Reply,
 ) {
-    let (mut head, body) = answer.into_parts();
+    let (mut head, mut body) = answer.into_parts();
     count(admission, head.headers.get(COST));
     strip_hop_by_hop(&mut head.headers);
     // With these, callers would take the server's error for the gate's, and repeat the request.
@@ -267,9 +268,17 @@ async fn pass_on_body(
     if body.is_end_stream() {
         return drop(reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))));
     }
+    // Most bodies have arrived with their head, and need no channel.
+    let first = match body.frame().now_or_never().flatten() {
+        Some(Ok(frame)) if frame.is_data() && body.is_end_stream() && admission.may_answer() => {
+            let whole = Full::new(frame.into_data().unwrap_or_default());
+            return drop(reply.send(Ok(Response::from_parts(head, Either::Left(whole)))));
+        }
+        first => first,
+    };
     let (writer, reader) = AnswerBody::new(&head.headers, kind);
     drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
-    writer.copy(body, admission).await;
+    Box::pin(writer.copy(first, body, admission)).await;
 }
 
 async fn pass_on_socket(

@@ -1,12 +1,15 @@
 //! The gate's port: HTTP/1.1 and HTTP/2 from callers.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::net::TcpListener;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http::Request;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
@@ -141,12 +144,34 @@ impl GatePort {
             .admit(&head, Caller { address: caller, names })
             .await
             .inspect_err(|why| debug!(%caller, %why, "Request refused"))?;
-        let (reply, replied) = oneshot::channel();
-        // hyper drops this future when the caller leaves, so the exchange has a task of its own.
-        drop(tokio::spawn(async move {
+        let (reply, mut replied) = oneshot::channel();
+        let mut exchange = Undroppable(Some(Box::pin(async move {
             self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
             drop(in_progress);
-        }));
-        replied.await.unwrap_or(Err(GateError::Garbled))
+        })));
+        poll_fn(|context| {
+            exchange.advance(context);
+            Pin::new(&mut replied).poll(context)
+        })
+        .await
+        .unwrap_or(Err(GateError::Garbled))
+    }
+}
+
+/// An exchange that goes on as a task of its own if it is dropped: its answer streams, or its
+/// caller has left. Most exchanges end before that, and so save the cost of a task.
+struct Undroppable(Option<BoxFuture<'static, ()>>);
+
+impl Undroppable {
+    fn advance(&mut self, context: &mut Context<'_>) {
+        // Taken out meanwhile, so that it is not spawned after a panic.
+        self.0 =
+            self.0.take().and_then(|mut it| it.as_mut().poll(context).is_pending().then_some(it));
+    }
+}
+
+impl Drop for Undroppable {
+    fn drop(&mut self) {
+        drop(self.0.take().map(tokio::spawn));
     }
 }
