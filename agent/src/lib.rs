@@ -146,8 +146,8 @@ pub struct AgentArgs {
     ///
     /// `{port}` in a word without spaces or quotes stands for the server's port.
     ///
-    /// The server gets SIGTERM half a second after the drain. Each of its other processes gets it
-    /// when its parent has ended, or after half of --stop-within. After that time all get SIGKILL.
+    /// The server gets SIGTERM half a second after the drain. Its other processes get it
+    /// if it dies of that, or after half of --stop-within. After that time all get SIGKILL.
     /// The exit code is 0 if that SIGTERM ended the server, and 128 plus the signal's number if
     /// another signal did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
     /// server ends by itself, its slices move away at once. An end with an error counts as a crash,

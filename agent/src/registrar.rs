@@ -159,8 +159,8 @@ impl Registrar {
             .store(is_silent && self.setup.started.get().is_some(), Ordering::Relaxed);
     }
 
-    /// Describes a server that listens only at other ports. Fails if it is of no use to wait, unless
-    /// `--healthy-within` says how long to wait.
+    /// Describes a server that listens only at other ports. Fails if it is of no use to wait,
+    /// unless `--healthy-within` says how long to wait.
     async fn wrong_port(&mut self) -> Result<Option<String>, UserError> {
         let Some(watch) = &mut self.port_watch else { return Ok(None) };
         match watch.look().await {

@@ -89,11 +89,15 @@ impl Supervisor<'_> {
         info!(%status, "Server has ended");
         let may_have_detached = status.success() && !self.stop.is_cancelled();
         let has_served = !self.agent.serving().is_empty();
-        self.agent.server_end.record(status);
         let has_detached = may_have_detached
             && self.child.has_survivors().await
             && (!has_served || TcpStream::connect(self.server.as_str()).await.is_ok());
-        self.child.terminate_roots();
+        match self.agent.gate {
+            // Other tasks get the keys next, so no survivor may store them any more.
+            Some(_) => self.child.tree.kill(),
+            None => self.child.terminate_roots(),
+        }
+        self.agent.server_end.record(status);
         if !has_detached {
             return Ok(());
         }

@@ -132,10 +132,12 @@ impl Child {
     pub(crate) async fn stop(mut self, within: Duration, answers: impl Future) -> ExitCode {
         let was_running = self.status.is_none();
         let first_half = async { tokio::join!(sleep(within / 2), answers) };
-        self.repeat_until(first_half, LOOK_EVERY, Self::terminate_roots).await;
+        self.terminate_roots();
+        self.repeat_until(first_half, LOOK_EVERY, Self::terminate_deserted).await;
         // Some wrappers neither pass the signal on nor end.
         self.repeat_until(sleep(within / 2), LOOK_EVERY, |it| it.terminate(|_| true)).await;
-        if let Some(processes) = self.remaining() {
+        let stubborn = self.remaining();
+        if let Some(processes) = &stubborn {
             warn!(
                 processes,
                 ?within,
@@ -151,7 +153,7 @@ impl Child {
         }
         match self.status.unwrap_or_else(killed) {
             status if was_running && status.signal() == Some(Signal::TERM.as_raw()) => {
-                ExitCode::SUCCESS
+                stubborn.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
             }
             status => exit_code(status),
         }
@@ -166,6 +168,14 @@ impl Child {
                 _ = timeout(every, self.read_report()) => {}
                 _ = &mut limit => return,
             }
+        }
+    }
+
+    /// Sends SIGTERM to the orphans of a wrapper that has died of the signal. One that has handled
+    /// the signal has most likely passed it on.
+    fn terminate_deserted(&mut self) {
+        if self.status.is_some_and(|status| status.signal().is_some()) {
+            self.terminate_roots();
         }
     }
 
@@ -217,8 +227,8 @@ impl Drop for Child {
     }
 }
 
-/// Reaps the agent's children, for as long as it lives. As the first process of a container, it also
-/// gets the orphans of `docker exec`.
+/// Reaps the agent's children, for as long as it lives. As the first process of a container, it
+/// also gets the orphans of `docker exec`.
 fn reap_children() -> io::Result<()> {
     let mut ended = signal(SignalKind::child())?;
     drop(tokio::spawn(async move {

@@ -12,8 +12,10 @@ use tokio::time::Instant;
 use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
 
 const PLACEHOLDER: &str = "{port}";
-/// A server that only waits at other ports for this long has finished its start. One that still
-/// starts may have opened a port for metrics or a debugger, but then it works.
+/// The default ports of common frameworks. Any other port may be for metrics or a debugger, which a
+/// server opens long before its own.
+const USUAL_PORTS: [u16; 6] = [3000, 4000, 5000, 8000, 8080, 50051];
+/// A server that is idle at such a port for this long has finished its start.
 const IDLE_FOR: Duration = Duration::from_secs(30);
 /// More CPU time than an idle server takes in that time.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(500);
@@ -62,7 +64,8 @@ impl PortWatch {
         let Self { tree, port, .. } = *self;
         let idle_since = self.idle_since.take();
         let (ports, cpu_time) = spawn_blocking(move || listening(tree)).await.ok()??;
-        let other = ports.first().filter(|_| !ports.contains(&port))?;
+        let usual = ports.iter().find(|port| USUAL_PORTS.contains(port));
+        let other = usual.or_else(|| ports.first()).filter(|_| !ports.contains(&port))?;
         let is_idle = |(_, before): &(Instant, Duration)| cpu_time <= *before + IDLE_CPU_MAX;
         let idle_since = idle_since.filter(is_idle).unwrap_or_else(|| (Instant::now(), cpu_time));
         self.idle_since = Some(idle_since);
@@ -70,12 +73,15 @@ impl PortWatch {
             UserError::new(format!("the server listens at port {other}, and not at {port}"));
         let given = format!("--for http://127.0.0.1:{other}");
         let error = match self.is_chosen {
-            true => error.because("it does not read the variable PORT").try_this(format!(
-                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {given}"
+            true => error.because("it seems to ignore the variable PORT").try_this(format!(
+                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {given}. If it only starts slowly, give --healthy-within"
             )),
             false => error.try_this(given),
         };
-        Some(WrongPort { error, is_final: self.is_chosen && idle_since.0.elapsed() >= IDLE_FOR })
+        Some(WrongPort {
+            error,
+            is_final: self.is_chosen && usual.is_some() && idle_since.0.elapsed() >= IDLE_FOR,
+        })
     }
 }
 
@@ -85,7 +91,10 @@ fn listening(tree: ProcessTree) -> Option<(BTreeSet<u16>, Duration)> {
     let own: BTreeSet<u64> = processes.iter().flat_map(ServerProcess::sockets).collect();
     let sockets = if own.is_empty() { Vec::new() } else { TcpSocket::all() };
     let listeners = sockets.iter().filter(|it| it.peer.is_none() && own.contains(&it.inode));
-    Some((listeners.map(|it| it.port).collect(), processes.iter().map(|it| it.cpu_time).sum()))
+    Some((
+        listeners.map(|it| it.local.port()).collect(),
+        processes.iter().map(|it| it.cpu_time).sum(),
+    ))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{Pid, WaitOptions, getpid, setsid, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, setsid, wait};
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -86,9 +86,7 @@ impl ReaperArgs {
     /// Returns only if it fails.
     fn become_server(&self, parent: u32) -> UserError {
         #[cfg(target_os = "linux")]
-        if let Err(error) =
-            rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-        {
+        if let Err(error) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
             return UserError::new("cannot tie the server to its agent").because(error);
         }
         if std::os::unix::process::parent_id() != parent {
@@ -153,11 +151,10 @@ fn connect() -> io::Result<(UnixStream, OwnedFd)> {
 async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::Result<()> {
     // A supervisor may signal all processes of the service, and the agent decides what follows. The
     // handlers stay. They come after the server's start, which inherits what `nohup` ignores.
-    use SignalKind as Kind;
-    for kind in [Kind::terminate, Kind::interrupt, Kind::hangup, Kind::user_defined1] {
-        drop(signal(kind())?);
+    for kind in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
+        drop(signal(SignalKind::from_raw(kind.as_raw()))?);
     }
-    let mut ended = signal(Kind::child())?;
+    let mut ended = signal(SignalKind::child())?;
     reports.set_nonblocking(true)?;
     let mut agent = tokio::net::UnixStream::from_std(reports.try_clone()?)?;
     let mut must_kill = false;

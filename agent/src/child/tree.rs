@@ -30,7 +30,7 @@ pub(crate) struct ServerProcess {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TcpSocket {
     pub(crate) inode: u64,
-    pub(crate) port: u16,
+    pub(crate) local: SocketAddr,
     /// `None` if it listens.
     pub(crate) peer: Option<SocketAddr>,
 }
@@ -81,7 +81,7 @@ impl TcpSocket {
 
 #[cfg(target_os = "linux")]
 mod system {
-    use procfs::net::{TcpNetEntry, TcpState, tcp, tcp6};
+    use procfs::net::{TcpNetEntry, TcpState};
     use procfs::process::{FDTarget, Process, Stat, all_processes};
 
     use super::{BTreeSet, Duration, Pid, ServerProcess, TcpSocket};
@@ -112,10 +112,11 @@ mod system {
     pub(super) fn tcp_sockets() -> Vec<TcpSocket> {
         let read = |entry: TcpNetEntry| TcpSocket {
             inode: entry.inode,
-            port: entry.local_address.port(),
+            local: entry.local_address,
             peer: (entry.state != TcpState::Listen).then_some(entry.remote_address),
         };
-        [tcp(), tcp6()].into_iter().flatten().flatten().map(read).collect()
+        let Ok(own) = Process::myself() else { return Vec::new() };
+        [own.tcp(), own.tcp6()].into_iter().flatten().flatten().map(read).collect()
     }
 }
 

@@ -113,8 +113,8 @@ impl Admission {
         !self.is_exclusive || self.guard.still_owned()
     }
 
-    /// Returns true if neither a hook nor a next owner waits for the request's handler. Then the gate
-    /// need not learn of its end, and can pass on that the caller has left.
+    /// Returns true if neither a hook nor a next owner waits for the request's handler. Then the
+    /// gate need not learn of its end, and can pass on that the caller has left.
     pub(super) const fn is_unwatched(&self) -> bool {
         !self.is_exclusive && self.key_use.is_none()
     }

@@ -1,12 +1,13 @@
 //! The checks that callers cannot go around the gate.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 
 use crate::child::port::port_of;
+use crate::child::tree::TcpSocket;
 
 /// Checks an address of a server that is about to start. It must be on loopback, and free.
 pub(super) fn check_address(option: &str, server: &Address) -> Result<(), UserError> {
@@ -25,11 +26,13 @@ pub(super) fn check_address(option: &str, server: &Address) -> Result<(), UserEr
     Ok(())
 }
 
-/// Checks that a running server does not listen on all addresses. Linux has all of 127.0.0.0/8 on
-/// loopback, so only such a server accepts a connection at an address that nobody uses.
+/// Checks that a running server does not listen on all addresses, as far as the system shows that.
 pub(super) fn check_is_private(server: &Address) -> Result<(), UserError> {
     let port = port_of(server);
-    if cfg!(target_os = "linux") && accepts(&SocketAddr::from((UNUSED_LOOPBACK, port))) {
+    let is_open = |socket: &TcpSocket| {
+        socket.peer.is_none() && socket.local.port() == port && socket.local.ip().is_unspecified()
+    };
+    if TcpSocket::all().iter().any(is_open) {
         return Err(UserError::new(format!("the server listens on all addresses, at port {port}"))
             .because("callers could go around the gate, and forge its headers")
             .try_this(format!(
@@ -43,6 +46,5 @@ fn accepts(socket: &SocketAddr) -> bool {
     TcpStream::connect_timeout(socket, CONNECT_TIMEOUT).is_ok()
 }
 
-const UNUSED_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 109, 97, 110);
 /// Loopback answers at once, unless a firewall drops the packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);

@@ -33,7 +33,7 @@ use tracing::debug;
 use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{AnswerBody, RequestKind, carry_socket};
 use crate::gate::options::GateArgs;
-use crate::gate::state::ServerState;
+use crate::gate::state::{Conditions, ServerState};
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
@@ -163,7 +163,7 @@ impl ServerClient {
         let late = tokio::select! {
             biased;
             answer = &mut sent => {
-                let answer = answer.map_err(|error| failure(&error, admission))?;
+                let answer = answer.map_err(|error| self.failure(&error, kind, admission))?;
                 admission.state.note_answer();
                 if admission.may_answer() {
                     return Ok(answer);
@@ -180,13 +180,13 @@ impl ServerClient {
             admission.abandon();
             return Err(GateError::SubscriptionEnded);
         }
-        let server = admission.state.conditions().server;
+        let Conditions { server, has_server_ended, .. } = admission.state.conditions();
         if may_repeat && server == ServerState::Answering {
             admission.abandon();
             return Err(admission.refusal().into());
         }
         // The end of a server may show before the break of its connections.
-        let error = if server == ServerState::GivenUp { GateError::Broken } else { GateError::Cut };
+        let error = if has_server_ended { self.broken(kind) } else { GateError::Cut };
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
             admission.state.note_cut_answer(admission.key);
         }
@@ -240,14 +240,25 @@ impl ServerClient {
         *uri = Uri::from_parts(target).expect("an admitted request has a path");
         *version = Version::HTTP_11;
     }
-}
 
-fn failure(error: &legacy::Error, admission: &Admission) -> GateError {
-    debug!(key = %admission.key, error = chain(error), "Server gave no answer");
-    match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
-        _ if error.is_connect() => GateError::Unreached(admission.slicelet.generation()),
-        Some(cause) if cause.is_parse() => GateError::Garbled,
-        _ => GateError::Broken,
+    fn failure(
+        &self,
+        error: &legacy::Error,
+        kind: RequestKind,
+        admission: &Admission,
+    ) -> GateError {
+        debug!(key = %admission.key, error = chain(error), "Server gave no answer");
+        match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
+            _ if error.is_connect() => GateError::Unreached(admission.slicelet.generation()),
+            Some(cause) if cause.is_parse() => GateError::Garbled,
+            _ => self.broken(kind),
+        }
+    }
+
+    /// Returns the error for a server that broke off. Callers may repeat only a `Broken` request.
+    fn broken(&self, kind: RequestKind) -> GateError {
+        let is_once = kind == RequestKind::Get && !self.repeats_gets;
+        if is_once { GateError::Garbled } else { GateError::Broken }
     }
 }
 

@@ -187,7 +187,10 @@ impl Gate {
     /// Counts the keys of a server that has ended as lost, and lets its slices go at once.
     pub(crate) fn note_server_end(&self) {
         self.begin_stop();
-        self.state().change(|conditions| conditions.server = ServerState::GivenUp);
+        self.state().change(|conditions| {
+            conditions.server = ServerState::GivenUp;
+            conditions.has_server_ended = true;
+        });
         self.keys().inspect(|keys| keys.lose_all());
     }
 

@@ -56,9 +56,10 @@ pub(crate) struct GateArgs {
     /// The server's path for a POST with the keys that it has to store and forget
     ///
     /// A gRPC server can take it at an address of its own, such as http://127.0.0.1:9100/unload.
-    /// Otherwise callers get 404 for every path that begins with this one. While the hook has a key, the
-    /// key's requests wait, for 10 s at most. A call may take a minute. If it fails, or answers
-    /// 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again later.
+    /// Otherwise callers get 404 for every path that begins with this one. While the hook has a
+    /// key, the key's requests wait, for 10 s at most. A call may take a minute. If it fails, or
+    /// answers 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again
+    /// later.
     ///
     /// If a key is lost while the server works on a request for it, the hook gets the key when the
     /// server has answered, or after a minute. Only then does the gate admit the key again.
@@ -89,7 +90,7 @@ pub(crate) struct GateArgs {
     /// Let a move wait for each GET, for a server whose GETs must not run twice
     ///
     /// Otherwise the gate gives up a GET that has had no answer for 3 s, such as a long poll, and
-    /// its caller repeats it at the key's next owner.
+    /// its caller repeats it at the key's next owner. So it does after the server has broken off.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
     pub(crate) finish_gets: bool,
     /// Tell the hook of keys that had no request or socket for this long

@@ -32,6 +32,8 @@ pub(super) struct Conditions {
     /// The pressure of a lease that is running out.
     pub(super) lease: Pressure,
     pub(super) server: ServerState,
+    /// Whether the server's process has ended. One that was only given up may still work.
+    pub(super) has_server_ended: bool,
 }
 
 /// Whether the server answers.

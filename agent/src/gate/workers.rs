@@ -71,7 +71,7 @@ fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
     let own_port = probe.local_addr().ok()?.port();
     std::thread::sleep(ACCEPT_WITHIN);
     let mut sockets = TcpSocket::all();
-    sockets.retain(|socket| socket.port == port_of(server));
+    sockets.retain(|socket| socket.local.port() == port_of(server));
     let held: Vec<_> = processes.iter().map(|process| (process, process.sockets())).collect();
     drop(probe);
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::gate::first_child;
+use crate::gate::{child_of, first_child};
 use crate::harness::{Process, free_ports, local};
 
 /// A wrapper with a child, and with an orphan. Each prints its id.
@@ -55,6 +55,27 @@ fn a_stop_reaches_the_child_of_a_wrapper_that_keeps_the_signal_to_itself() {
     agent.signal(Signal::TERM);
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
     assert!(agent.stdout().contains("stored"));
+}
+
+#[test]
+fn a_server_gets_no_second_sigterm_after_its_wrapper_has_passed_one_on() {
+    let child = "trap \"trap - TERM; sleep 1; echo stored; exit\" TERM; echo child; while sleep 0.1; do :; done";
+    let mut agent =
+        start(&["--stop-within", "10m"], &format!("trap 'kill $!' TERM; sh -c '{child}' & wait"));
+    agent.line("child");
+    agent.signal(Signal::TERM);
+    agent.ended();
+    assert!(agent.stdout().contains("stored"));
+}
+
+#[test]
+fn no_survivor_of_a_crash_stores_keys_that_have_moved() {
+    let child = "trap \"echo stored\" TERM; echo child; while sleep 0.1; do :; done";
+    let mut agent = start(&[], &format!("sh -c '{child}'; :"));
+    agent.line("child");
+    kill_process(Pid::from_raw(child_of(&agent)).unwrap(), Signal::KILL).unwrap();
+    assert_eq!(agent.ended(), Some(128 + 9));
+    assert!(!agent.stdout().contains("stored"));
 }
 
 #[test]
