@@ -4,6 +4,7 @@
 {{- range .extraEnv }}
 {{- $variables = append $variables .name }}
 {{- end }}
+{{- $admin := eq (.port | default 0 | int) 7490 | ternary 7491 7490 }}
 {{- $probes := .probes | default (include "mandoline.gateProbes" (list $ .)) }}
 ---
 apiVersion: v1
@@ -80,7 +81,7 @@ spec:
             - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}
             {{- end }}
             {{- if eq $probes "agent" }}
-            - {name: MANDOLINE_AGENT_ADMIN, value: '{{ include "mandoline.anyAddress" $ }}:7490'}
+            - {name: MANDOLINE_AGENT_ADMIN, value: '{{ include "mandoline.anyAddress" $ }}:{{ $admin }}'}
             {{- end }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -88,7 +89,7 @@ spec:
           ports:
             - {name: gate, containerPort: 9000}
             {{- if eq $probes "agent" }}
-            - {name: admin, containerPort: 7490}
+            - {name: admin, containerPort: {{ $admin }}}
             {{- end }}
           {{- $settings := include (print "mandoline.probes." $probes) $ | fromYaml }}
           {{- $settings = set $settings "securityContext" (dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL"))) }}
@@ -132,7 +133,7 @@ spec:
         - {port: 9000}
     - from: {{- include "mandoline.prometheus" $ | nindent 8 }}
       ports:
-        - {port: 7490}
+        - {port: {{ $admin }}}
 {{- end }}
 {{- if $.Values.podDisruptionBudget.enabled }}
 ---
