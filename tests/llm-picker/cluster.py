@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-import yaml  # type: ignore[import-untyped]
+import yaml
 from client import Gateway, until
 from envoy_config import Variant, bootstrap
 from picker import ROOT, Picker, fetch

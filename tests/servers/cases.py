@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -92,9 +93,16 @@ def grpc_gate(job: Job, task: str, has_hook: bool) -> Process:
     return gate
 
 
+def unary(channel: grpc.Channel, method: str) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
+    return channel.unary_unary(f"/test.Test/{method}")
+
+
+def watch(channel: grpc.Channel) -> "grpc.UnaryStreamMultiCallable[bytes, bytes]":
+    return channel.unary_stream("/test.Test/Watch")
+
+
 def echo(channel: grpc.Channel) -> bytes | None:
-    method: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test.Test/Echo")
-    call = method.future(b"hi", metadata=KEY, timeout=PATIENCE_SECONDS)
+    call = unary(channel, "Echo").future(b"hi", metadata=KEY, timeout=PATIENCE_SECONDS)
     return None if call.exception() else call.result()
 
 
@@ -110,7 +118,7 @@ def a_move_ends_subscriptions_of_grpc_at_once() -> None:
     until("the key", lambda: echo(direct) == echo(proxied) == b"hi")
     # More than hyper allows by default. Half of them have no head yet.
     calls = [(direct, b"first")] * 105 + [(direct, b"")] * 105 + [(proxied, b"first"), (proxied, b"")]
-    streams = [channel.unary_stream("/test.Test/Watch")(request, metadata=KEY) for channel, request in calls]
+    streams = [watch(channel)(request, metadata=KEY) for channel, request in calls]
     for stream, (_, request) in zip(streams, calls, strict=True):
         assert not request or next(stream) == request
     first.until_logged("call began", len(streams))
@@ -129,7 +137,7 @@ def a_cancel_reaches_a_server_that_nobody_waits_for() -> None:
     job = Job("cancels", "consistency: affinity")
     gate = grpc_gate(job, "a", has_hook=False)
     channel = grpc.insecure_channel(f"127.0.0.1:{job.proxy('header:x-key').port}")
-    call = channel.unary_unary("/test.Test/Wait").future(b"", metadata=KEY)
+    call = unary(channel, "Wait").future(b"", metadata=KEY)
     gate.until_logged("call began")
     call.cancel()
     # The stop would cut a call that is still under way, and exit with 1.
@@ -183,7 +191,7 @@ def no_tenant_on_a_local_disk_gets_an_empty_database() -> None:
     assert sum(databases()) == 45 and all(databases())
 
 
-CASES = {
+CASES: dict[str, Callable[[], None]] = {
     "mistakes": a_server_that_ignores_its_port_or_its_host_is_explained,
     "express": partial(gets_keys_drains_and_leaves_nothing, "express", f"{HTTP} -- npm start", "express"),
     "uvicorn": partial(gets_keys_drains_and_leaves_nothing, "uvicorn", UVICORN, "python"),

@@ -88,7 +88,9 @@ class Job:
         self.name = name
         until("the job", lambda: mandoline("job apply -", f"{{name: {name}, {spec}}}").returncode == 0)
 
-    def gate(self, task: str, line: str, folder: str = "python", stdin: int = subprocess.DEVNULL, **more: str) -> Process:
+    def gate(
+        self, task: str, line: str, folder: str = "python", stdin: int = subprocess.DEVNULL, **more: str
+    ) -> Process:
         """`line` has the gate's further options, and its command."""
         port = next(PORTS)
         agent = f"agent --job {self.name} --name {task} --gate 127.0.0.1:{port} --every 200ms {line}"
@@ -96,7 +98,9 @@ class Job:
 
     def proxy(self, key: str = "path:0") -> Process:
         port, admin = next(PORTS), next(PORTS)
-        proxy = Process(f"proxy --job {self.name} --key {key} --listen 127.0.0.1:{port} --admin 127.0.0.1:{admin}", port)
+        proxy = Process(
+            f"proxy --job {self.name} --key {key} --listen 127.0.0.1:{port} --admin 127.0.0.1:{admin}", port
+        )
         until("the proxy", lambda: ask(admin, "/readyz")[0] == 200)
         return proxy
 
