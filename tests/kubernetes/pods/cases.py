@@ -3,6 +3,7 @@
 import json
 import shutil
 
+from api import Object
 from installation import REPOSITORY, Installation, page_commands, until
 
 RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
@@ -77,13 +78,14 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     assert any(chart.endpoint(f"kv-{index}", 9000).encode() in picked for index in range(3)), picked
     certificate = chart.run("kubectl get secret kv-picker -o 'jsonpath={.data.tls\\.crt}'")
     assert f"tls.crt: {certificate}" in chart.run(f"{UPGRADE} --dry-run=server"), "an update replaces the certificate"
-    check_bad_image(chart)
+    check_bad_image(chart, gate)
 
 
-def check_bad_image(chart: Installation) -> None:
+def check_bad_image(chart: Installation, gate: Object) -> None:
     """Rolls out a server that never listens. The first pod does not get ready, so the other one serves all keys."""
     first, second = (chart.kubelet.containers[f"files-{index}"] for index in range(2))
-    chart.run(f"{UPGRADE} --set 'gates[0].command={{sleep,600}}' --values values.json")
+    (chart.folder / "bad.json").write_text(json.dumps({"gates": [gate | {"command": ["sleep", "600"]}]}))
+    chart.run(f"{UPGRADE} --values bad.json")
     until("the new pod", lambda: chart.kubelet.containers["files-1"] is not second)
     chart.wait_for_answer(f"{chart.endpoint('files-1', 7490)}/livez", "ok")
     chart.wait_for_answer(f"--no-fail {chart.endpoint('files-1', 7490)}/readyz", "no server is healthy")
