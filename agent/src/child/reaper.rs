@@ -2,7 +2,8 @@
 //!
 //! It adopts the server's orphans, so all of the server's processes stay its descendants, whatever
 //! they do to their group, session or user. It ends when none is left. If the agent of a gate ends
-//! first, the reaper kills them all, because they must not outlive the lease.
+//! first, the reaper kills them all, because they must not outlive the lease. If another agent ends
+//! first, the reaper ends too, because a server may watch its parent to learn of that.
 //!
 //! Its standard input is a socket. The agent sends the server's standard input through it. The
 //! reaper answers with two lines: the server's process id, and later its wait status.
@@ -173,7 +174,12 @@ async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::
             Ok(None) => tokio::select! {
                 _ = ended.recv() => {}
                 // The agent sends nothing more, so this is the end of its socket.
-                _ = agent.read_u8(), if is_tied => must_kill = true,
+                _ = agent.read_u8() => {
+                    if !is_tied {
+                        return Ok(());
+                    }
+                    must_kill = true;
+                }
             },
         }
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::{child_of, first_child};
-use crate::harness::{Process, free_ports, local};
+use crate::harness::{Process, free_ports, local, until};
 
 /// A wrapper with a child, and with an orphan. Each prints its id.
 const TREE: &str = "(sleep 600 & echo orphan $!); sleep 600 & echo child $!; echo wrapper $$; wait";
@@ -32,9 +32,23 @@ fn no_process_is_left_after_a_stop_or_after_a_kill_of_the_gate() {
         let mut agent = start(&["--stop-within", "10m"], TREE);
         let processes = ["orphan", "child", "wrapper"].map(|name| agent.line(name));
         agent.signal(signal);
+        // This comes first, since `ended` waits without a limit for all that hold the output.
+        until("the end of the tree", || (!processes.iter().any(|pid| runs(pid))).then_some(()));
         assert_eq!(agent.ended(), code);
-        assert!(!processes.iter().any(|pid| runs(pid)), "{signal:?}");
     }
+}
+
+#[test]
+fn a_server_without_a_gate_outlives_its_agent_and_sees_its_parent_end() {
+    let ports = free_ports(2);
+    let (server, assigners) = (local(ports[0]), local(ports[1]));
+    let line = format!("agent --job rooms --for {server} --assigners {assigners}");
+    let script = "echo started; while grep -qw PPid:.$PPID /proc/$$/status; do sleep 0.1; done; echo outlived";
+    let words: Vec<_> = line.split(' ').chain(["--", "sh", "-c", script]).collect();
+    let mut agent = Process::start(&words);
+    agent.line("started");
+    agent.signal(Signal::KILL);
+    until("the server to notice", || agent.stdout().contains("outlived").then_some(()));
 }
 
 #[test]
