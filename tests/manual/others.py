@@ -16,13 +16,13 @@ PROGRAM = "docs/in-your-program.md"
 KUBERNETES = "docs/kubernetes.md"
 
 OTHERS = [
-    Other("README.md", "cargo test --workspace", ".ci/steps/tests", by="run_tests"),
+    Other("README.md", "cargo test --workspace", ".ci/steps/tests"),
     # The step `library`.
-    Other(PROGRAM, "# Cargo.toml", "tests/program/run"),
-    Other(PROGRAM, "src/bin/task.rs", "tests/program/run"),
-    Other(PROGRAM, "src/bin/caller.rs", "tests/program/run"),
+    Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
+    Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),
+    Other(PROGRAM, "src/bin/caller.rs", "tests/program/build"),
     Other(PROGRAM, "$ cargo run --bin task", "tests/program/run"),
-    Other(PROGRAM, "hyper-util = ", "tests/program/run"),
+    Other(PROGRAM, "hyper-util = ", "tests/program/build"),
     Other(PROGRAM, "use axum::{body::Body, http::Request};", "tests/program/snippets.rs"),
     Other(PROGRAM, 'Clerk::builder("kv")', "tests/program/snippets.rs"),
     Other(PROGRAM, "let target = clerk.route(", "tests/program/snippets.rs"),
