@@ -19,6 +19,7 @@ mod hangup;
 mod signals;
 mod context;
 mod admin;
+mod probe;
 mod last_traffic;
 mod registrar;
 mod managed_servers;
@@ -64,6 +65,7 @@ use crate::signals::signals;
 use crate::supervisor::Supervisor;
 
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
+pub use crate::probe::ProbeArgs;
 
 /// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
 ///

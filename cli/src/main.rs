@@ -103,6 +103,8 @@ enum CliCommand {
     Agent(Box<mandoline_agent::AgentArgs>),
     #[command(name = mandoline_agent::REAPER_COMMAND, hide = true)]
     Reaper(mandoline_agent::ReaperArgs),
+    #[command(hide = true)]
+    Probe(mandoline_agent::ProbeArgs),
     Distributor(Box<mandoline_distributor_process::DistributorArgs>),
     Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
@@ -196,7 +198,8 @@ fn without_wrong_tip(
 fn read_arguments() -> Cli {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = with_aliases(without_empty_variables(Cli::command(), is_empty));
-    let args: Vec<OsString> = std::env::args_os().collect();
+    let mut args: Vec<OsString> = std::env::args_os().collect();
+    mandoline_agent::ProbeArgs::strip_version_flag(&mut args);
     let matches = command
         .clone()
         .try_get_matches_from(&args)
@@ -257,6 +260,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
             CliCommand::Reaper(_) => unreachable!("it has run without a runtime"),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
+            CliCommand::Probe(args) => Box::pin(args.run()).await,
             CliCommand::Distributor(args) => {
                 Box::pin(mandoline_distributor_process::run(*args)).await
             }
@@ -365,6 +369,7 @@ mod tests {
             "proxy test",
             "proxy schema",
             "agent",
+            "probe",
             "distributor",
             "picker",
             "demo task",

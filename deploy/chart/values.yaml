@@ -106,7 +106,6 @@ agents: []
 #   hook, health   as the options of `mandoline agent`; `args` has further ones
 #   replicas       3
 #   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
-#   probes         `agent`: /readyz and /livez at port 7490. `tcp`: only the gate's port, for an image with the program of a80eeecd
 #   networkPolicy  {enabled: true} admits only the proxies to the gate. `from` lists further peers, as in a NetworkPolicy
 #   terminationGracePeriodSeconds  355; the chart sets the agent's grace 25 s below it
 # As in a pod: `affinity`, `nodeSelector`, `tolerations`, `topologySpreadConstraints`, `serviceAccountName`, `priorityClassName`, `initContainers`,

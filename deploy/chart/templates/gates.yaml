@@ -5,7 +5,6 @@
 {{- $variables = append $variables .name }}
 {{- end }}
 {{- $admin := eq (.port | default 0 | int) 7490 | ternary 7491 7490 }}
-{{- $probes := .probes | default (include "mandoline.gateProbes" (list $ .)) }}
 ---
 apiVersion: v1
 kind: Service
@@ -80,18 +79,14 @@ spec:
             # The drain's part of terminationGracePeriodSeconds. `--grace` in `args` overrides it.
             - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}
             {{- end }}
-            {{- if eq $probes "agent" }}
             - {name: MANDOLINE_AGENT_ADMIN, value: '{{ include "mandoline.anyAddress" $ }}:{{ $admin }}'}
-            {{- end }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: gate, containerPort: 9000}
-            {{- if eq $probes "agent" }}
             - {name: admin, containerPort: {{ $admin }}}
-            {{- end }}
-          {{- $settings := include (print "mandoline.probes." $probes) $ | fromYaml }}
+          {{- $settings := include "mandoline.gateProbes" $ | fromYaml }}
           {{- $settings = set $settings "securityContext" (dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL"))) }}
           {{- range $name, $value := pick . "startupProbe" "readinessProbe" "livenessProbe" "securityContext" "resources" "envFrom" "imagePullPolicy" }}
           {{- $settings = set $settings $name $value }}

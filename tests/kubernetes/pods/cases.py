@@ -8,6 +8,8 @@ from installation import REPOSITORY, Installation, page_commands, until
 
 RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"
+SERVER = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
+GATE: Object = {"job": "files", "image": "files:0.1.0", "command": SERVER, "port": 8000, "key": "path:0", "replicas": 2}
 
 
 def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> None:
@@ -15,8 +17,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
         mkdir released; git -C {REPOSITORY} archive {RELEASED} deploy | tar -x -C released
         helm package released/deploy/chart --app-version released --destination released
         helm package deploy/chart --version 0.2.0""")
-    gate = {"job": "files", "image": "files:0.1", "command": ["files"], "key": "path:0", "replicas": 0}
-    chart.install("released/mandoline-0.1.0.tgz", {"gates": [gate]})
+    chart.install("released/mandoline-0.1.0.tgz", {"gates": [GATE | {"replicas": 0}]}, jobs=("kv", "files"))
     chart.check_proxy()
     chart.operate("job apply - <<<'name: carts'")
     secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"
@@ -29,7 +30,13 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
     assert "carts" in chart.operate("job list")
     assert chart.kubelet.fewest_assigners == 2
     chart.check_proxy()
-    assert "/readyz" not in chart.run("kubectl get statefulset files -o yaml"), "the gate's program may be as old"
+
+    # A gate's image brings its own program, which may stay the released one.
+    chart.operate("job apply - <<<'name: files'")
+    (chart.folder / "old.json").write_text(json.dumps({"gates": [GATE | {"image": "files:released", "replicas": 1}]}))
+    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reuse-values --values old.json")
+    chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=1' --timeout=5m")
+    chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/etc/", "Directory listing")
 
 
 def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) -> None:
@@ -57,12 +64,10 @@ def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) 
 
 
 def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: Installation) -> None:
-    server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
-    gate = {"job": "files", "image": "files:0.1.0", "command": server, "port": 8000, "key": "path:0", "replicas": 2}
     values = {
         "ipFamilies": ["IPv6"],
         "access": {"namespaces": ["shop"]},
-        "gates": [gate | {"args": ["--label=zone=far"]}],
+        "gates": [GATE | {"args": ["--label=zone=far"]}],
         "pickers": [{"job": "kv", "replicas": 1, "gateway": {"podLabels": {"app": "gateway"}}}],
     }
     chart.install("deploy/chart", values, jobs=("kv", "files"))
@@ -78,17 +83,19 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     assert any(chart.endpoint(f"kv-{index}", 9000).encode() in picked for index in range(3)), picked
     certificate = chart.run("kubectl get secret kv-picker -o 'jsonpath={.data.tls\\.crt}'")
     assert f"tls.crt: {certificate}" in chart.run(f"{UPGRADE} --dry-run=server"), "an update replaces the certificate"
-    check_bad_image(chart, gate)
+    check_bad_image(chart)
 
 
-def check_bad_image(chart: Installation, gate: Object) -> None:
+def check_bad_image(chart: Installation) -> None:
     """Rolls out a server that never listens. The first pod does not get ready, so the other one serves all keys."""
     first, second = (chart.kubelet.containers[f"files-{index}"] for index in range(2))
-    (chart.folder / "bad.json").write_text(json.dumps({"gates": [gate | {"command": ["sleep", "600"]}]}))
+    (chart.folder / "bad.json").write_text(json.dumps({"gates": [GATE | {"command": ["sleep", "600"]}]}))
     chart.run(f"{UPGRADE} --values bad.json")
     until("the new pod", lambda: chart.kubelet.containers["files-1"] is not second)
     chart.wait_for_answer(f"{chart.endpoint('files-1', 7490)}/livez", "ok")
     chart.wait_for_answer(f"--no-fail {chart.endpoint('files-1', 7490)}/readyz", "no server is healthy")
+    bad = chart.kubelet.containers["files-1"]
+    assert bad.passes(bad.spec["livenessProbe"]) and not bad.passes(bad.spec["readinessProbe"])
     for key in "etc", "usr", "dev", "tmp", "access":
         chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/{key}/", "Directory listing")
     assert chart.kubelet.containers["files-0"] is first and "files-1" not in chart.kubelet.ready

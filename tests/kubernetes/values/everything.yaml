@@ -54,7 +54,7 @@ gates:
     podSecurityContext: {runAsUser: 1000}
     securityContext: {readOnlyRootFilesystem: true}
     readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 5}
-  - {job: chats, image: 'registry.example/chats:1', command: [chats], key: host, hook: 'http://127.0.0.1:9100/unload', probes: tcp}
+  - {job: chats, image: 'registry.example/chats:1', command: [chats], key: host, hook: 'http://127.0.0.1:9100/unload'}
 pickers:
   - {job: chat, gateway: {podLabels: {app: envoy}}}
   - job: code
