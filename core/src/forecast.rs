@@ -171,8 +171,9 @@ impl Forecast {
         }
         self.measured = self.measured || any(&self.estimate);
         let measurements = self.measurements_behind();
-        self.error = self.uncertainty(assignment, window, measurements);
+        // An early round may have no reports. That makes the estimates no more certain.
         if !window.is_zero() {
+            self.error = self.uncertainty(assignment, window, measurements);
             let seconds = window.as_secs_f64() * measurements;
             self.telling_load = Load::from_milli((TELLING * 1_000.0 / seconds).ceil() as u64);
         }
@@ -516,6 +517,15 @@ mod tests {
             after(loads).has_too_few_requests(SessionId(1))
         };
         assert_eq!([too_few(3, 0), too_few(4, 0), too_few(50, 200)], [true, false, true]);
+    }
+
+    #[test]
+    fn a_round_without_reports_keeps_the_error() {
+        let mut forecast = after([10_000; 3]);
+        let error = forecast.error();
+        assert!(error > Ratio::percent(1), "{error:?}");
+        forecast.update(&served_by_one(0), &LoadTable::default());
+        assert_eq!(forecast.error(), error);
     }
 
     #[test]
