@@ -72,6 +72,15 @@ pub(crate) struct HealthVerdict {
     pub(crate) avoided: BTreeSet<SessionId>,
 }
 
+impl HealthVerdict {
+    /// Returns true if a task keeps its slices, but should get no more. Tasks that lose their
+    /// slices are no reason to stop balancing among the others.
+    pub(crate) fn doubts_a_staying_task(&self, assignment: &Assignment) -> bool {
+        let mut sessions = assignment.serving_tasks().map(|task| task.session);
+        sessions.any(|it| self.avoided.contains(&it) && !self.evicted.contains(&it))
+    }
+}
+
 impl HealthTable {
     /// Records that a task has connected. Its first report may still be on its way.
     pub(crate) fn note_connected(&mut self, now: Time, session: SessionId) {

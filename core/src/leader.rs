@@ -31,6 +31,7 @@ mod served_generations;
 mod drain_notices;
 mod drain_pace;
 mod round_schedule;
+mod standby;
 mod next_round;
 mod job_leader;
 

@@ -74,6 +74,7 @@ pub fn preview_change(
     let before = state.job(job)?;
     let base = (before.assignment.generation, before.version);
     let mut state = state.clone();
+    let drains = matches!(change, ProposedChange::Drain(_));
     let mut commands = commands(before, change)?;
     for command in &commands {
         let reply = state.apply(command.clone())?.reply;
@@ -90,6 +91,8 @@ pub fn preview_change(
     }
     let next = leader.next_round(now, &state, job);
     let (round, hold) = next.map_or((None, None), |next| (next.round, next.hold));
+    // A drain does not wait for a round, and moves only the slices of its tasks.
+    let round = round.map(|it| if drains && !it.fresh { it.emergencies_only() } else { it });
     let round = round.as_ref().map(balance::preview);
     if let Some(RoundPreview { plan, .. }) = &round {
         debug_assert_eq!(plan.base, after.assignment.generation, "the plan is for the changed job");

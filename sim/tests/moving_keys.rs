@@ -125,9 +125,9 @@ impl SteadyLoad {
 }
 
 #[test]
-fn a_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
+fn a_quick_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
     const TASKS: u32 = 6;
-    for pause in [1, 4, 25] {
+    for pause in [1, 4, 10] {
         let keys = random_keys(600, &mut SplitMix64::seed_from_u64(pause));
         let mut load = SteadyLoad { owners: vec![None; keys.len()], keys, moves: 0 };
         let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(name()) };

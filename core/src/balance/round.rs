@@ -82,9 +82,6 @@ pub struct OngoingChanges {
     /// Keys that go back to tasks that have returned. If two tasks want the same replica, the first
     /// gets it.
     pub former_slices: Vec<FormerSlice>,
-    /// During a rollout, the newest session from before it. Tasks with later sessions have
-    /// restarted.
-    pub rollout: Option<SessionId>,
 }
 
 /// The input of a plan.

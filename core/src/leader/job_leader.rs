@@ -23,6 +23,7 @@ use crate::leader::load_monitor::LoadMonitor;
 use crate::leader::next_round::{BalanceHold, NextRound};
 use crate::leader::round_schedule::{RoundSchedule, is_urgent};
 use crate::leader::served_generations::ServedGenerations;
+use crate::leader::standby::Standby;
 use crate::lease::{LeaseTable, Margin};
 use crate::load::Load;
 use crate::name::{JobName, TaskName};
@@ -57,6 +58,7 @@ pub(super) struct JobLeader {
     returning: ReturningTasks,
     former_slices: FormerSlices,
     restarts: Restarts,
+    standby: Standby,
     pub(super) hand_offs: HandOffTracker,
     pub(super) declined: DeclinedMoves,
     drain_notices: DrainNotices,
@@ -82,6 +84,7 @@ impl JobLeader {
             returning: ReturningTasks::default(),
             former_slices: FormerSlices::new(job),
             restarts: Restarts::new(now, job),
+            standby: Standby::new(assignment),
             hand_offs: HandOffTracker::default(),
             declined: DeclinedMoves::default(),
             drain_notices: DrainNotices::default(),
@@ -161,6 +164,7 @@ impl JobLeader {
         self.crashes.sync(now, job);
         self.former_slices.sync(now, job);
         self.restarts.sync(now, job);
+        self.standby.sync(now, job);
         self.loads.sync(assignment);
         self.drain_pace.sync(now, assignment, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
@@ -362,6 +366,9 @@ impl JobLeader {
     /// forecast, and plans.
     fn begin_round(&mut self, now: Time, job: &Job, out: &mut Actions) {
         self.rounds.begin_round(now, job);
+        if let Some(until) = self.standby.holds_until(now) {
+            self.rounds.bring_forward(until);
+        }
         let overrides = self.failures.withdraw_declaration(job).into_iter();
         let overrides = overrides.chain(self.crashes.due_commands(now, job, &self.loads));
         out.extend(overrides.map(LeaderAction::Propose));
@@ -369,7 +376,10 @@ impl JobLeader {
         self.loads.update_hints(job);
         if self.rounds.is_idle() {
             self.rounds.count_round(self.are_all_connected(&job.assignment));
-            let even_out = self.balance_hold(now, &job.assignment).is_none();
+            let even_out = self.balance_hold(now, job).is_none();
+            if even_out {
+                self.standby.note_filled();
+            }
             self.plan(now, job, even_out, out);
         }
     }
@@ -400,7 +410,7 @@ impl JobLeader {
             () if round.is_none() => Some(BalanceHold::NoTasks),
             () if job.is_on_disks() => Some(BalanceHold::LocalDisks),
             () if job.frozen => Some(BalanceHold::Frozen),
-            () => ahead.balance_hold(now, &job.assignment),
+            () => ahead.balance_hold(now, job),
         };
         let round = round.map(|round| match hold {
             Some(_) if !round.fresh => round.emergencies_only(),
@@ -410,17 +420,18 @@ impl JobLeader {
     }
 
     /// Returns the reason if load must not be evened out now.
-    fn balance_hold(&mut self, now: Time, assignment: &Assignment) -> Option<BalanceHold> {
-        let all_connected = self.are_all_connected(assignment);
+    fn balance_hold(&self, now: Time, job: &Job) -> Option<BalanceHold> {
+        let has_empty_task = self.standby.tasks().any(|it| self.failures.liveness.is_connected(it));
+        let all_connected = self.are_all_connected(&job.assignment);
         // While the brake holds, it is unknown which tasks will be there.
         if !all_connected && self.failures.liveness.hold().is_some() {
             Some(BalanceHold::Brake)
-        } else if self.health.unhealthy().next().is_some() {
+        } else if self.judge_health(job).doubts_a_staying_task(&job.assignment) {
             Some(BalanceHold::Unhealthy)
-        } else if self.rounds.waits_for_tasks(all_connected) {
+        } else if !all_connected && self.rounds.may_wait(has_empty_task) {
             Some(BalanceHold::TaskAway)
         } else {
-            self.restarts.holds_load(now).then_some(BalanceHold::Rollout)
+            self.standby.holds_until(now).map(|_| BalanceHold::Rollout)
         }
     }
 
@@ -481,7 +492,6 @@ impl JobLeader {
                     true => Vec::new(),
                     false => self.former_slices.due(now, &assignment),
                 },
-                rollout: self.restarts.newest_before_rollout(),
             },
             // Until something was measured, moves lose nothing. So a new job becomes even at once,
             // if its tasks are connected.

@@ -38,7 +38,7 @@ pub enum BalanceHold {
     TaskAway,
     /// A task fails its health checks.
     Unhealthy,
-    /// Tasks are being restarted or updated.
+    /// A restarted task stands by for the slices of the next one.
     Rollout,
 }
 
@@ -76,7 +76,7 @@ impl fmt::Display for BalanceHold {
             Self::Brake => "too many tasks are missing at once: `mandoline status` shows them",
             Self::TaskAway => "a task is not connected, and may come back",
             Self::Unhealthy => "tasks fail their health checks: `mandoline check` names them",
-            Self::Rollout => "tasks are being restarted or updated",
+            Self::Rollout => "a restarted task waits a few seconds for the slices of the next one",
         })
     }
 }

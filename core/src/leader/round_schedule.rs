@@ -70,9 +70,9 @@ impl RoundSchedule {
     }
 
     /// Returns true if evening out should wait for tasks without a connection. They learn late of
-    /// new slices, if ever.
-    pub(super) const fn waits_for_tasks(&self, all_connected: bool) -> bool {
-        !all_connected && self.rounds_held <= HELD_ROUNDS
+    /// new slices, if ever. An empty task is unused capacity, so it waits for only one round.
+    pub(super) const fn may_wait(&self, has_empty_task: bool) -> bool {
+        self.rounds_held <= if has_empty_task { 1 } else { HELD_ROUNDS }
     }
 
     /// Returns true if no plan or change is in progress.

@@ -8,7 +8,6 @@ use mandoline_access::rights::Need;
 use mandoline_core::assignment::{Assignment, SliceAssignment};
 use mandoline_core::balance::{RoundPreview, TaskPreview};
 use mandoline_core::feature::Feature;
-use mandoline_core::leader::BalanceHold;
 use mandoline_core::load::Load;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::plan::{Move, Plan};
@@ -61,7 +60,6 @@ pub(super) async fn plan(
         }
         let change = proposed(state.job(&job)?, change.clone())?;
         let needs_tasks = matches!(change, ProposedChange::MoreTasks(_));
-        let drains = matches!(change, ProposedChange::Drain(_));
         let copy = context.leader.copy_for(job.clone()).await;
         let (now, leader) = *copy.ok_or_else(LeaderCallError::lost_leadership)?;
         let before = state.clone();
@@ -71,9 +69,7 @@ pub(super) async fn plan(
         let preview = preview.map_err(|_| Status::internal("the planner panicked"))?;
         let preview = preview.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let mut reply = pb::PlanChangeReply { made_at_ms, ..reply(&preview) };
-        // While tasks drain, only their slices move. That is no news to somebody who drains them.
-        let hold = preview.hold.filter(|hold| !(drains && *hold == BalanceHold::Rollout));
-        reply.notes.extend(hold.map(|hold| format!("load is not evened out now: {hold}")));
+        reply.notes.extend(preview.hold.map(|hold| format!("load is not evened out now: {hold}")));
         if needs_tasks {
             reply.notes.push("these tasks are not there yet: start them to get this".to_owned());
         } else if !preview.commands.is_empty() {

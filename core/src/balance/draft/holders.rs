@@ -23,7 +23,7 @@ pub(crate) struct Holder {
     pub(super) prepares: bool,
     /// Whether it held nothing when the round began.
     newcomer: bool,
-    /// Whether it runs the newest of several revisions, or is new in a rollout of one.
+    /// Whether it runs the newest of several revisions.
     pub(crate) newest: bool,
     /// The index of its value for the `spread` label.
     zone: u32,
@@ -100,13 +100,7 @@ impl<'a> Holders<'a> {
                 keeper,
                 prepares: task.info.prepares,
                 newcomer: false,
-                newest: match (newest, round.ongoing.rollout) {
-                    (Some(newest), _) => newest == task.info.revision,
-                    // If all revisions are equal, tasks that registered since the rollout began
-                    // have restarted.
-                    (None, Some(before)) => task.session > before,
-                    (None, None) => false,
-                },
+                newest: newest == Some(&task.info.revision),
                 zone,
                 region: regions.binary_search(&label(task, REGION)).ok().map(|place| place as u32),
                 load: 0,

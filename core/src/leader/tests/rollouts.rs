@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::command::{Command, EndReason};
+use crate::health::{Health, HealthReport};
 use crate::leader::tests::{Scene, kv};
 use crate::leader::{Leader, LeaderEvent};
 use crate::restart::RestartDenied;
@@ -29,11 +30,16 @@ impl Scene {
         self.load_of(session) / tasks.map(|task| self.load_of(*task)).sum::<f64>()
     }
 
-    /// Drains and stops a task, and starts it again after `away` seconds.
-    fn restart(&mut self, id: u64, session: SessionId, away: u64, revision: &str) -> SessionId {
+    /// Drains and stops a task.
+    fn leave(&mut self, session: SessionId) {
         self.propose(Command::Drain { job: kv(), session });
-        assert_eq!(self.keys_of(session), 0.0, "t{id} is drained");
+        assert_eq!(self.keys_of(session), 0.0, "{session} is drained");
         self.propose(Command::EndSession { job: kv(), session, reason: EndReason::Left });
+    }
+
+    /// Stops a task, and starts it again after `away` seconds.
+    fn restart(&mut self, id: u64, session: SessionId, away: u64, revision: &str) -> SessionId {
+        self.leave(session);
         self.pass(away, &[], uneven);
         self.begin(id, 100 + id, revision)
     }
@@ -78,70 +84,108 @@ fn moved_by_a_rolling_restart(tasks: u64, to: &str, pause: u64) -> (f64, f64) {
 }
 
 #[test]
-fn a_rolling_restart_moves_each_slice_about_once() {
-    for (to, pause) in [("v1", 0), ("v1", 4), ("v1", 25), ("v2", 4), ("v2", 60)] {
+fn a_quick_rolling_restart_moves_each_slice_once_and_a_slow_one_twice() {
+    for (to, pause, limit) in
+        [("v1", 0, 1.1), ("v1", 4, 1.1), ("v2", 10, 1.1), ("v1", 25, 2.2), ("v2", 60, 2.2)]
+    {
         let (of_all, of_must) = moved_by_a_rolling_restart(20, to, pause);
         println!(
             "20 tasks to {to}, {pause} s between them: {of_all:.3} of all load moved, {of_must:.3} of what had to"
         );
-        assert!(of_must <= 1.1, "to {to} every {pause} s: {of_must}");
+        assert!(of_must <= limit, "to {to} every {pause} s: {of_must}");
     }
 }
 
-#[test]
-fn load_is_evened_out_again_when_a_rollout_was_abandoned() {
-    let mut scene = Scene::new();
-    let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "v1")).collect();
-    scene.pass(60, &[], uneven);
-    let canary = scene.restart(1, tasks[0], 2, "v2");
-    scene.pass(240, &[], uneven);
-    assert_eq!(scene.keys_of(canary), 0.0, "what leaves next is for the newest revision");
-    scene.pass(120, &[], uneven);
-    assert!(scene.keys_of(canary) > 0.1, "{}", scene.keys_of(canary));
-}
-
-#[test]
-fn one_task_that_restarts_is_filled_before_long() {
-    let mut scene = Scene::new();
-    let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
-    scene.pass(60, &[], uneven);
-    let back = scene.restart(1, tasks[0], 2, "");
-    scene.pass(20, &[], uneven);
-    assert_eq!(scene.keys_of(back), 0.0);
-    scene.pass(30, &[], uneven);
-    assert!(scene.keys_of(back) > 0.1, "{}", scene.keys_of(back));
-}
-
-#[test]
-fn a_task_that_joins_while_another_drains_is_not_kept_empty_for_its_return() {
-    for drain_seconds in [0, 50] {
+/// Lets a task join four others at each second of a round. `before` happens first, and `meanwhile`
+/// in each of the 20 s in which the task has to get half its share.
+#[track_caller]
+fn check_newcomer(
+    before: impl Fn(&mut Scene, &[SessionId]),
+    meanwhile: impl Fn(&mut Scene, &[SessionId]),
+) {
+    for second in 0..10 {
         let mut scene = Scene::new();
-        let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
-        scene.pass(60, &[], uneven);
-        scene.propose(Command::Drain { job: kv(), session: tasks[0] });
-        let new = scene.begin(5, 5, "");
-        scene.pass(drain_seconds, &[], uneven);
-        scene.propose(Command::EndSession {
-            job: kv(),
-            session: tasks[0],
-            reason: EndReason::Left,
-        });
-        scene.pass(50, &[], uneven);
-        assert!(scene.keys_of(new) > 0.1, "{drain_seconds} s: {}", scene.keys_of(new));
+        let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "v1")).collect();
+        scene.pass(60 + second, &[], uneven);
+        before(&mut scene, &tasks);
+        let new = scene.begin(9, 9, "v1");
+        for _ in 0..20 {
+            meanwhile(&mut scene, &tasks);
+        }
+        let serving = scene.state.jobs[&kv()].assignment.serving_tasks().count();
+        let share = scene.keys_of(new) * serving as f64;
+        assert!(share >= 0.5, "{share:.2} of its share, if it joins at second {second}");
     }
 }
 
+fn quiet_second(scene: &mut Scene, _: &[SessionId]) {
+    scene.pass(1, &[], uneven);
+}
+
 #[test]
-fn a_restarted_task_is_not_kept_empty_for_one_that_was_removed_before() {
-    let mut scene = Scene::new();
-    let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
-    scene.pass(60, &[], uneven);
-    scene.propose(Command::Drain { job: kv(), session: tasks[0] });
-    scene.propose(Command::EndSession { job: kv(), session: tasks[0], reason: EndReason::Left });
-    scene.pass(5, &[], uneven);
-    let back = scene.restart(2, tasks[1], 2, "");
-    scene.pass(50, &[], uneven);
-    assert!(scene.keys_of(back) > 0.1, "{}", scene.keys_of(back));
+fn a_new_task_is_filled_after_others_were_removed() {
+    check_newcomer(|scene, tasks| tasks[..2].iter().for_each(|it| scene.leave(*it)), quiet_second);
+}
+
+#[test]
+fn a_new_task_is_filled_beside_one_that_stays_drained() {
+    let drain = |scene: &mut Scene, tasks: &[SessionId]| {
+        scene.propose(Command::Drain { job: kv(), session: tasks[0] });
+    };
+    check_newcomer(drain, quiet_second);
+}
+
+#[test]
+fn a_new_task_is_filled_beside_one_that_restarts_all_the_time() {
+    let restart = |scene: &mut Scene, _: &[SessionId]| {
+        let session = scene.begin(8, 8, "v1");
+        scene.pass(1, &[], uneven);
+        scene.leave(session);
+    };
+    check_newcomer(restart, restart);
+}
+
+#[test]
+fn a_new_task_is_filled_beside_a_canary() {
+    check_newcomer(|scene, tasks| _ = scene.restart(1, tasks[0], 2, "v2"), quiet_second);
+}
+
+#[test]
+fn a_new_task_is_filled_beside_one_that_stays_unhealthy() {
+    let fail_check = |scene: &mut Scene, tasks: &[SessionId]| {
+        let report = HealthReport { health: Health::Unhealthy, age: Duration::ZERO };
+        scene.happen(LeaderEvent::HealthChecked { job: kv(), session: tasks[0], report });
+        scene.pass(1, &[], uneven);
+        assert_eq!(scene.keys_of(tasks[0]), 0.0);
+    };
+    let evict =
+        |scene: &mut Scene, tasks: &[SessionId]| (0..3).for_each(|_| fail_check(scene, tasks));
+    check_newcomer(evict, fail_check);
+}
+
+#[test]
+fn a_new_task_is_filled_beside_one_that_never_stays_connected() {
+    let register_and_vanish = |scene: &mut Scene, _: &[SessionId]| {
+        let info = TaskInfo::new("t8".parse().unwrap(), 8, "h:8".parse().unwrap());
+        let session = scene.propose(Command::Register { job: kv(), info, stopped: None }).unwrap();
+        scene.pass(1, &[session], uneven);
+        scene.propose(Command::EndSession { job: kv(), session, reason: EndReason::Left });
+    };
+    check_newcomer(quiet_second, register_and_vanish);
+}
+
+#[test]
+fn a_restarted_task_stands_by_for_twelve_seconds() {
+    for revision in ["v1", "v2"] {
+        let mut scene = Scene::new();
+        let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "v1")).collect();
+        scene.pass(60, &[], uneven);
+        let back = scene.restart(1, tasks[0], 2, revision);
+        scene.pass(11, &[], uneven);
+        assert_eq!(scene.keys_of(back), 0.0);
+        scene.pass(1, &[], uneven);
+        assert!(scene.keys_of(back) > 0.2, "{revision}: {}", scene.keys_of(back));
+    }
 }
 
 #[test]

@@ -1,0 +1,84 @@
+//! Lets a restarted task stand by for the slices of the next task that drains.
+//!
+//! If the leader filled the task at once, each slice would move twice in a rollout. But an empty
+//! task is unused capacity. So the wait is short, and no later change renews it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::assignment::Assignment;
+use crate::state::Job;
+use crate::task::{SessionId, TaskPhase};
+use crate::time::Time;
+
+/// The tasks that wait for their share. Soft state: a new leader lets no task stand by.
+#[derive(Clone, Debug)]
+pub(super) struct Standby {
+    serving: BTreeSet<SessionId>,
+    draining: BTreeSet<SessionId>,
+    /// When a task last stopped after a drain.
+    last_stop: Option<Time>,
+    /// The tasks that have joined since load was last evened out, each with the end of its wait.
+    waiting: BTreeMap<SessionId, Time>,
+}
+
+impl Standby {
+    pub(super) fn new(assignment: &Assignment) -> Self {
+        Self {
+            serving: sessions(assignment, TaskPhase::Serving),
+            draining: sessions(assignment, TaskPhase::Draining),
+            last_stop: None,
+            waiting: BTreeMap::new(),
+        }
+    }
+
+    /// Follows a change of the job.
+    pub(super) fn sync(&mut self, now: Time, job: &Job) {
+        if self.draining.iter().any(|session| !job.assignment.tasks.contains_key(session)) {
+            self.last_stop = Some(now);
+        }
+        let serving = sessions(&job.assignment, TaskPhase::Serving);
+        for leaving in self.serving.difference(&serving) {
+            // A task that did not wait has a share, which fills one task that does.
+            if self.waiting.remove(leaving).is_none() {
+                self.waiting.pop_last();
+            }
+        }
+        let is_restart = self.last_stop.is_some_and(|stop| now.since(stop) < RESTART_WITHIN);
+        // Until a task reports on its returned slices, they also count at the tasks that stood in.
+        let wait = match is_restart || job.spec.return_slices {
+            true => (job.spec.balance_every * WAIT_ROUNDS).min(WAIT_MAX),
+            false => Duration::ZERO,
+        };
+        self.waiting.extend(serving.difference(&self.serving).map(|new| (*new, now + wait)));
+        self.serving = serving;
+        self.draining = sessions(&job.assignment, TaskPhase::Draining);
+    }
+
+    /// Returns until when load is not evened out: the end of the first wait, if it is still ahead.
+    pub(super) fn holds_until(&self, now: Time) -> Option<Time> {
+        self.waiting.values().copied().min().filter(|until| now < *until)
+    }
+
+    /// Returns the tasks that wait for their share.
+    pub(super) fn tasks(&self) -> impl Iterator<Item = SessionId> {
+        self.waiting.keys().copied()
+    }
+
+    /// Records a round that evens out load, and so fills all waiting tasks.
+    pub(super) fn note_filled(&mut self) {
+        self.waiting.clear();
+    }
+}
+
+fn sessions(assignment: &Assignment, phase: TaskPhase) -> BTreeSet<SessionId> {
+    assignment.tasks.values().filter(|task| task.phase == phase).map(|task| task.session).collect()
+}
+
+/// A task that joins this soon after a stop is probably a step of a rollout. Autoscalers take
+/// longer to change their mind.
+const RESTART_WITHIN: Duration = Duration::from_secs(30);
+/// A rollout goes on when the task is ready, which Kubernetes probes every ten seconds by default.
+const WAIT_MAX: Duration = Duration::from_secs(12);
+/// A job with short rounds expects faster reactions, so its tasks wait for at most this many.
+const WAIT_ROUNDS: u32 = 3;
