@@ -103,7 +103,7 @@ agents: []
 # Servers behind a gate, each kind with a job of its own. The image must have the program at /mandoline:
 # [{job: rooms, image: registry.example/rooms:1, command: [node, server.mjs], key: 'path:0', hook: /_unload}]
 # All other fields are optional:
-#   hook, health   as the options of `mandoline agent`; `args` has further ones
+#   hook, health   as the options of `mandoline agent`; `args` has further ones, but not `--admin`: probes and metrics use port 7490
 #   replicas       3
 #   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
 #   networkPolicy  {enabled: true} admits only the proxies to the gate. `from` lists further peers, as in a NetworkPolicy

@@ -84,7 +84,7 @@ impl JobLeader {
             returning: ReturningTasks::default(),
             former_slices: FormerSlices::new(job),
             restarts: Restarts::new(now, job),
-            standby: Standby::new(assignment),
+            standby: Standby::new(now, assignment),
             hand_offs: HandOffTracker::default(),
             declined: DeclinedMoves::default(),
             drain_notices: DrainNotices::default(),
@@ -378,7 +378,7 @@ impl JobLeader {
             self.rounds.count_round(self.are_all_connected(&job.assignment));
             let even_out = self.balance_hold(now, job).is_none();
             if even_out {
-                self.standby.note_filled();
+                self.standby.note_filled(now);
             }
             self.plan(now, job, even_out, out);
         }

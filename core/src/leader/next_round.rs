@@ -76,7 +76,7 @@ impl fmt::Display for BalanceHold {
             Self::Brake => "too many tasks are missing at once: `mandoline status` shows them",
             Self::TaskAway => "a task is not connected, and may come back",
             Self::Unhealthy => "tasks fail their health checks: `mandoline check` names them",
-            Self::Rollout => "a restarted task waits a few seconds for the slices of the next one",
+            Self::Rollout => "a task has just joined, and the next one may be about to restart",
         })
     }
 }

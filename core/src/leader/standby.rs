@@ -20,15 +20,18 @@ pub(super) struct Standby {
     last_stop: Option<Time>,
     /// The tasks that have joined since load was last evened out, each with the end of its wait.
     waiting: BTreeMap<SessionId, Time>,
+    /// When load was last evened out.
+    last_fill: Time,
 }
 
 impl Standby {
-    pub(super) fn new(assignment: &Assignment) -> Self {
+    pub(super) fn new(now: Time, assignment: &Assignment) -> Self {
         Self {
             serving: sessions(assignment, TaskPhase::Serving),
             draining: sessions(assignment, TaskPhase::Draining),
             last_stop: None,
             waiting: BTreeMap::new(),
+            last_fill: now,
         }
     }
 
@@ -39,8 +42,9 @@ impl Standby {
         }
         let serving = sessions(&job.assignment, TaskPhase::Serving);
         for leaving in self.serving.difference(&serving) {
-            // A task that did not wait has a share, which fills one task that does.
-            if self.waiting.remove(leaving).is_none() {
+            // The slices of a draining task fill one task that waits.
+            let has_slices = job.assignment.of(*leaving).next().is_some();
+            if self.waiting.remove(leaving).is_none() && has_slices {
                 self.waiting.pop_last();
             }
         }
@@ -57,7 +61,8 @@ impl Standby {
 
     /// Returns until when load is not evened out: the end of the first wait, if it is still ahead.
     pub(super) fn holds_until(&self, now: Time) -> Option<Time> {
-        self.waiting.values().copied().min().filter(|until| now < *until)
+        let until = self.waiting.values().copied().min()?.min(self.last_fill + HOLD_MAX);
+        (now < until).then_some(until)
     }
 
     /// Returns the tasks that wait for their share.
@@ -66,7 +71,8 @@ impl Standby {
     }
 
     /// Records a round that evens out load, and so fills all waiting tasks.
-    pub(super) fn note_filled(&mut self) {
+    pub(super) fn note_filled(&mut self, now: Time) {
+        self.last_fill = now;
         self.waiting.clear();
     }
 }
@@ -82,3 +88,6 @@ const RESTART_WITHIN: Duration = Duration::from_secs(30);
 const WAIT_MAX: Duration = Duration::from_secs(12);
 /// A job with short rounds expects faster reactions, so its tasks wait for at most this many.
 const WAIT_ROUNDS: u32 = 3;
+/// In a long rollout, or beside a task that keeps restarting, some task always waits. Hot keys must
+/// still move, at the price of one early fill in this time.
+const HOLD_MAX: Duration = Duration::from_secs(90);

@@ -189,6 +189,20 @@ fn a_restarted_task_stands_by_for_twelve_seconds() {
 }
 
 #[test]
+fn a_task_that_keeps_restarting_does_not_stop_balancing() {
+    let mut scene = Scene::new();
+    let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
+    scene.pass(60, &[], uneven);
+    let mut flapping = scene.restart(1, tasks[0], 0, "");
+    let before = scene.moved();
+    for _ in 0..18 {
+        scene.pass(5, &[], uneven);
+        flapping = scene.restart(1, flapping, 0, "");
+    }
+    assert!(scene.moved() > before);
+}
+
+#[test]
 fn where_all_leave_nobody_waits() {
     let mut scene = Scene::new();
     let [one, two] = [1, 2].map(|id| scene.begin(id, id, ""));
