@@ -23,13 +23,15 @@ impl Town {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 1).await.unwrap();
         cluster.apply(&kv(), PATIENCE).await.unwrap();
-        let tasks: Vec<TaskProcess> =
-            (0..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()).collect();
-        cluster.served("kv", tasks.len(), PATIENCE).await.unwrap();
+        let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
+        // A task that joins during hand-offs gets its full share only in the next round, and this
+        // job has none.
+        let mut tasks = Vec::new();
+        for index in 0..TASKS {
+            tasks.push(cluster.start_task(&format!("kv-{index}")).unwrap());
+            at_rest(&clerk, tasks.len()).await;
+        }
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
-        let clerk = Clerk::builder("kv").sources(cluster.addresses());
-        let clerk = clerk.start().unwrap();
-        at_rest(&clerk, tasks.len()).await;
         let callers = Callers::start(proxy.address, KEYS);
         let all: Vec<usize> = (0..KEYS).collect();
         let began = Instant::now();
