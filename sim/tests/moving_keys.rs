@@ -127,7 +127,8 @@ impl SteadyLoad {
 #[test]
 fn a_quick_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
     const TASKS: u32 = 6;
-    for pause in [1, 4, 10] {
+    // In a slow rollout the leader fills each restarted task, so keys move twice.
+    for (pause, limit) in [(1, 1.05), (4, 1.05), (10, 1.05), (25, 1.6)] {
         let keys = random_keys(600, &mut SplitMix64::seed_from_u64(pause));
         let mut load = SteadyLoad { owners: vec![None; keys.len()], keys, moves: 0 };
         let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(name()) };
@@ -156,7 +157,7 @@ fn a_quick_rolling_restart_of_an_exclusive_job_moves_each_key_about_once() {
         let necessary = 1.0 + first + last;
         let moved = load.moves as f64 / load.keys.len() as f64 / necessary;
         println!("{pause} s between tasks: {moved:.3} of the necessary moves");
-        assert!(moved <= 1.05, "{pause} s between tasks: {moved:.3} of the necessary moves");
+        assert!(moved <= limit, "{pause} s between tasks: {moved:.3} of the necessary moves");
     }
 }
 
