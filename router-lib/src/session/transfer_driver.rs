@@ -7,7 +7,7 @@
 //! of idle slices.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
@@ -71,6 +71,8 @@ struct DriverInner {
     outgoing: watch::Sender<PendingExports>,
     idle: Mutex<BTreeSet<HandOffId>>,
     pulls: Mutex<BTreeMap<HandOffId, RunningPull>>,
+    /// The runtime of the pulls, unless they share that of the session.
+    runtime: OnceLock<Handle>,
 }
 
 impl TransferDriver {
@@ -93,7 +95,13 @@ impl TransferDriver {
             outgoing,
             idle: Mutex::default(),
             pulls: Mutex::default(),
+            runtime: OnceLock::new(),
         }))
+    }
+
+    /// Runs all pulls on this runtime.
+    pub(crate) fn pull_on(&self, runtime: &Handle) {
+        self.0.runtime.get_or_init(|| runtime.clone());
     }
 
     /// Returns how long the two owners of a switched slice wait for each other.
@@ -215,7 +223,7 @@ impl TransferDriver {
         let (goal, mut wanted) = watch::channel(PullGoal::Bulk);
         let (told, prepared) = tokio::sync::oneshot::channel();
         let switch_timeout = self.0.switch_timeout;
-        let task = tokio::spawn(async move {
+        let task = self.0.runtime.get_or_init(Handle::current).spawn(async move {
             let bulk = async {
                 ready.await;
                 import.bulk(Instant::now() + PASS_TIMEOUT).await

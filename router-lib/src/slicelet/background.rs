@@ -1,13 +1,16 @@
-//! The work of a task's own thread.
+//! The work of a task's own threads.
 
+use std::io;
 use std::mem::{Discriminant, discriminant};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::OptionFuture;
+use tokio_util::sync::CancellationToken;
 
 use crate::disk_cache::{SAVE_EVERY, save_newest};
+use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
 use crate::session::{Session, SessionConfig, SessionProblem, State, next_step};
 use crate::slicelet::task_port::TaskPort;
 use crate::startup_warning::warn_while_starting;
@@ -20,7 +23,29 @@ pub(super) struct BackgroundWork {
 }
 
 impl BackgroundWork {
-    /// Runs until the session ends.
+    /// Starts the threads. Nothing joins them: they end with the session, and the state shows that.
+    ///
+    /// The port and the pulls of state get a second thread. A drain begins hundreds of transfers at
+    /// once, and heartbeats must not queue behind their signatures and data.
+    pub(super) fn spawn(mut self) -> io::Result<()> {
+        let session_ended = CancellationToken::new();
+        let stop = self.session.control.stop.clone();
+        let ends_peers = [&session_ended, &stop].map(|token| token.clone().drop_guard());
+        if self.port.is_some() || self.session.transfers.is_some() {
+            let serve = OptionFuture::from(self.port.take().map(|port| port.serve(stop)));
+            let peers = spawn_thread("mandoline-peers", CALLBACKS_MAX, async move {
+                tokio::join!(serve, session_ended.cancelled());
+            })?;
+            self.session.transfers.iter().for_each(|transfers| transfers.pull_on(&peers));
+        }
+        let session = async move {
+            Box::pin(self.run()).await;
+            drop(ends_peers);
+        };
+        spawn_thread("mandoline-slicelet", CALLBACKS_MAX, session).map(drop)
+    }
+
+    /// Runs on the current runtime until the session ends.
     pub(super) async fn run(self) {
         let Self { session, port, cache } = self;
         let stop = session.control.stop.clone();

@@ -29,7 +29,6 @@ use crate::disk_cache::{load_assignment, load_at_start};
 use crate::owned_slices::key_work::KeyWork;
 use crate::owned_slices::{OwnedSlices, SliceMeter, SlicesCallback};
 use crate::port_guard::{ClientCheck, PortGuard};
-use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
 use crate::session::hand_off_steps::HandOffCallbacks;
 use crate::session::leader_link::LeaderTransport;
 use crate::session::transfer_driver::{SWITCH_TIMEOUT, TransferDriver};
@@ -291,9 +290,7 @@ impl Builder {
     /// Starts the session on a thread of its own. Returns at once: see [`Slicelet::ready`].
     pub fn start(self) -> Result<Slicelet, StartError> {
         let (slicelet, work) = self.prepare()?;
-        // Nothing joins the thread: it ends with the session, and the state shows that.
-        spawn_thread("mandoline-slicelet", CALLBACKS_MAX, work.run())
-            .map_err(StartError::Thread)?;
+        work.spawn().map_err(StartError::Thread)?;
         Ok(slicelet)
     }
 
