@@ -173,7 +173,7 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) 
     candidates[..enough].reverse();
     candidates.rotate_left(enough);
     for (share, part) in candidates {
-        let held = draft.meters[LOAD].held(hot);
+        let pressure = draft.meters[LOAD].pressure(hot);
         // The part must be better off there than here, and the taker must be able to make room for
         // it.
         let fits = |holder: HolderId| {
@@ -181,7 +181,7 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) 
             let room = draft.meters[LOAD].weight_at(holder, limits.give_to);
             holder != hot
                 && draft.holders[holder].serving
-                && (after <= room || after < held)
+                && (after <= room || after < draft.meters[LOAD].weight_at(holder, pressure))
                 && draft.may_take(part, holder, Some(hot))
         };
         let to = draft
