@@ -129,6 +129,7 @@ impl LeaderLoop {
                 too_few_requests,
                 metrics,
                 sockets,
+                performance: leader.performance_of(job, session),
             };
             (session, measured)
         };

@@ -56,7 +56,8 @@ enum CliCommand {
     /// Shows nodes, leader, jobs, tasks, load and generations
     ///
     /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and idlest task over the mean. KEYS%
-    /// is a task's share of all keys.
+    /// is a task's share of all keys. LATENCY is the median time of its recent answers, and FAILED%
+    /// their share of failures.
     ///
     /// Example: mandoline status --json | jq '.jobs[].generation'
     Status(AdminArgs),

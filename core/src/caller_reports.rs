@@ -29,6 +29,7 @@ use std::net::IpAddr;
 use std::ops::{Add, Deref};
 use std::time::Duration;
 
+use crate::answers::CallerAnswers;
 use crate::assignment::Assignment;
 use crate::brake::CallerVerdict;
 use crate::caller_reports::comparison::OfferedSums;
@@ -88,6 +89,8 @@ pub struct CallerReport {
     pub lacks_outcomes: bool,
     /// The sockets that are open through the caller.
     pub sockets: Vec<SocketCount>,
+    /// Some of the answers that the caller got, if it times them.
+    pub answers: CallerAnswers,
 }
 
 /// The load offered by one caller to a slice.
@@ -147,6 +150,7 @@ impl CallerReport {
             avoided: Vec::new(),
             lacks_outcomes: false,
             sockets: Vec::new(),
+            answers: CallerAnswers::EMPTY,
         }
     }
 
@@ -188,6 +192,13 @@ impl TryFrom<CallerReport> for CheckedCallerReport {
         offer.check()?;
         offer.texts.truncate(CALLER_TEXTS_MAX);
         Ok(Self(offer))
+    }
+}
+
+impl CheckedCallerReport {
+    /// Takes the answers out. They count only once, while the rest stays in force.
+    pub(crate) fn take_answers(&mut self) -> CallerAnswers {
+        std::mem::take(&mut self.0.answers)
     }
 }
 
@@ -250,6 +261,8 @@ pub struct CallerTotals {
     pub outliers: BTreeMap<SessionId, usize>,
     /// Callers that keep sending keys to the wrong task, each with one such task.
     pub misrouting: BTreeMap<IpAddr, SessionId>,
+    /// Whether the tasks count in another unit than the callers.
+    pub tasks_name_costs: bool,
 }
 
 impl CallerReports {
@@ -313,7 +326,7 @@ impl CallerReports {
                     second.suspects = tasks.suspects();
                     second.silent = tasks.silent();
                 }
-                Some(false) => {}
+                Some(false) => totals.tasks_name_costs = true,
                 // Tasks that count may have another unit, so they are taken at their word.
                 None => {
                     let silent = tasks.silent();

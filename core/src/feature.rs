@@ -18,7 +18,7 @@
 //! [`ClusterState::has`]: crate::state::ClusterState::has
 //! [`ClusterState::apply`]: crate::state::ClusterState::apply
 
-use crate::spec::JobSpec;
+use crate::spec::{BalanceBy, JobSpec};
 
 /// An addition to the log that older versions cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,6 +49,8 @@ pub enum Feature {
     Consent = 10,
     /// The field `local_disks` of a job's spec.
     LocalDisks = 11,
+    /// The field `balance_by` of a job's spec.
+    BalanceBy = 12,
 }
 
 impl Feature {
@@ -63,6 +65,7 @@ impl Feature {
         Self::SpillExemptions,
         Self::Consent,
         Self::LocalDisks,
+        Self::BalanceBy,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -76,6 +79,7 @@ impl Feature {
         Self::SpillExemptions,
         Self::Consent,
         Self::LocalDisks,
+        Self::BalanceBy,
         Self::OperatorToken,
     ];
 
@@ -84,6 +88,7 @@ impl Feature {
         let fields = [
             spec.return_slices.then_some((Self::ReturnSlices, "return_slices")),
             spec.local_disks.map(|_| (Self::LocalDisks, "local_disks")),
+            (spec.balance_by == BalanceBy::Counts).then_some((Self::BalanceBy, "balance_by")),
         ];
         fields.into_iter().flatten()
     }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::forecast::Forecast;
+use crate::performance::PerformanceMonitor;
 use crate::sizes::Sizes;
 use crate::spec::Consistency;
 use crate::state::Job;
@@ -29,6 +30,8 @@ named_enum! {
     pub enum HintKind {
         /// A task has far fewer keys than its share, and no hot key explains that.
         TaskUnderused = "task_underused",
+        /// A task has fewer keys, because it is slow or fails.
+        TaskLimited = "task_limited",
         /// Many keys move all the time, although the tasks stay the same.
         KeysKeepMoving = "keys_keep_moving",
         /// One key has more load than its tasks should carry.
@@ -45,7 +48,7 @@ impl HintKind {
         match self {
             Self::TaskUnderused | Self::KeysKeepMoving => 4,
             Self::KeyTooHot => 2,
-            Self::MetricMissing => 1,
+            Self::TaskLimited | Self::MetricMissing => 1,
         }
     }
 }
@@ -64,13 +67,19 @@ pub struct HintTracker {
 
 impl HintTracker {
     /// Counts a round, and looks at the job if that is due.
-    pub fn end_round(&mut self, job: &Job, forecast: &Forecast, sizes: &Sizes) {
+    pub fn end_round(
+        &mut self,
+        job: &Job,
+        forecast: &Forecast,
+        sizes: &Sizes,
+        performance: &PerformanceMonitor,
+    ) {
         self.rounds_since_look = (self.rounds_since_look + 1) % LOOK_ROUNDS;
         if self.rounds_since_look > 0 {
             return;
         }
         let found = [
-            underused_task(job, forecast),
+            limited_task(job, performance).or_else(|| underused_task(job, forecast)),
             self.moving_keys(job),
             too_hot_key(job, forecast),
             missing_metric(job, sizes),
@@ -108,6 +117,15 @@ impl HintTracker {
             ),
         })
     }
+}
+
+fn limited_task(job: &Job, performance: &PerformanceMonitor) -> Option<Hint> {
+    let (session, limit) = performance.limits().min_by_key(|(_, limit)| limit.weight())?;
+    Some(Hint {
+        kind: HintKind::TaskLimited,
+        what: format!("{} {limit}", job.assignment.tasks.get(&session)?.info.name),
+        advice: "look at its server and its machine. The keys return by themselves when it has recovered".to_owned(),
+    })
 }
 
 fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {

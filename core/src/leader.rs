@@ -49,6 +49,7 @@ use crate::lease::{LeaseTable, Margin, Renewal};
 use crate::load::Load;
 use crate::name::{JobName, TaskName};
 use crate::pause_tracker::PauseTracker;
+use crate::performance::TaskPerformance;
 use crate::restart::RestartDenied;
 use crate::sizes::MetricValues;
 use crate::sockets::TaskSockets;
@@ -249,9 +250,11 @@ impl Leader {
         &mut self,
         now: Time,
         job: &JobName,
-        offer: CheckedCallerReport,
+        mut offer: CheckedCallerReport,
     ) -> Option<Result<(), CallerLimitError>> {
-        Some(self.jobs.get_mut(job)?.loads.caller_reports.receive(now, offer))
+        let lead = self.jobs.get_mut(job)?;
+        lead.performance.note_seen(&offer.take_answers());
+        Some(lead.loads.caller_reports.receive(now, offer))
     }
 
     /// Returns the hottest parts of a job and its total load. The parts are keys if tasks or
@@ -300,6 +303,11 @@ impl Leader {
     /// Returns true if the load of a task rests on too few requests to tell it from chance.
     pub fn has_too_few_requests(&self, job: &JobName, session: SessionId) -> bool {
         self.jobs.get(job).is_some_and(|lead| lead.loads.has_too_few_requests(session))
+    }
+
+    /// Returns how a task has answered lately, and what follows from that.
+    pub fn performance_of(&self, job: &JobName, session: SessionId) -> TaskPerformance {
+        self.jobs.get(job).map(|lead| lead.performance.of(session)).unwrap_or_default()
     }
 
     /// Returns true if a task is connected to this node.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::{Add, Deref};
 use std::time::Duration;
 
+use crate::answers::TaskAnswers;
 use crate::generation::Generation;
 use crate::key_hash::{KeyText, SliceKey};
 use crate::load::Load;
@@ -35,6 +36,8 @@ pub struct Report {
     pub sockets: Vec<SocketCount>,
     /// Callers that keep sending keys of other tasks.
     pub misrouting: Vec<IpAddr>,
+    /// Some of the task's answers, if it times them.
+    pub answers: TaskAnswers,
 }
 
 /// A key with much load, or a group of keys.
@@ -171,6 +174,7 @@ impl Report {
             sizes: Vec::new(),
             sockets: Vec::new(),
             misrouting: Vec::new(),
+            answers: TaskAnswers::EMPTY,
         }
     }
 

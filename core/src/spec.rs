@@ -151,6 +151,18 @@ named_enum! {
     }
 }
 
+named_enum! {
+    /// What decides how many keys a task gets.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum BalanceBy {
+        /// The counted load, and also how slowly the task answers and whether it fails.
+        #[default]
+        Answers = "answers",
+        /// Only the counted load.
+        Counts = "counts",
+    }
+}
+
 /// How many tasks of a job may be unavailable at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaxUnavailable {
@@ -194,6 +206,8 @@ pub struct Spill {
 pub struct JobSpec {
     /// The job's name.
     pub name: JobName,
+    /// Whether slow and failing tasks get fewer keys.
+    pub balance_by: BalanceBy,
     /// How far above the capacity-weighted mean a task's load may lie before slices are moved off
     /// it.
     pub band: Band,
@@ -276,6 +290,7 @@ impl JobSpec {
     pub const fn new(name: JobName) -> Self {
         Self {
             name,
+            balance_by: BalanceBy::Answers,
             // The planner's own minimum. In a narrower band, counting noise alone would move
             // slices.
             band: Band::Adaptive(Ratio::percent(2)),

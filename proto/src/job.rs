@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use mandoline_core::load::Load;
 use mandoline_core::spec::{
-    Band, BandOf, Consistency, Home, JobSpec, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
+    BalanceBy, Band, BandOf, Consistency, Home, JobSpec, MaxUnavailable, Metric, Ratio,
+    ReplicaBounds, Spill,
 };
 
 use crate::error::{WireError, need};
@@ -53,6 +54,7 @@ impl Field<pb::JobSpec> for JobSpec {
             grace_ms: unless(GRACE_MS, millis(self.grace)),
             return_slices: self.return_slices,
             local_disks: self.local_disks,
+            balance_by_counts: self.balance_by == BalanceBy::Counts,
             brake: unless(BRAKE, self.brake.millionths()),
             max_unavailable: unless(MAX_UNAVAILABLE, self.max_unavailable).to_wire(),
             confine_after: unless(CONFINE_AFTER, self.confine_after),
@@ -83,6 +85,7 @@ impl Field<pb::JobSpec> for JobSpec {
             grace: span(spec.grace_ms.unwrap_or(GRACE_MS)),
             return_slices: spec.return_slices,
             local_disks: spec.local_disks,
+            balance_by: if spec.balance_by_counts { BalanceBy::Counts } else { BalanceBy::Answers },
             brake: ratio(spec.brake.unwrap_or(BRAKE)),
             max_unavailable: read::<Option<_>, _>(spec.max_unavailable, "max_unavailable")?
                 .unwrap_or(MAX_UNAVAILABLE),

@@ -1,8 +1,10 @@
 //! Tasks and their reports.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline_core::answers::{Answer, AnswerKind, AnswerSample};
 use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
 use mandoline_core::health::{Health, HealthReport};
 use mandoline_core::key_hash::{KeyText, SliceKey};
@@ -129,6 +131,7 @@ impl From<&Report> for pb::Report {
             sizes: report.sizes.to_wire(),
             sockets: report.sockets.to_wire(),
             misrouting: report.misrouting.to_wire(),
+            answers: answers_to_wire(&report.answers),
         }
     }
 }
@@ -169,6 +172,33 @@ fn hot_from_wire(keys: Vec<pb::HotKey>, groups: Vec<pb::HotKey>) -> Result<Vec<H
     Ok(hot)
 }
 
+fn answers_to_wire<const MOST: usize>(sample: &AnswerSample<MOST>) -> Option<pb::AnswerSample> {
+    let answer = |answer: &Answer| pb::SampledAnswer {
+        key: answer.key.0,
+        task: answer.task.0,
+        took_us: u64::try_from(answer.took.as_micros()).unwrap_or(u64::MAX),
+        failed: answer.kind == AnswerKind::Failed,
+        untimed: answer.kind == AnswerKind::Untimed,
+    };
+    let answers = sample.answers().iter().map(answer).collect();
+    (sample.total() > 0).then(|| pb::AnswerSample { answers, total: sample.total() })
+}
+
+fn answers_from_wire<const MOST: usize>(sample: Option<pb::AnswerSample>) -> AnswerSample<MOST> {
+    let answer = |answer: pb::SampledAnswer| Answer {
+        key: SliceKey(answer.key),
+        task: SessionId(answer.task),
+        took: Duration::from_micros(answer.took_us),
+        kind: match (answer.failed, answer.untimed) {
+            (true, _) => AnswerKind::Failed,
+            (false, true) => AnswerKind::Untimed,
+            (false, false) => AnswerKind::Timed,
+        },
+    };
+    let pb::AnswerSample { answers, total } = sample.unwrap_or_default();
+    AnswerSample::new(answers.into_iter().map(answer), total)
+}
+
 /// Reads the texts of the hot keys that have one.
 fn key_texts(hot: &[pb::HotKey]) -> Vec<(SliceKey, KeyText)> {
     let named = hot.iter().filter(|hot| !hot.text.is_empty());
@@ -187,6 +217,7 @@ pub fn report(session: SessionId, report: pb::Report) -> Result<CheckedReport, W
         sizes: read(report.sizes, "sizes")?,
         sockets: read(report.sockets, "sockets")?,
         misrouting: read(report.misrouting, "misrouting")?,
+        answers: answers_from_wire(report.answers),
     };
     report.try_into().map_err(|error| WireError::new("report", error))
 }
@@ -204,6 +235,7 @@ pub fn caller_report_message(job: &JobName, offer: &CallerReport) -> pb::Offer {
         avoided: offer.avoided.to_wire(),
         lacks_outcomes: offer.lacks_outcomes,
         sockets: offer.sockets.to_wire(),
+        answers: answers_to_wire(&offer.answers),
         ..pb::Offer::default()
     }
 }
@@ -220,6 +252,7 @@ pub fn caller_report(offer: pb::Offer) -> Result<(JobName, CheckedCallerReport),
         avoided: offer.avoided.into_iter().map(SessionId).collect(),
         lacks_outcomes: offer.lacks_outcomes,
         sockets: read(offer.sockets, "sockets")?,
+        answers: answers_from_wire(offer.answers),
     };
     Ok((job, offer.try_into().map_err(|error| WireError::new("offer", error))?))
 }

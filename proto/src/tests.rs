@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_core::answers::{Answer, AnswerKind, CallerAnswers};
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
 use mandoline_core::command::{ClusterId, Command, EndReason, LogEntry};
@@ -27,6 +28,7 @@ use mandoline_core::session::TaskMessage;
 use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::sockets::SocketCount;
+use mandoline_core::spec::BalanceBy;
 use mandoline_core::spec::{
     Band, BandOf, Consistency, Home, JobSpec, MaxUnavailable, Metric, Pin, Ratio, ReplicaBounds,
     Spill,
@@ -144,6 +146,7 @@ fn rich() -> JobSpec {
         grace: Duration::from_millis(1_500),
         return_slices: true,
         local_disks: None,
+        balance_by: BalanceBy::Counts,
         brake: Ratio::percent(100),
         max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
         confine_after: 0,
@@ -607,6 +610,12 @@ fn offers_come_back() {
         load: Load::from_milli(1_500),
         failed: Load::from_milli(failed),
     };
+    let answer = |kind| Answer {
+        key: SliceKey(7),
+        task: SessionId(3),
+        took: Duration::from_micros(9),
+        kind,
+    };
     let offer = CallerReport {
         caller: CallerId(u64::MAX),
         window: Duration::from_millis(5_000),
@@ -619,6 +628,10 @@ fn offers_come_back() {
         avoided: vec![SessionId(3), SessionId(8)],
         sockets: vec![socket_count()],
         lacks_outcomes: true,
+        answers: CallerAnswers::new(
+            [AnswerKind::Timed, AnswerKind::Untimed, AnswerKind::Failed].map(answer),
+            70,
+        ),
     };
     let job: mandoline_core::name::JobName = "kv".parse().unwrap();
     let message = task::caller_report_message(&job, &offer);

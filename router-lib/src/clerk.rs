@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use mandoline_core::answers::Answer;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::hand_off::HandOffPhase;
@@ -303,6 +304,14 @@ impl Clerk {
             offered.fail(key, cost);
         }
         Ok(())
+    }
+
+    /// Records the answer of a task, so that a slow or failing task gets fewer keys. For the proxy.
+    #[doc(hidden)]
+    pub fn note_answer(&self, answer: Answer) {
+        if let Some(offered) = &self.inner.offered {
+            offered.answers.note(answer);
+        }
     }
 
     /// Makes a handle for one thread or one connection. A lookup takes 11 ns instead of the 14 ns

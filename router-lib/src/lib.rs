@@ -74,6 +74,7 @@ pub mod snapshot;
 mod startup_warning;
 mod disk_cache;
 mod counters;
+mod answer_log;
 mod key_texts;
 mod hot;
 mod sockets;

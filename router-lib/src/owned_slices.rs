@@ -7,6 +7,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
+use mandoline_core::answers::TASK_ANSWERS_MAX;
 use mandoline_core::assignment::{Assignment, Replica};
 use mandoline_core::finishing::Demand;
 use mandoline_core::hand_off::HandOffId;
@@ -20,6 +21,7 @@ use mandoline_core::time::Time;
 use mandoline_core::work_report::WorkReport;
 use tokio::sync::Notify;
 
+use crate::answer_log::AnswerLog;
 use crate::owned_slices::current_view::CurrentView;
 use crate::owned_slices::holdings::Holdings;
 use crate::owned_slices::key_work::{KeyWork, WorkLedger};
@@ -66,6 +68,7 @@ pub(crate) struct OwnedSlices {
     pub(crate) meter: Option<SliceMeter>,
     pub(crate) sockets: SocketTable,
     pub(crate) misrouting: Mutex<Misrouting>,
+    pub(crate) answers: AnswerLog<TASK_ANSWERS_MAX>,
     /// The guards key by key, if the task finishes its work before a move.
     pub(crate) work: Option<KeyWork>,
     pub(crate) ledger: Mutex<WorkLedger>,
@@ -90,6 +93,7 @@ impl OwnedSlices {
             meter: None,
             sockets: SocketTable::default(),
             misrouting: Mutex::default(),
+            answers: AnswerLog::new(),
             work: None,
             ledger: Mutex::default(),
             lost: Mutex::default(),

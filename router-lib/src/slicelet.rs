@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mandoline_core::answers::{Answer, AnswerKind};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
@@ -279,6 +280,15 @@ impl Slicelet {
         view.claim(key, cost);
         self.add_to_totals(&view, cost);
         Ok(())
+    }
+
+    /// Records an answer, so that this task gets fewer keys if it is slow or fails. For the gate
+    /// and the HTTP layers.
+    #[doc(hidden)]
+    pub fn note_answer(&self, key: SliceKey, took: Duration, kind: AnswerKind) {
+        if let Some(task) = self.owned.view().session {
+            self.owned.answers.note(Answer { key, task, took, kind });
+        }
     }
 
     /// Records a socket for a slice key, such as a WebSocket. It counts as load, and a drain closes

@@ -127,17 +127,7 @@ mod tests {
         let submit = |caller: usize, seconds| {
             let caller = CallerId(caller as u64);
             let window = Duration::from_secs(seconds);
-            let report = CallerReport {
-                texts: vec![],
-                caller,
-                window,
-                slices: vec![],
-                hot: vec![],
-                avoided: vec![],
-                lacks_outcomes: true,
-                sockets: Vec::new(),
-            };
-            relay.submit("kv".parse().unwrap(), report)
+            relay.submit("kv".parse().unwrap(), CallerReport::empty(caller, window))
         };
         (0..WAITING_MAX).try_for_each(|caller| submit(caller, 1)).unwrap();
         assert_eq!((submit(WAITING_MAX, 1), submit(0, 2)), (Err(RelayFull), Ok(())));

@@ -435,6 +435,7 @@ mod tests {
                 key: format!("k{key}").into(),
                 weight: 1,
                 bytes: None,
+                took: None,
             });
         }
         survey

@@ -209,7 +209,13 @@ mod tests {
     use super::*;
 
     fn event(at: f64, key: &str, weight: u64) -> Result<TimedRequest, InputError> {
-        Ok(TimedRequest { at: Duration::from_secs_f64(at), key: key.into(), weight, bytes: None })
+        Ok(TimedRequest {
+            at: Duration::from_secs_f64(at),
+            key: key.into(),
+            weight,
+            bytes: None,
+            took: None,
+        })
     }
 
     fn fold(events: Vec<Result<TimedRequest, InputError>>) -> Result<Vec<Interval>, FoldError> {
@@ -267,6 +273,7 @@ mod tests {
             key: (second % 5).to_string().into(),
             weight: second % 3 + 1,
             bytes: None,
+            took: None,
         };
         for (count, length) in [(1, 10), (10, 10), (20, 30), (40, 60), (100, 60), (10, 60)] {
             let mut gathered = GrowingIntervals::new(&LENGTHS, 10);

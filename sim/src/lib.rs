@@ -31,6 +31,7 @@ pub mod virtual_job;
 mod lru;
 pub mod cache_service;
 pub mod changes;
+pub mod queues;
 pub mod advise;
 pub mod llm;
 pub mod chaos;

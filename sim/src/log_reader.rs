@@ -13,8 +13,15 @@ use crate::timeline::Timeline;
 
 pub use crate::timeline::{ReadingNotes, SkippedLines};
 
-/// The time of a request, the wanted part, and the number of bytes sent.
-type LoggedPart<P> = (Duration, (<P as LogPart>::Value, Option<u64>));
+/// The size of an answer and the server's time, if the log has them.
+#[derive(Debug)]
+pub(crate) struct LoggedAnswer {
+    pub(crate) bytes: Option<u64>,
+    pub(crate) took: Option<Duration>,
+}
+
+/// The time of a request, the wanted part, and its answer.
+type LoggedPart<P> = (Duration, (<P as LogPart>::Value, LoggedAnswer));
 
 /// Reads an access log, in order of time.
 pub(crate) struct LogReader<P: LogPart> {
@@ -22,7 +29,7 @@ pub(crate) struct LogReader<P: LogPart> {
     line: InputLine,
     parser: AccessLogParser<P>,
     read: u64,
-    timeline: Timeline<(P::Value, Option<u64>)>,
+    timeline: Timeline<(P::Value, LoggedAnswer)>,
     at_end: bool,
 }
 
@@ -78,7 +85,11 @@ impl<P: LogPart> LogReader<P> {
                     notes.is_timeless |= line.at.is_none();
                     let timeless = || TIMELESS * u32::try_from(self.read).unwrap_or(u32::MAX);
                     let at = line.at.unwrap_or_else(timeless);
-                    self.timeline.push(at, self.line.number, (part, line.bytes));
+                    self.timeline.push(
+                        at,
+                        self.line.number,
+                        (part, LoggedAnswer { bytes: line.bytes, took: line.took }),
+                    );
                 }
                 None => notes.skipped.without_key += 1,
             },

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::access_log::{AccessLogFormat, AccessLogParser, KeyPart};
 use crate::input_lines::{InputError, InputLine, InputLines, InputProblem};
-use crate::log_reader::{LogReader, ReadingNotes, text};
+use crate::log_reader::{LogReader, LoggedAnswer, ReadingNotes, text};
 use crate::timed_request::TimedRequest;
 use crate::trace;
 
@@ -87,7 +87,13 @@ impl LoadReplay {
         let event = match &mut self.source {
             RequestReader::Trace(trace) => trace.read()?,
             RequestReader::Log(log) => {
-                log.read()?.map(|(at, (key, bytes))| TimedRequest { at, key, weight: 1, bytes })
+                log.read()?.map(|(at, (key, LoggedAnswer { bytes, took }))| TimedRequest {
+                    at,
+                    key,
+                    weight: 1,
+                    bytes,
+                    took,
+                })
             }
         };
         let Some(mut event) = event else {

@@ -67,7 +67,7 @@ mod tests {
         for (number, at) in times.iter().enumerate() {
             let at = Duration::from_secs_f64(*at);
             let key = number.to_string().into();
-            spread.push(TimedRequest { at, key, weight: 1, bytes: None }, &mut out);
+            spread.push(TimedRequest { at, key, weight: 1, bytes: None, took: None }, &mut out);
         }
         spread.finish(&mut out);
         assert!(
@@ -96,7 +96,13 @@ mod tests {
     fn more_of_one_time_than_can_be_held_go_out_as_they_are() {
         let mut spread = TimeSpreader::default();
         let mut out = Vec::new();
-        let event = TimedRequest { at: Duration::ZERO, key: "k".into(), weight: 1, bytes: None };
+        let event = TimedRequest {
+            at: Duration::ZERO,
+            key: "k".into(),
+            weight: 1,
+            bytes: None,
+            took: None,
+        };
         (0..=HELD_MAX).for_each(|_| spread.push(event.clone(), &mut out));
         assert_eq!(out.len(), HELD_MAX);
     }

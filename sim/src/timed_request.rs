@@ -16,4 +16,6 @@ pub struct TimedRequest {
     pub weight: u64,
     /// The size of the value, if the source has it.
     pub bytes: Option<u64>,
+    /// How long the server took, if the source has it.
+    pub took: Option<Duration>,
 }

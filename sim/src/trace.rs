@@ -62,7 +62,7 @@ pub fn parse(line: &[u8]) -> Result<TimedRequest, TraceProblem> {
     })?;
     let bytes =
         rest.get(1).map(|text| text.parse().map_err(|_| TraceProblem::Bytes((*text).to_owned())));
-    Ok(TimedRequest { at, key: key.into(), weight, bytes: bytes.transpose()? })
+    Ok(TimedRequest { at, key: key.into(), weight, bytes: bytes.transpose()?, took: None })
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     fn event(at: f64, key: &str, weight: u64, bytes: Option<u64>) -> TimedRequest {
-        TimedRequest { at: Duration::from_secs_f64(at), key: key.into(), weight, bytes }
+        TimedRequest { at: Duration::from_secs_f64(at), key: key.into(), weight, bytes, took: None }
     }
 
     #[test]

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_core::answers::{Answer, CallerAnswers, TaskAnswers};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::balance;
-use mandoline_core::caller_reports::CallerId;
 use mandoline_core::caller_reports::key_counts::KeyCounts;
+use mandoline_core::caller_reports::{CallerId, CallerReport};
 use mandoline_core::command::{Command, EndReason};
 use mandoline_core::consent::OwnerAnswer;
 use mandoline_core::feature::Feature;
@@ -37,7 +38,7 @@ pub enum Reporters {
     Both,
 }
 
-/// A job with its leader, its tasks and one caller.
+/// A job with its leader, its tasks and its callers.
 #[derive(Debug)]
 pub struct VirtualJob {
     name: JobName,
@@ -57,13 +58,18 @@ pub struct VirtualJob {
 struct ReportWindow {
     began: Time,
     generation: Generation,
-    offered: KeyCounts,
-    served: BTreeMap<SessionId, KeyCounts>,
+    offered: Vec<(KeyCounts, CallerAnswers)>,
+    served: BTreeMap<SessionId, (KeyCounts, TaskAnswers)>,
 }
 
 impl ReportWindow {
-    fn new(began: Time, generation: Generation) -> Self {
-        Self { began, generation, offered: KeyCounts::default(), served: BTreeMap::new() }
+    fn new(began: Time, generation: Generation, callers: usize) -> Self {
+        Self {
+            began,
+            generation,
+            offered: vec![Default::default(); callers],
+            served: BTreeMap::new(),
+        }
     }
 }
 
@@ -79,7 +85,7 @@ impl VirtualJob {
             state,
             now,
             reporters,
-            window: ReportWindow::new(Time::ZERO, Generation::ZERO),
+            window: ReportWindow::new(Time::ZERO, Generation::ZERO, 1),
             requests: 0,
             serial: 0,
         };
@@ -88,6 +94,13 @@ impl VirtualJob {
         }
         job.propose(Command::ApplyJob { spec, if_version: None });
         job
+    }
+
+    /// Sets the number of callers, at least one. They take turns at the requests.
+    #[must_use]
+    pub fn with_callers(mut self, callers: usize) -> Self {
+        self.window.offered.resize_with(callers, Default::default);
+        self
     }
 
     /// Returns the time on the virtual clock.
@@ -131,15 +144,27 @@ impl VirtualJob {
     pub fn request(&mut self, key: SliceKey, cost: Load) -> Option<SessionId> {
         let assignment = &self.state.jobs[&self.name].assignment;
         if self.reporters != Reporters::Tasks {
-            self.window.offered.add(assignment, key, cost);
+            let caller = self.requests % self.window.offered.len();
+            self.window.offered[caller].0.add(assignment, key, cost);
         }
         self.requests += 1;
         let replicas = assignment.get(key).1.replicas.as_slice();
         let session = replicas[self.requests.checked_rem(replicas.len())?].session;
         if self.reporters != Reporters::Callers {
-            self.window.served.entry(session).or_default().add(assignment, key, cost);
+            self.window.served.entry(session).or_default().0.add(assignment, key, cost);
         }
         Some(session)
+    }
+
+    /// Records an answer. It reaches the caller with this number after a further `delay`.
+    pub fn answer(&mut self, answer: Answer, caller: usize, delay: Duration) {
+        if self.reporters != Reporters::Tasks {
+            let took = answer.took + delay;
+            self.window.offered[caller].1.add(Answer { took, ..answer }, 1);
+        }
+        if self.reporters != Reporters::Callers {
+            self.window.served.entry(answer.task).or_default().1.add(answer, 1);
+        }
     }
 
     /// Lets time pass, at most that between two heartbeats. Each phase of a hand-off takes one
@@ -188,21 +213,23 @@ impl VirtualJob {
     /// Ends the window. Each task reports all its slices, also if it counts nothing.
     fn report(&mut self) {
         let assignment = Arc::clone(self.assignment());
-        let next = ReportWindow::new(self.now, assignment.generation);
+        let next = ReportWindow::new(self.now, assignment.generation, self.window.offered.len());
         let ReportWindow { began, generation, offered, mut served } =
             std::mem::replace(&mut self.window, next);
         let window = self.now.since(began);
-        if self.reporters != Reporters::Tasks {
-            let report = offered.report(CallerId(1), window, &assignment);
+        let offered = offered.into_iter().filter(|_| self.reporters != Reporters::Tasks);
+        for (caller, (counts, answers)) in (1..).map(CallerId).zip(offered) {
+            let report = CallerReport { answers, ..counts.report(caller, window, &assignment) };
             let report = report.try_into().expect("the report is well made");
             self.leader.receive_caller_report(self.now, &self.name, report);
         }
         for (session, mut loads) in idle_slices(&assignment) {
-            let counts = served.remove(&session).unwrap_or_default();
+            let (counts, answers) = served.remove(&session).unwrap_or_default();
             let counted = counts.report(CallerId(session.0), window, &assignment);
             loads.extend(counted.slices.iter().map(|part| (part.slice, part.load)));
             let mut report = Report::new(session, generation, window, loads.into_iter().collect());
             report.hot = counted.hot;
+            report.answers = answers;
             let report = report.try_into().expect("the report is well made");
             self.handle(LeaderEvent::Reported { job: self.name.clone(), report });
         }

@@ -17,8 +17,8 @@ use mandoline_core::user_error::UserError;
 use serde_json::{Map, Value, json};
 
 use crate::job_file::field_form::{
-    ConsistencyField, DiskCount, FieldForm, FixedBand, HomeKeys, MetricBand, ReplicaCount,
-    ReplicaRange, SpillCap, TasksOrShare,
+    BalanceByField, ConsistencyField, DiskCount, FieldForm, FixedBand, HomeKeys, MetricBand,
+    ReplicaCount, ReplicaRange, SpillCap, TasksOrShare,
 };
 use mandoline_input::text::{Text, TextOr};
 use mandoline_input::units::{HumanDuration, Percentage};
@@ -72,6 +72,8 @@ macro_rules! spec_fields {
 }
 
 spec_fields! {
+    /// Whether slow and failing tasks get fewer keys (answers), or only the load decides (counts).
+    balance_by: BalanceByField,
     /// How far above the capacity-weighted mean a task's load may lie before slices are moved off
     /// it: a share is the floor of a band that adapts to how well loads can be foreseen.
     band: TextOr<Percentage, FixedBand>,
@@ -203,7 +205,8 @@ mod tests {
     use mandoline_core::load::Load;
     use mandoline_core::slice::Slice;
     use mandoline_core::spec::{
-        Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
+        BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds,
+        Spill,
     };
     use mandoline_proto::pb;
 
@@ -278,6 +281,7 @@ lease: 1m
 prepare_within: 0s
 grace: 1h
 return_slices: true
+balance_by: counts
 brake: 100%
 max_unavailable: 10%
 confine_after: 0
@@ -303,6 +307,7 @@ confine_after: 0
             grace: Duration::from_secs(3_600),
             return_slices: true,
             local_disks: None,
+            balance_by: BalanceBy::Counts,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),
             confine_after: 0,

@@ -87,7 +87,8 @@ mod tests {
 
     use mandoline_core::slice::Slice;
     use mandoline_core::spec::{
-        Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
+        BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds,
+        Spill,
     };
 
     use super::*;
@@ -133,6 +134,7 @@ mod tests {
             grace: Duration::from_secs(30),
             return_slices: true,
             local_disks: None,
+            balance_by: BalanceBy::Counts,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::from_millionths(12_500)),
             confine_after: 0,

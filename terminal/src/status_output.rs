@@ -322,6 +322,9 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "connected": task.connected,
         "suspect": task.suspect,
         "avoided_by": task.avoided_by,
+        "latency_seconds": task.latency_seconds,
+        "failure_share": task.failure_share,
+        "limited": (!task.limited.is_empty()).then_some(&task.limited),
         "sockets": task.closing_sockets + task.kept_sockets,
         "waits_for": (!task.waits_for.is_empty()).then_some(&task.waits_for),
         "loses_by_drain": loses_by_drain(task),
@@ -441,7 +444,7 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
     table
 }
 
-/// Returns the table of tasks. It has a column for metrics if any task has some.
+/// Returns the table of tasks. It has columns for metrics and answers if any task has some.
 pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
     let tasks: Vec<_> =
         jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
@@ -449,6 +452,8 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
     let mut heading =
         vec!["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD", "KEYS%"];
     heading.extend(has_metrics.then_some("METRICS"));
+    let has_answers = tasks.iter().any(|(_, task)| task.failure_share.is_some());
+    heading.extend(has_answers.then_some(["LATENCY", "FAILED%"]).into_iter().flatten());
     let mut table = TextTable::new(&heading);
     for (job, task) in tasks {
         let (session, info, phase) = parts(task);
@@ -465,7 +470,12 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
             format!("{:.1}", units(task.load)),
             task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
         ];
-        table.row(cells.into_iter().chain(has_metrics.then(|| metrics.join(","))));
+        let answers = [
+            task.latency_seconds.map_or_else(String::new, |it| format!("{:.1}ms", it * 1_000.0)),
+            task.failure_share.map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
+        ];
+        let cells = cells.into_iter().chain(has_metrics.then(|| metrics.join(",")));
+        table.row(cells.chain(answers.into_iter().filter(|_| has_answers)));
     }
     table
 }

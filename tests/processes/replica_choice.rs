@@ -70,7 +70,7 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     let look = async |_: &Cluster| (!answers().await?.contains(&"near".to_owned())).then_some(());
     cluster.until("the far zone to answer for the one that fails", PATIENCE, look).await.unwrap();
     // The leader gets reports of the failures, and shows them. The task keeps its slices, because
-    // it is alive.
+    // callers avoid it.
     let named = async |cluster: &Cluster| {
         let status = job(cluster)?;
         let tasks = status["tasks"].as_array()?;

@@ -24,6 +24,8 @@ use mandoline::http::headers::{
     BROKEN, COST, GENERATION, OWN_EXPECT, OWNER, TRANSIT, lists, remove_rare, strip_hop_by_hop,
 };
 use mandoline::http::rejection::is_grpc;
+use mandoline::http::verdict::answer_kind;
+use mandoline_core::answers::AnswerKind;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -113,7 +115,10 @@ impl ServerClient {
         let _call = is_call.then(|| cut.clone().drop_guard());
         let mut request = Request::from_parts(head, Upload::new(body, cut.clone()));
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
-        match self.send(request, kind, cut, &admission, &mut reply).await {
+        let clock = request.body().clock();
+        let answer = self.send(request, kind, cut, &admission, &mut reply).await;
+        note_answer(&admission, kind, answer.as_ref(), clock.elapsed());
+        match answer {
             Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 Box::pin(pass_on_socket(answer, upgrade, &admission, reply)).await;
             }
@@ -308,6 +313,22 @@ async fn pass_on_socket(
     if reply.send(Ok(answer.map(|_| Either::Left(Full::default())))).is_ok() {
         carry_socket(caller, server, admission).await;
     }
+}
+
+/// Records the server's answer for the balancer. The gate's own refusals say nothing about it.
+fn note_answer(
+    admission: &Admission,
+    request: RequestKind,
+    answer: Result<&Response<Incoming>, &GateError>,
+    took: Duration,
+) {
+    let may_time = request != RequestKind::Subscription;
+    let kind = match answer {
+        Ok(answer) => answer_kind(answer, may_time && !answer.headers().contains_key(COST)),
+        Err(GateError::Broken | GateError::Garbled) => AnswerKind::Failed,
+        Err(_) => return,
+    };
+    admission.slicelet.note_answer(admission.key, took, kind);
 }
 
 /// Counts a request as the proxy does, so that the leader finds both in agreement.

@@ -2,21 +2,45 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A body that fails when its request is overdue. The server sees a broken request then.
 pub(super) struct Upload {
     body: Incoming,
     overdue: Pin<Box<WaitForCancellationFutureOwned>>,
+    clock: ServerClock,
+}
+
+/// Measures the time since the last part of a request, so that a slow caller does not make the
+/// server look slow.
+#[derive(Clone)]
+pub(super) struct ServerClock(Arc<Mutex<Instant>>);
+
+impl ServerClock {
+    pub(super) fn elapsed(&self) -> Duration {
+        self.0.lock().expect("no holder of this lock panics").elapsed()
+    }
+
+    fn restart(&self) {
+        *self.0.lock().expect("no holder of this lock panics") = Instant::now();
+    }
 }
 
 impl Upload {
     pub(super) fn new(body: Incoming, overdue: CancellationToken) -> Self {
-        Self { body, overdue: Box::pin(overdue.cancelled_owned()) }
+        let clock = ServerClock(Arc::new(Mutex::new(Instant::now())));
+        Self { body, overdue: Box::pin(overdue.cancelled_owned()), clock }
+    }
+
+    pub(super) fn clock(&self) -> ServerClock {
+        self.clock.clone()
     }
 }
 
@@ -31,7 +55,9 @@ impl Body for Upload {
         if self.overdue.as_mut().poll(context).is_ready() {
             return Poll::Ready(Some(Err(io::Error::other("the key left during the upload"))));
         }
-        Pin::new(&mut self.body).poll_frame(context).map_err(io::Error::other)
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        self.clock.restart();
+        Poll::Ready(frame).map_err(io::Error::other)
     }
 
     fn is_end_stream(&self) -> bool {

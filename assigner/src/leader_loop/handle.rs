@@ -13,6 +13,7 @@ use mandoline_core::load::Load;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::pause_flags::{PauseId, PauseReport};
 use mandoline_core::pause_tracker::{PauseProgress, PauseReportError};
+use mandoline_core::performance::TaskPerformance;
 use mandoline_core::restart::RestartDenied;
 use mandoline_core::sizes::MetricValues;
 use mandoline_core::sockets::TaskSockets;
@@ -74,6 +75,8 @@ pub struct TaskMeasurement {
     pub metrics: MetricValues,
     /// Its open sockets as of the newest reports.
     pub sockets: TaskSockets,
+    /// How it has answered lately.
+    pub performance: TaskPerformance,
 }
 
 /// A handle to the leader's loop.

@@ -1,6 +1,6 @@
 //! The input of a plan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::assignment::Assignment;
@@ -104,6 +104,8 @@ pub struct Round {
     pub costs: Vec<u64>,
     /// The sockets that a move of each slice would close. Empty if there are none.
     pub sockets: Vec<u64>,
+    /// The part of its capacity that counts, for each task that is slow or fails.
+    pub weights: BTreeMap<SessionId, Ratio>,
     /// Changes of tasks and slices that are under way.
     pub ongoing: OngoingChanges,
     /// The recent forecast error of task loads, relative to the mean. It widens an adaptive band.
@@ -141,6 +143,7 @@ impl Round {
             metrics: Vec::new(),
             costs: Vec::new(),
             sockets: Vec::new(),
+            weights: BTreeMap::new(),
             ongoing: OngoingChanges::default(),
             forecast_error: Ratio::from_millionths(0),
             surprise: Ratio::from_millionths(0),

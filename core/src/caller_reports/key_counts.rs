@@ -65,16 +65,7 @@ impl KeyCounts {
             failed: Load::ZERO,
         };
         let slices = heaviest(amounts.into_iter().map(part).collect());
-        CallerReport {
-            caller,
-            window,
-            slices,
-            hot,
-            texts: Vec::new(),
-            avoided: Vec::new(),
-            lacks_outcomes: true,
-            sockets: Vec::new(),
-        }
+        CallerReport { slices, hot, lacks_outcomes: true, ..CallerReport::empty(caller, window) }
     }
 }
 

@@ -67,13 +67,11 @@ impl ReportSum {
         let window = covered.max(round.saturating_sub(self.longest));
         let (slices, hot) = scaled(&self.slices, &self.hot, 1_000, window.as_millis().max(1));
         CallerReport {
-            window,
             slices,
             hot,
-            texts: Vec::new(),
             avoided: newest.avoided.clone(),
-            sockets: Vec::new(),
-            ..*newest
+            lacks_outcomes: newest.lacks_outcomes,
+            ..CallerReport::empty(newest.caller, window)
         }
     }
 }

@@ -61,6 +61,7 @@ fn offer(caller: u64, slices: &[(Slice, u64)]) -> CallerReport {
         hot: vec![],
         avoided: vec![],
         lacks_outcomes: false,
+        answers: CallerAnswers::EMPTY,
         sockets: Vec::new(),
     }
 }
@@ -343,6 +344,7 @@ fn callers_say_of_whom_they_are_served() {
             hot,
             avoided,
             lacks_outcomes: false,
+            answers: CallerAnswers::EMPTY,
             sockets: Vec::new(),
         }
     };

@@ -27,6 +27,7 @@ use crate::leader::standby::Standby;
 use crate::lease::{LeaseTable, Margin};
 use crate::load::Load;
 use crate::name::{JobName, TaskName};
+use crate::performance::PerformanceMonitor;
 use crate::plan::Plan;
 use crate::report::CheckedReport;
 use crate::restart::{RestartDenied, Restarts};
@@ -64,6 +65,7 @@ pub(super) struct JobLeader {
     drain_notices: DrainNotices,
     pub(super) drain_pace: DrainPace,
     pub(super) loads: LoadMonitor,
+    pub(super) performance: PerformanceMonitor,
     served: ServedGenerations,
     pub(super) rounds: RoundSchedule,
     /// Whether no slice may get an owner, because a backup was restored.
@@ -90,6 +92,7 @@ impl JobLeader {
             drain_notices: DrainNotices::default(),
             drain_pace: DrainPace::default(),
             loads: LoadMonitor::new(now, assignment),
+            performance: PerformanceMonitor::new(now, assignment),
             served: ServedGenerations::new(assignment.generation),
             rounds: RoundSchedule::new(now, job),
             hold_off: false,
@@ -166,6 +169,7 @@ impl JobLeader {
         self.restarts.sync(now, job);
         self.standby.sync(now, job);
         self.loads.sync(assignment);
+        self.performance.sync(job);
         self.drain_pace.sync(now, assignment, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
         self.rounds.sync(now, job);
@@ -198,7 +202,8 @@ impl JobLeader {
     }
 
     /// Handles a task's load report.
-    pub(super) fn reported(&mut self, report: CheckedReport) {
+    pub(super) fn reported(&mut self, mut report: CheckedReport) {
+        self.performance.note_own(report.session, &std::mem::take(&mut report.report.answers));
         self.served.note(&report);
         self.loads.receive(report);
     }
@@ -373,7 +378,11 @@ impl JobLeader {
         let overrides = overrides.chain(self.crashes.due_commands(now, job, &self.loads));
         out.extend(overrides.map(LeaderAction::Propose));
         self.loads.update_forecast(now, &job.assignment);
-        self.loads.update_hints(job);
+        if self.performance.judge(now, job, self.loads.caller_reports.totals.tasks_name_costs) {
+            // A weight changes only after several periods, so the excess is no spike.
+            self.rounds.patience = 0;
+        }
+        self.loads.update_hints(job, &self.performance);
         if self.rounds.is_idle() {
             self.rounds.count_round(self.are_all_connected(&job.assignment));
             let even_out = self.balance_hold(now, job).is_none();
@@ -416,7 +425,7 @@ impl JobLeader {
             Some(_) if !round.fresh => round.emergencies_only(),
             _ => round,
         });
-        NextRound { round, hold, due }
+        NextRound { round, hold, due, limits: self.performance.limits().collect() }
     }
 
     /// Returns the reason if load must not be evened out now.
@@ -497,6 +506,7 @@ impl JobLeader {
             // if its tasks are connected.
             fresh: measured.fresh && are_all_healthy && liveness.hold().is_none(),
             patience: self.rounds.patience,
+            weights: self.performance.weights(),
             sockets: self.loads.closed_by_moves(now, &assignment),
             ..measured
         })

@@ -14,6 +14,7 @@ use crate::hints::HintTracker;
 use crate::hot_keys::{self, HotKeys, HotRange};
 use crate::load::Load;
 use crate::load_table::LoadTable;
+use crate::performance::PerformanceMonitor;
 use crate::report::CheckedReport;
 use crate::sizes::Sizes;
 use crate::sockets::{SocketCount, TaskSockets, closed_by_moves, sockets_by_task};
@@ -91,8 +92,8 @@ impl LoadMonitor {
     }
 
     /// Counts a round for the hints.
-    pub(super) fn update_hints(&mut self, job: &Job) {
-        self.hints.end_round(job, &self.forecast, &self.sizes);
+    pub(super) fn update_hints(&mut self, job: &Job, performance: &PerformanceMonitor) {
+        self.hints.end_round(job, &self.forecast, &self.sizes, performance);
     }
 
     /// Returns the load of a task, as of the last round.

@@ -5,6 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::balance::Round;
+use crate::performance::TaskLimit;
+use crate::task::SessionId;
 
 /// The next round of a job.
 #[derive(Clone, Debug)]
@@ -15,6 +17,8 @@ pub struct NextRound {
     pub hold: Option<BalanceHold>,
     /// The time until the round.
     pub due: Duration,
+    /// The tasks that get fewer keys.
+    pub limits: Vec<(SessionId, TaskLimit)>,
 }
 
 /// Why the leader does not even out the load of a job.

@@ -89,7 +89,13 @@ impl EventFeed {
             }
             Self::Made { sampler, prng } => {
                 let key = sampler.draw(prng).to_string().into();
-                Ok(Some(TimedRequest { at: Duration::ZERO, key, weight: 1, bytes: None }))
+                Ok(Some(TimedRequest {
+                    at: Duration::ZERO,
+                    key,
+                    weight: 1,
+                    bytes: None,
+                    took: None,
+                }))
             }
         }
     }

@@ -38,6 +38,10 @@ use crate::sim::{self, cpu_clock, failure};
 /// log. It covers up to 200 tasks and the first two million requests, and ends after 480 hours
 /// divided by the number of tasks. The busiest task is the median of the intervals.
 ///
+/// If the log says how long servers took, the simulated leader gets these times, and a column shows
+/// the busiest task by time. If that figure is much higher, some keys are costly: let the servers
+/// send `mandoline-cost`. All formats but `common` can have the times.
+///
 /// Examples:
 ///   mandoline sim advise --log access.log --key path:1 --tasks 20
 ///   mandoline sim advise --log access.log --key query:user --tasks 20 --json
@@ -141,10 +145,13 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
     let Some(CacheResults { requests, keys_per_task, policies }) = caches else {
         return format!("Caches are simulated for up to {} tasks.\n", log_replay::TASKS_MAX);
     };
-    let mut table = TextTable::new(&["POLICY", "HITS%", "BUSIEST"]);
-    for ReplayOutcome { policy, hit_rate, busiest } in policies {
+    let mut heading = vec!["POLICY", "HITS%", "BUSIEST"];
+    heading.extend(policies[0].busiest_by_time.map(|_| "BUSIEST BY TIME"));
+    let mut table = TextTable::new(&heading);
+    for ReplayOutcome { policy, hit_rate, busiest, busiest_by_time } in policies {
         let hits = format!("{:.1}", 100.0 * hit_rate);
-        table.row([(*policy).to_owned(), hits, format!("{busiest:.2}")]);
+        let ratios = [busiest].into_iter().chain(busiest_by_time).map(|it| format!("{it:.2}"));
+        table.row([(*policy).to_owned(), hits].into_iter().chain(ratios));
     }
     let which = if *requests < survey.requests { "The first" } else { "All" };
     format!(
@@ -282,7 +289,13 @@ mod tests {
     #[test]
     fn the_suggested_spec_is_one() {
         let mut survey = LoadSurvey::default();
-        survey.take(&TimedRequest { at: Duration::ZERO, key: "k".into(), weight: 1, bytes: None });
+        survey.take(&TimedRequest {
+            at: Duration::ZERO,
+            key: "k".into(),
+            weight: 1,
+            bytes: None,
+            took: None,
+        });
         let hot = Interval::new(vec![(SliceKey(1), 9), (SliceKey(2), 1)]);
         let intervals = vec![hot; 5];
         let advice = Advice::new(&survey, &intervals, Duration::from_secs(10), 4);

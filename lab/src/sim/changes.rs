@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_input::yaml_file;
 use mandoline_sim::access_log::KeyPart;
@@ -112,10 +113,7 @@ struct CaseJson {
 
 /// Runs the cases, and prints their figures.
 pub(crate) fn run(args: &ChangesArgs) -> Result<ExitCode, UserError> {
-    let spec = match &args.spec {
-        Some(path) => job_file::parse(&yaml_file::read_text(path)?, &path.display().to_string())?,
-        None => job_file::parse("name: cache", "the default spec")?,
-    };
+    let spec = job_spec(args.spec.as_deref())?;
     let reporters = match args.reports {
         ReportsFrom::Callers => Reporters::Callers,
         ReportsFrom::Tasks => Reporters::Tasks,
@@ -144,14 +142,32 @@ fn chosen_cases(args: &ChangesArgs) -> Result<Vec<ChangeCase>, UserError> {
         Some(path) => ChangeCase::recorded(trace_keys(path, args.key.as_ref())?.into(), 500),
         None => ChangeCase::generated(),
     };
-    let names: Vec<&str> = cases.iter().map(|case| case.name).collect();
-    if let Some(unknown) = args.cases.iter().find(|name| !names.contains(&name.as_str())) {
+    keep_named(&mut cases, &args.cases, |case| case.name)?;
+    cases.iter_mut().for_each(|case| case.cache_keys = args.cache.unwrap_or(case.cache_keys));
+    Ok(cases)
+}
+
+/// Reads the file of `--spec`, or returns the default spec.
+pub(super) fn job_spec(path: Option<&Path>) -> Result<JobSpec, UserError> {
+    match path {
+        Some(path) => job_file::parse(&yaml_file::read_text(path)?, &path.display().to_string()),
+        None => job_file::parse("name: cache", "the default spec"),
+    }
+}
+
+/// Keeps the wanted cases, or all if none is named.
+pub(super) fn keep_named<C>(
+    cases: &mut Vec<C>,
+    wanted: &[String],
+    name_of: fn(&C) -> &'static str,
+) -> Result<(), UserError> {
+    let names: Vec<&str> = cases.iter().map(name_of).collect();
+    if let Some(unknown) = wanted.iter().find(|name| !names.contains(&name.as_str())) {
         let error = UserError::new(format!("there is no case {unknown:?}"));
         return Err(error.try_this(format!("choose from {}", names.join(", "))));
     }
-    cases.retain(|case| args.cases.is_empty() || args.cases.iter().any(|name| name == case.name));
-    cases.iter_mut().for_each(|case| case.cache_keys = args.cache.unwrap_or(case.cache_keys));
-    Ok(cases)
+    cases.retain(|case| wanted.is_empty() || wanted.iter().any(|name| name == name_of(case)));
+    Ok(())
 }
 
 /// Reads the first keys of a trace. The reader refuses a file without requests.

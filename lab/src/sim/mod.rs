@@ -12,6 +12,7 @@ mod dicer_chaos;
 mod sensitivity;
 mod advise;
 mod changes;
+mod queues;
 mod llm;
 mod cluster;
 mod fleet;
@@ -38,6 +39,7 @@ enum SimCommand {
     Sensitivity(sensitivity::SensitivityArgs),
     Advise(advise::AdviseArgs),
     Changes(changes::ChangesArgs),
+    Queues(queues::QueuesArgs),
     Llm(llm::LlmArgs),
     Cluster(cluster::ClusterArgs),
     Fleet(fleet::FleetArgs),
@@ -57,6 +59,7 @@ async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
         SimCommand::Sensitivity(args) => sensitivity::run(&args),
         SimCommand::Advise(args) => advise::run(&args),
         SimCommand::Changes(args) => changes::run(&args),
+        SimCommand::Queues(args) => queues::run(&args),
         SimCommand::Llm(args) => llm::run(&args),
         SimCommand::Cluster(args) => cluster::run(&args),
         SimCommand::Fleet(args) => fleet::run(&args),

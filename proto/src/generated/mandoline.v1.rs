@@ -603,6 +603,35 @@ pub struct Report {
     /// first 8.
     #[prost(string, repeated, tag = "8")]
     pub misrouting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Some of the task's answers, if it times them. The leader reads the first 64.
+    #[prost(message, optional, tag = "9")]
+    pub answers: ::core::option::Option<AnswerSample>,
+}
+/// A uniform sample of the answers in a window.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AnswerSample {
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<SampledAnswer>,
+    /// The number of answers that the sample stands for.
+    #[prost(uint64, tag = "2")]
+    pub total: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SampledAnswer {
+    #[prost(fixed64, tag = "1")]
+    pub key: u64,
+    /// The session that answered.
+    #[prost(uint64, tag = "2")]
+    pub task: u64,
+    /// The time from the end of the request to the head of the answer.
+    #[prost(uint64, tag = "3")]
+    pub took_us: u64,
+    /// The task answered with an error of its own, or not in time.
+    #[prost(bool, tag = "4")]
+    pub failed: bool,
+    /// The time does not tell the task's speed: the request was refused, or its cost was named.
+    #[prost(bool, tag = "5")]
+    pub untimed: bool,
 }
 /// A number of open sockets, such as WebSockets, for the keys of one slice at one task.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -996,6 +1025,9 @@ pub struct Offer {
     /// The caller's requests under way at drained tasks. The leader reads the first 256.
     #[prost(message, repeated, tag = "12")]
     pub last_requests: ::prost::alloc::vec::Vec<RequestCount>,
+    /// Some of the answers that the caller got, if it times them. The leader reads the first 512.
+    #[prost(message, optional, tag = "13")]
+    pub answers: ::core::option::Option<AnswerSample>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestCount {
@@ -3623,6 +3655,9 @@ pub struct JobSpec {
     /// The number of tasks that the first placement waits for. Only with the log feature 11.
     #[prost(uint32, optional, tag = "25")]
     pub local_disks: ::core::option::Option<u32>,
+    /// Slow and failing tasks keep their keys. Only with the log feature 12.
+    #[prost(bool, tag = "26")]
+    pub balance_by_counts: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unavailable {
@@ -3889,6 +3924,16 @@ pub struct TaskStatus {
     /// The requests that proxies still have under way there, once it is drained.
     #[prost(uint64, tag = "13")]
     pub last_requests: u64,
+    /// The median time of its recent good answers, if a proxy, a gate or an HTTP layer has timed any.
+    #[prost(double, optional, tag = "14")]
+    pub latency_seconds: ::core::option::Option<f64>,
+    /// The share of its recent answers that failed, from 0 to 1.
+    #[prost(double, optional, tag = "15")]
+    pub failure_share: ::core::option::Option<f64>,
+    /// Why it gets fewer keys, such as `answers 3.0 times more slowly, so it has fewer keys`. Empty:
+    /// it gets its share.
+    #[prost(string, tag = "16")]
+    pub limited: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use mandoline_core::answers::CALLER_ANSWERS_MAX;
 use mandoline_core::caller_reports::{
     AVOIDED_MAX, CALLER_TEXTS_MAX, CallerId, CallerLoad, CallerReport, heaviest,
 };
@@ -28,6 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::answer_log::AnswerLog;
 use crate::counters::{SliceCounters, per_second, redistribute};
 use crate::hot::HotKeyFinder;
 use crate::last_requests::RequestCounters;
@@ -53,6 +55,7 @@ pub(crate) struct OfferCounters {
     hot: HotKeyFinder,
     sockets: SocketTable,
     pub(super) requests: RequestCounters,
+    pub(super) answers: AnswerLog<CALLER_ANSWERS_MAX>,
     /// Wakes the reporter at each assignment in which a task is drained.
     has_drained_task: Notify,
 }
@@ -75,7 +78,14 @@ impl OfferCounters {
     pub(crate) fn new(snapshot: Arc<Snapshot>, sockets: SocketTable) -> Self {
         let view = ArcSwap::from_pointee(OfferView::new(snapshot));
         let requests = RequestCounters::default();
-        Self { view, hot: HotKeyFinder::new(), sockets, requests, has_drained_task: Notify::new() }
+        Self {
+            view,
+            hot: HotKeyFinder::new(),
+            sockets,
+            requests,
+            answers: AnswerLog::new(),
+            has_drained_task: Notify::new(),
+        }
     }
 
     /// Counts a request as it is sent.
@@ -163,7 +173,17 @@ impl OfferCounters {
         keys.sort_unstable_by_key(|hot| Reverse(hot.load));
         let texts = self.hot.key_texts.of(keys.iter().take(CALLER_TEXTS_MAX).map(|hot| hot.key));
         let avoided = view.snapshot.avoided().map(|task| task.session).take(AVOIDED_MAX).collect();
-        CallerReport { caller, window, slices, hot, texts, avoided, lacks_outcomes: false, sockets }
+        CallerReport {
+            caller,
+            window,
+            slices,
+            hot,
+            texts,
+            avoided,
+            lacks_outcomes: false,
+            sockets,
+            answers: self.answers.take(),
+        }
     }
 }
 

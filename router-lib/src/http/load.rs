@@ -2,6 +2,8 @@
 //! servers that accept every request. [`crate::http::ownership::OwnershipLayer`] refuses requests
 //! for other tasks' keys, and counts as well.
 //!
+//! Both layers also time the handler, so a task that is slow or fails gets fewer keys.
+//!
 //! ```no_run
 //! use std::sync::Arc;
 //!
@@ -20,14 +22,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use http::header::HeaderValue;
-use http::{Extensions, Request, Response, request};
+use http::header::{CONTENT_LENGTH, HeaderValue};
+use http::{Request, Response, request};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
+use tokio::time::Instant;
 use tower::{Layer, Service};
 
 use crate::http::headers::LOAD;
 use crate::http::key::KeyFrom;
+use crate::http::rejection::is_grpc;
+use crate::http::verdict::answer_kind;
 use crate::slicelet::Slicelet;
 
 /// The cost of a request, in units of load. A handler puts it into its response's extensions; the
@@ -83,7 +88,7 @@ where
         let LoadLayer { slicelet, key } = &self.layer;
         let (mut head, body) = request.into_parts();
         let key = find_key(slicelet, key, &head).ok();
-        let count = key.and_then(|key| RequestCost::begin(slicelet, key, &mut head.extensions));
+        let count = key.and_then(|key| RequestCost::begin(slicelet, key, &mut head));
         let answer = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
             let mut answer = answer.await?;
@@ -115,6 +120,8 @@ pub(crate) struct RequestCost {
     slicelet: Arc<Slicelet>,
     key: SliceKey,
     cost: f64,
+    began: Instant,
+    is_upload: bool,
 }
 
 impl RequestCost {
@@ -122,18 +129,25 @@ impl RequestCost {
     pub(crate) fn begin(
         slicelet: &Arc<Slicelet>,
         key: SliceKey,
-        of: &mut Extensions,
+        head: &mut request::Parts,
     ) -> Option<Self> {
-        let first = of.insert(AlreadyCounted).is_none();
-        first.then(|| Self { slicelet: Arc::clone(slicelet), key, cost: 1.0 })
+        let first = head.extensions.insert(AlreadyCounted).is_none();
+        first.then(|| Self {
+            slicelet: Arc::clone(slicelet),
+            key,
+            cost: 1.0,
+            began: Instant::now(),
+            is_upload: is_upload(head),
+        })
     }
 
     /// Takes the cost from the handler's response. Then adds the task's total load to the response,
     /// so that callers of a job with spill know it.
     pub(crate) fn answered<R>(mut self, answer: &mut Response<R>) {
-        if let Some(Cost(cost)) = answer.extensions().get() {
-            self.cost = *cost;
-        }
+        let named = answer.extensions().get().map(|Cost(cost)| *cost);
+        self.cost = named.unwrap_or(self.cost);
+        let kind = answer_kind(answer, named.is_none() && !self.is_upload);
+        self.slicelet.note_answer(self.key, self.began.elapsed(), kind);
         let slicelet = Arc::clone(&self.slicelet);
         drop(self); // the total includes this request
         if let Some(load) = slicelet.reported_load() {
@@ -152,3 +166,17 @@ impl Drop for RequestCost {
         }
     }
 }
+
+/// Returns true if the handler may have to wait for the client. A layer takes any type of body, so
+/// it cannot see when a body ends.
+fn is_upload(head: &request::Parts) -> bool {
+    let length = head.headers.get(CONTENT_LENGTH);
+    match length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok()) {
+        Some(length) => length > UPLOAD_ABOVE_BYTES,
+        // Calls of gRPC have no length, and most have a single message.
+        None => !head.method.is_safe() && !is_grpc(&head.headers),
+    }
+}
+
+/// A smaller body fits TCP's first window, so it arrives with its head.
+const UPLOAD_ABOVE_BYTES: u64 = 14_000;

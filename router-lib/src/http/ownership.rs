@@ -104,7 +104,7 @@ pub(crate) fn accept(
     if let Some(own) = &own {
         head.extensions.insert(own.clone());
     }
-    let count = RequestCost::begin(slicelet, key, &mut head.extensions);
+    let count = RequestCost::begin(slicelet, key, head);
     Ok(AcceptedRequest { own, count })
 }
 

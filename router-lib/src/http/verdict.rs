@@ -7,6 +7,7 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
+use mandoline_core::answers::AnswerKind;
 
 use crate::replica_choice::Verdict;
 
@@ -25,6 +26,19 @@ pub fn verdict<B>(answer: &Response<B>) -> Verdict {
     let has_failed = (status.is_server_error() && !is_missing)
         || grpc.is_some_and(|code| FAILED.contains(&code.as_bytes()));
     if has_failed { Verdict::Failed } else { Verdict::Served }
+}
+
+/// Returns what a response says about its task. A refusal is quick whatever the task's speed, so
+/// its time never counts.
+#[doc(hidden)]
+pub fn answer_kind<B>(answer: &Response<B>, may_time: bool) -> AnswerKind {
+    let is_served = (200..400).contains(&answer.status().as_u16())
+        && !answer.headers().contains_key(&GRPC_STATUS);
+    match is_served {
+        true if may_time => AnswerKind::Timed,
+        false if verdict(answer) == Verdict::Failed => AnswerKind::Failed,
+        _ => AnswerKind::Untimed,
+    }
 }
 
 /// Returns the result of a gRPC call by its trailers, if the head has no status.

@@ -88,6 +88,7 @@ impl ReportPeriod {
         report.clamp();
         report.sockets = owned.sockets.counts(view.assignment(), Some(session));
         report.misrouting = lock(&owned.misrouting).callers(now);
+        report.answers = owned.answers.take();
         report.sizes = owned.meter.as_ref().map_or_else(Vec::new, |meter| {
             let used = report.slices.len() * 31 + report.sockets.len() * 40;
             let room = REPORT_MAX_BYTES.saturating_sub(used);

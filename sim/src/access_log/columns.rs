@@ -28,6 +28,7 @@ enum Column {
     Path,
     Query,
     Bytes,
+    Took,
     Header(Box<str>),
     Other,
 }
@@ -85,6 +86,10 @@ impl Columns {
                 Column::Method => request.method = value.into(),
                 Column::Path => request.target = value.into(),
                 Column::Query => request.query = Some(value.into()),
+                // CloudFront writes seconds with a fraction, and IIS whole milliseconds.
+                Column::Took => {
+                    request.took = time::span(value, if value.contains('.') { 1.0 } else { 1e-3 });
+                }
                 Column::Bytes => request.bytes = value.parse().ok(),
                 Column::Header(name) if header == Some(name) => {
                     request.header = Some(unplus(value));
@@ -109,6 +114,7 @@ impl Column {
             "cs-method" => Self::Method,
             "cs-uri-stem" | "cs-uri" => Self::Path,
             "cs-uri-query" => Self::Query,
+            "time-taken" => Self::Took,
             "sc-bytes" => Self::Bytes,
             _ => match name.strip_prefix("cs(").and_then(|name| name.strip_suffix(')')) {
                 Some(header) => Self::Header(header.to_ascii_lowercase().into()),

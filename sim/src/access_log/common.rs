@@ -44,6 +44,7 @@ pub(super) fn parse<'a>(
         query: None,
         header: header.map(unescape),
         bytes: parse_bytes(bytes)?,
+        took: None,
     })
 }
 

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::time::Duration;
 
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -42,6 +43,8 @@ struct JsonFields<'a> {
     path: Option<Cow<'a, str>>,
     /// The line that a container runtime has wrapped.
     line: Option<Cow<'a, str>>,
+    /// Whether `duration` is in seconds. Envoy has milliseconds under that name.
+    is_caddy: bool,
 }
 
 impl<'a> JsonFields<'a> {
@@ -101,6 +104,13 @@ impl<'a> JsonFields<'a> {
             | "bytes"
             | "responseSize"
             | "DownstreamContentSize" => request.bytes = value.into_number(),
+            "upstream_time" | "upstream_response_time" => request.took = value.span(1.0),
+            "upstream_service_time" => request.took = value.span(1e-3),
+            "OriginDuration" => request.took = value.span(1e-9),
+            // These include the client's time.
+            "request_time" if request.took.is_none() => request.took = value.span(1.0),
+            "duration" if self.is_caddy => request.took = value.span(1.0),
+            "logger" => self.is_caddy = value.text().starts_with("http.log.access"),
             "log" => self.line = value.into_text(),
             _ => {}
         }
@@ -177,6 +187,10 @@ impl<'a> Value<'a> {
 
     fn text(self) -> Cow<'a, str> {
         self.into_text().unwrap_or_default()
+    }
+
+    fn span(self, unit: f64) -> Option<Duration> {
+        time::span(&self.text(), unit)
     }
 
     fn into_fields(self) -> Fields<'a> {

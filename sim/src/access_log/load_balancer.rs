@@ -37,6 +37,7 @@ pub(super) fn amazon<'a>(
         target: target_of(request.into()),
         header: header.filter(|name| *name == "user-agent").and_then(|_| agent()),
         bytes: parse_bytes(words[9])?,
+        took: time::span(words[4], 1.0),
         ..LoggedRequest::default()
     })
 }
@@ -68,6 +69,7 @@ pub(super) fn haproxy<'a>(line: &'a str, _: Option<&str>) -> Result<LoggedReques
         method: method_of(request).into(),
         target: target_of(request.into()),
         bytes: parse_bytes(words[4].trim_start_matches('+'))?,
+        took: words[2].split('/').nth(3).and_then(|response| time::span(response, 1e-3)),
         ..LoggedRequest::default()
     })
 }
@@ -122,6 +124,7 @@ pub(super) fn envoy<'a>(
         target: target_of(request.into()),
         header: agent.map(unescape),
         bytes: parse_bytes(sent)?,
+        took: rest.split_ascii_whitespace().nth(1).and_then(|it| time::span(it, 1e-3)),
         ..LoggedRequest::default()
     })
 }

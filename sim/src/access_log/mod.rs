@@ -148,6 +148,8 @@ pub(crate) struct LogLine<T> {
     pub(crate) part: Option<T>,
     /// The number of bytes sent.
     pub(crate) bytes: Option<u64>,
+    /// How long the server took.
+    pub(crate) took: Option<Duration>,
 }
 
 /// Parses the lines of one log.
@@ -213,7 +215,12 @@ impl<P: LogPart> AccessLogParser<P> {
     }
 
     fn wanted(&self, request: &LoggedRequest<'_>) -> Result<LogLine<P::Value>, LogProblem> {
-        Ok(LogLine { at: request.at, part: self.part.find(request)?, bytes: request.bytes })
+        Ok(LogLine {
+            at: request.at,
+            part: self.part.find(request)?,
+            bytes: request.bytes,
+            took: request.took,
+        })
     }
 
     /// Parses a line that a container runtime has wrapped in a JSON object.

@@ -23,6 +23,8 @@ pub(crate) struct LoggedRequest<'a> {
     pub(super) header: Option<Cow<'a, str>>,
     /// The size of the answer in bytes.
     pub(super) bytes: Option<u64>,
+    /// How long the server took.
+    pub(super) took: Option<Duration>,
 }
 
 impl LoggedRequest<'_> {

@@ -94,6 +94,7 @@ impl LogTemplate {
                 "method" => request.method = text(),
                 "path" => request.target = text(),
                 "query" => request.query = Some(text()),
+                "upstream_time" => request.took = time::span(value, 1.0),
                 "bytes_out" => request.bytes = value.parse().ok(),
                 name if name.strip_prefix("header:").is_some_and(|name| Some(name) == header) => {
                     request.header = Some(text());

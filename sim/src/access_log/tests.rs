@@ -64,17 +64,17 @@ fn what_stands_before_a_line_shifts_no_column() {
 
 #[test]
 fn each_format_is_told_by_a_line_and_gives_the_same_request() {
-    let proxy = r#"{"time":"2018-07-02T22:23:00.186Z","client":"10.0.0.1","method":"GET","host":"shop.example.org","path":"/cart/u1","protocol":"HTTP/1.1","status":200,"outcome":"answered","route":"carts","job":"carts","key":"00000000000000ab","bytes_out":57,"reason":null,"trace":null}"#;
-    let nginx = r#"{"time_iso8601":"2018-07-02T22:23:00+00:00","remote_addr":"10.0.0.1","host":"shop.example.org","request":"GET /cart/u1 HTTP/1.1","uri":"/index.php","status":"200","body_bytes_sent":"57"}"#;
-    let caddy = r#"{"level":"info","ts":1530570180.186,"logger":"http.log.access","msg":"handled request","request":{"remote_ip":"10.0.0.9","remote_port":"41342","client_ip":"10.0.0.1","proto":"HTTP/2.0","method":"GET","host":"shop.example.org","uri":"/cart/u1","headers":{"User-Agent":["curl/7.82.0"]}},"user_id":"","size":57,"status":200}"#;
-    let traefik = r#"{"ClientAddr":"10.0.0.1:41","ClientHost":"10.0.0.1","ClientUsername":"-","DownstreamContentSize":57,"RequestHost":"shop.example.org","RequestMethod":"GET","RequestPath":"/cart/u1","StartUTC":"2018-07-02T22:23:00.186641641Z","level":"info","msg":"","time":"2018-07-02T22:23:01Z"}"#;
-    let envoy_json = r#"{"start_time":"2018-07-02T22:23:00.186Z","method":"GET","path":"/cart/u1","authority":"shop.example.org","client_ip":"10.0.0.1","response_code":200,"bytes_sent":57}"#;
+    let proxy = r#"{"time":"2018-07-02T22:23:00.186Z","client":"10.0.0.1","method":"GET","host":"shop.example.org","path":"/cart/u1","protocol":"HTTP/1.1","status":200,"outcome":"answered","route":"carts","job":"carts","key":"00000000000000ab","upstream_time":0.048,"duration":9,"bytes_out":57,"reason":null,"trace":null}"#;
+    let nginx = r#"{"time_iso8601":"2018-07-02T22:23:00+00:00","remote_addr":"10.0.0.1","host":"shop.example.org","request":"GET /cart/u1 HTTP/1.1","uri":"/index.php","status":"200","request_time":"9","upstream_response_time":"0.048","body_bytes_sent":"57"}"#;
+    let caddy = r#"{"level":"info","ts":1530570180.186,"logger":"http.log.access","msg":"handled request","request":{"remote_ip":"10.0.0.9","remote_port":"41342","client_ip":"10.0.0.1","proto":"HTTP/2.0","method":"GET","host":"shop.example.org","uri":"/cart/u1","headers":{"User-Agent":["curl/7.82.0"]}},"user_id":"","duration":0.048,"size":57,"status":200}"#;
+    let traefik = r#"{"ClientAddr":"10.0.0.1:41","ClientHost":"10.0.0.1","ClientUsername":"-","DownstreamContentSize":57,"OriginDuration":48000000,"RequestHost":"shop.example.org","RequestMethod":"GET","RequestPath":"/cart/u1","StartUTC":"2018-07-02T22:23:00.186641641Z","level":"info","msg":"","time":"2018-07-02T22:23:01Z"}"#;
+    let envoy_json = r#"{"start_time":"2018-07-02T22:23:00.186Z","method":"GET","path":"/cart/u1","authority":"shop.example.org","client_ip":"10.0.0.1","response_code":200,"upstream_service_time":"48","duration":226,"bytes_sent":57}"#;
     let docker = r#"{"log":"10.0.0.1 - - [02/Jul/2018:22:23:00 +0000] \"GET http://shop.example.org/cart/u1 HTTP/1.1\" 200 57\n","stream":"stdout","time":"2018-07-02T22:23:00.1Z"}"#;
     let alb = r#"https 2018-07-02T22:23:00.186641Z app/my-lb/50dc6c495c0c9188 10.0.0.1:2817 10.0.0.1:80 0.086 0.048 0.037 200 200 0 57 "GET https://shop.example.org:443/cart/u1 HTTP/1.1" "curl/7.46.0" ECDHE-RSA-AES128-GCM-SHA256 TLSv1.2 arn:aws:x "Root=1-58337281" "www.example.com""#;
     let elb = r#"2018-07-02T22:23:00.186641Z my-lb 10.0.0.1:2817 10.0.0.1:80 0.086 0.048 0.037 200 200 0 57 "GET http://shop.example.org:80/cart/u1 HTTP/1.1" "curl/7.38.0" - -"#;
-    let haproxy = r#"Jul  2 22:23:00 lb haproxy[14389]: 10.0.0.1:33317 [02/Jul/2018:22:23:00.186] http-in static/srv1 10/0/30/69/109 200 57 - - ---- 1/1/1/1/0 0/0 {a "b"} {} "GET http://shop.example.org/cart/u1 HTTP/1.1""#;
-    let envoy = r#"[2018-07-02T22:23:00.186Z] "GET /cart/u1 HTTP/2" 200 - 154 57 226 100 "10.0.0.1, 10.0.0.7" "curl" "cc21d9b0" "shop.example.org" "tcp://10.0.2.1:80""#;
-    let istio = r#"[2018-07-02T22:23:00.186Z] "GET /cart/u1 HTTP/1.1" 200 - via_upstream - "-" 0 57 1 1 "10.0.0.1" "curl" "cc21d9b0" "shop.example.org" "127.0.0.1:80" inbound|80|| 127.0.0.6:1 10.0.0.2:80 10.0.0.1:2 - default"#;
+    let haproxy = r#"Jul  2 22:23:00 lb haproxy[14389]: 10.0.0.1:33317 [02/Jul/2018:22:23:00.186] http-in static/srv1 10/0/30/48/109 200 57 - - ---- 1/1/1/1/0 0/0 {a "b"} {} "GET http://shop.example.org/cart/u1 HTTP/1.1""#;
+    let envoy = r#"[2018-07-02T22:23:00.186Z] "GET /cart/u1 HTTP/2" 200 - 154 57 226 48 "10.0.0.1, 10.0.0.7" "curl" "cc21d9b0" "shop.example.org" "tcp://10.0.2.1:80""#;
+    let istio = r#"[2018-07-02T22:23:00.186Z] "GET /cart/u1 HTTP/1.1" 200 - via_upstream - "-" 0 57 50 48 "10.0.0.1" "curl" "cc21d9b0" "shop.example.org" "127.0.0.1:80" inbound|80|| 127.0.0.6:1 10.0.0.2:80 10.0.0.1:2 - default"#;
     for (format, line) in [
         ("json", proxy),
         ("json", nginx),
@@ -96,6 +96,8 @@ fn each_format_is_told_by_a_line_and_gives_the_same_request() {
             "{line}"
         );
         assert_eq!(parser.parse(line).unwrap().bytes, Some(57), "{line}");
+        let took = (line != docker).then_some(Duration::from_millis(48));
+        assert_eq!(parser.parse(line).unwrap().took, took, "{line}");
         assert!((at(line) - 1_530_570_180.1).abs() < 0.11, "{line}: {}", at(line));
     }
 }

@@ -4,6 +4,13 @@ use std::time::Duration;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 
+/// Reads how long a request took, in units of so many seconds. Logs have `-` or `-1` if it got no
+/// answer. More than a day is no time of a request either.
+pub(super) fn span(text: &str, unit: f64) -> Option<Duration> {
+    let seconds = text.parse::<f64>().ok()? * unit;
+    Duration::try_from_secs_f64(seconds).ok().filter(|_| seconds <= 86_400.0)
+}
+
 /// Reads `10/Oct/2000:13:55:36 -0700`, the form of Apache and nginx.
 pub(super) fn common(text: &str) -> Option<Duration> {
     with_zone(text, "%d/%b/%Y:%H:%M:%S %z")

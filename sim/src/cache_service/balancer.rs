@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mandoline_core::answers::{Answer, AnswerKind};
 use mandoline_core::command::EndReason;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
@@ -35,6 +36,9 @@ pub trait Balancer {
     /// Chooses the task of a request, if there is any.
     fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32>;
 
+    /// Takes the answer to a request. Rings ignore it.
+    fn answered(&mut self, _answer: &TaskAnswer) {}
+
     /// Lets a second pass.
     fn tick(&mut self);
 
@@ -42,14 +46,37 @@ pub trait Balancer {
     fn layout(&self) -> Layout;
 }
 
+/// The answer of a task, on its way to a caller.
+#[derive(Clone, Copy, Debug)]
+pub struct TaskAnswer {
+    /// The request's key.
+    pub key: SliceKey,
+    /// The number of the task.
+    pub task: u32,
+    /// The time that the task took.
+    pub took: Duration,
+    /// Whether the answer is an error of the task.
+    pub has_failed: bool,
+    /// The number of the caller.
+    pub caller: usize,
+    /// The time on the link between the two.
+    pub delay: Duration,
+}
+
 /// Returns Mandoline, a ring and a bounded ring.
 pub fn all(spec: &JobSpec, reporters: Reporters) -> [Box<dyn Balancer>; 3] {
-    let job = VirtualJob::new(spec.clone(), reporters);
-    [
-        Box::new(JobBalancer { job, tasks: BTreeMap::new() }),
-        Box::new(RingBalancer::new(None)),
-        Box::new(RingBalancer::new(Some(RecentLoad::default()))),
-    ]
+    let bounded = Box::new(RingBalancer::new(Some(RecentLoad::default())));
+    [mandoline(VirtualJob::new(spec.clone(), reporters)), ring(), bounded]
+}
+
+/// Returns the balancer of a job without tasks.
+pub fn mandoline(job: VirtualJob) -> Box<dyn Balancer> {
+    Box::new(JobBalancer { job, tasks: BTreeMap::new() })
+}
+
+/// Returns a plain ring.
+pub fn ring() -> Box<dyn Balancer> {
+    Box::new(RingBalancer::new(None))
 }
 
 /// Mandoline: a caller that follows the assignments of the real leader.
@@ -77,6 +104,14 @@ impl Balancer for JobBalancer {
     fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32> {
         let session = self.job.request(key, Load::from_milli(cost * 1_000))?;
         Some(self.tasks[&session])
+    }
+
+    fn answered(&mut self, answer: &TaskAnswer) {
+        let TaskAnswer { key, took, has_failed, caller, delay, .. } = *answer;
+        if let Some((&task, _)) = self.tasks.iter().find(|(_, task)| **task == answer.task) {
+            let kind = if has_failed { AnswerKind::Failed } else { AnswerKind::Timed };
+            self.job.answer(Answer { key, task, took, kind }, caller, delay);
+        }
     }
 
     fn tick(&mut self) {

@@ -12,7 +12,7 @@ use crate::percentile::Percentiles;
 use crate::timed_request::TimedRequest;
 use crate::virtual_job::Reporters;
 
-/// The most requests that are replayed. They take 48 MB, and some seconds.
+/// The most requests that are replayed. They take 80 MB, and some seconds.
 const REQUESTS_MAX: usize = 2_000_000;
 /// The most simulated seconds times tasks, for the same reason: a day with twenty tasks.
 const TASK_SECONDS_MAX: u64 = 20 * 86_400;
@@ -34,6 +34,7 @@ struct LoggedRequest {
     second: u64,
     key: SliceKey,
     cost: u64,
+    took: Option<Duration>,
 }
 
 /// The result of a replay.
@@ -45,6 +46,8 @@ pub struct ReplayOutcome {
     pub hit_rate: f64,
     /// The load of the busiest task over the mean: the median of the intervals with requests.
     pub busiest: f64,
+    /// The same by the time spent on requests, if the log has their times.
+    pub busiest_by_time: Option<f64>,
 }
 
 impl LogReplay {
@@ -59,7 +62,12 @@ impl LogReplay {
         let second = request.at.as_secs();
         if self.requests.len() < REQUESTS_MAX && second < TASK_SECONDS_MAX / u64::from(self.tasks) {
             let key = SliceKey::of(request.key.as_bytes());
-            self.requests.push(LoggedRequest { second, key, cost: request.weight });
+            self.requests.push(LoggedRequest {
+                second,
+                key,
+                cost: request.weight,
+                took: request.took,
+            });
         }
     }
 
@@ -104,16 +112,18 @@ impl LogReplay {
                     service.tick();
                     now += 1;
                 }
-                service.request(request.key, request.cost);
+                service.request(request.key, request.cost, request.took);
                 progress();
             }
             tallies.push(service.take_tally());
         }
         let busiest = tallies.iter().map(|tally| tally.busiest(self.tasks)).collect();
+        let by_time = tallies.iter().filter_map(|it| it.busiest_by_time(self.tasks)).collect();
         ReplayOutcome {
             policy: service.policy(),
             hit_rate: RequestTally::sum(&tallies).hit_rate(),
             busiest: Percentiles::of(busiest).unwrap_or_default().p50,
+            busiest_by_time: Percentiles::of(by_time).map(|it| it.p50),
         }
     }
 }
@@ -127,7 +137,7 @@ mod tests {
     use crate::workload::Workload;
 
     fn request(at: Duration, key: u64) -> TimedRequest {
-        TimedRequest { at, key: key.to_string().into(), weight: 1, bytes: None }
+        TimedRequest { at, key: key.to_string().into(), weight: 1, bytes: None, took: None }
     }
 
     #[test]
@@ -143,6 +153,18 @@ mod tests {
             log.run(&spec, log.default_cache_keys(), Duration::from_secs(60), &|| ());
         assert!(mandoline.busiest < 1.2 && ring.busiest > 1.4, "{mandoline:?} {ring:?}");
         assert!(mandoline.hit_rate > bounded.hit_rate, "{mandoline:?} {bounded:?}");
+    }
+
+    #[test]
+    fn the_times_of_a_log_show_a_costly_key_that_counts_hide() {
+        let mut log = LogReplay::new(4).unwrap();
+        for nth in 0..6_000 {
+            let took = Some(Duration::from_millis(if nth % 500 == 0 { 5_000 } else { 10 }));
+            log.take(&TimedRequest { took, ..request(Duration::from_millis(20 * nth), nth % 500) });
+        }
+        let spec = JobSpec::new("kv".parse().unwrap());
+        let [ours, ..] = log.run(&spec, 100, Duration::from_secs(60), &|| ());
+        assert!(ours.busiest < 1.3 && ours.busiest_by_time > Some(2.0), "{ours:?}");
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Tasks with a cache each, behind a balancer.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 
-use crate::cache_service::balancer::Balancer;
+use crate::cache_service::balancer::{Balancer, TaskAnswer};
 use crate::layout::Layout;
 use crate::lru::Lru;
 
@@ -25,6 +26,8 @@ pub struct RequestTally {
     pub hits: u64,
     /// The load of each task that had a request.
     pub loads: BTreeMap<u32, u64>,
+    /// The time that each task has spent on requests with a known time.
+    pub times: BTreeMap<u32, Duration>,
 }
 
 impl CacheService {
@@ -53,13 +56,19 @@ impl CacheService {
         self.caches.remove(&task);
     }
 
-    /// Serves a request.
-    pub fn request(&mut self, key: SliceKey, cost: u64) {
+    /// Serves a request. If its time is known, the balancer learns of it.
+    pub fn request(&mut self, key: SliceKey, cost: u64, took: Option<Duration>) {
         self.tally.requests += 1;
         let Some(task) = self.balancer.route(key, cost) else { return };
         let cache = self.caches.entry(task).or_insert_with(|| Lru::new(self.cache_keys));
         self.tally.hits += u64::from(cache.touch(key.0));
         *self.tally.loads.entry(task).or_default() += cost;
+        if let Some(took) = took {
+            *self.tally.times.entry(task).or_default() += took;
+            let delay = Duration::ZERO;
+            let answer = TaskAnswer { key, task, took, has_failed: false, caller: 0, delay };
+            self.balancer.answered(&answer);
+        }
     }
 
     /// Lets a second pass.
@@ -88,6 +97,9 @@ impl RequestTally {
             for (task, load) in &span.loads {
                 *sum.loads.entry(*task).or_default() += load;
             }
+            for (task, time) in &span.times {
+                *sum.times.entry(*task).or_default() += *time;
+            }
         }
         sum
     }
@@ -100,6 +112,12 @@ impl RequestTally {
     /// Returns the load of the busiest of so many tasks, over the mean.
     pub fn busiest(&self, tasks: u32) -> f64 {
         self.over_mean(self.loads.values().max(), tasks)
+    }
+
+    /// Returns the same by the time spent on requests, if any is known.
+    pub fn busiest_by_time(&self, tasks: u32) -> Option<f64> {
+        let most = self.times.values().max().filter(|most| !most.is_zero())?;
+        Some(most.div_duration_f64(self.times.values().sum()) * f64::from(tasks))
     }
 
     /// Returns the load of the idlest of so many tasks, over the mean.
@@ -132,7 +150,7 @@ mod tests {
     }
 
     fn ask_for_all(service: &mut CacheService) -> RequestTally {
-        (0..1_000_u64).for_each(|key| service.request(SliceKey::of(&key.to_le_bytes()), 1));
+        (0..1_000_u64).for_each(|key| service.request(SliceKey::of(&key.to_le_bytes()), 1, None));
         service.take_tally()
     }
 
@@ -152,7 +170,7 @@ mod tests {
     #[test]
     fn only_a_bounded_ring_spreads_a_hot_key_at_once() {
         let busiest = services().map(|mut service| {
-            (0..400).for_each(|_| service.request(SliceKey(7), 1));
+            (0..400).for_each(|_| service.request(SliceKey(7), 1, None));
             service.take_tally().busiest(4)
         });
         assert_eq!(busiest, [4.0, 4.0, 1.15]);

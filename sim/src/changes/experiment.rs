@@ -87,7 +87,7 @@ impl CaseRun<'_> {
     fn serve_seconds(&mut self, seconds: &[Vec<SliceKey>]) {
         for keys in seconds {
             self.service.tick();
-            keys.iter().for_each(|key| self.service.request(*key, 1));
+            keys.iter().for_each(|key| self.service.request(*key, 1, None));
         }
     }
 

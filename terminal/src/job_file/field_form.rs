@@ -9,7 +9,7 @@ use std::time::Duration;
 use mandoline_core::load::Load;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::{
-    Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
+    BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -354,6 +354,25 @@ field_form! {
     }),
     print: |consistency| Some(json!(consistency.to_string())),
     schema: { "enum": ["affinity", "exclusive"] }
+}
+
+/// `answers` or `counts`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase", expecting = "answers or counts")]
+pub(super) enum BalanceByField {
+    Answers,
+    Counts,
+}
+
+// The default is not printed, so that older versions can apply the output.
+field_form! {
+    BalanceByField => BalanceBy,
+    read: |given| Ok(match given {
+        Self::Answers => BalanceBy::Answers,
+        Self::Counts => BalanceBy::Counts,
+    }),
+    print: |by| (*by == BalanceBy::Counts).then(|| json!(by.to_string())),
+    schema: { "enum": ["answers", "counts"] }
 }
 
 /// A number of tasks, such as `1`, or a share of them, such as `10%`.

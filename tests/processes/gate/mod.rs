@@ -10,6 +10,7 @@ mod process_tree;
 mod forwarders;
 mod tls;
 mod local_disks;
+mod answers;
 
 use std::net::{Ipv4Addr, TcpListener};
 

@@ -70,6 +70,7 @@ impl Server {
             .route(HOOK, post(unload))
             .route(HEALTH, any(health))
             .route("/{key}", any(headers))
+            .route("/{key}/checked", post(|shared, _: Bytes| health(shared)))
             .route("/{key}/slow", any(slow))
             .route("/{key}/upload", any(upload))
             // More than the buffers of the sockets take.

@@ -60,6 +60,7 @@ pub(super) fn job_status(
         let waits_for = pending.get(session).and_then(|it| it.describe(shows_keys));
         let waits_for =
             waits_for.or_else(|| Some(format!("its hook to store {} of its keys", unstored?)));
+        let performance = measure.map(|measure| measure.performance).unwrap_or_default();
         pb::TaskStatus {
             task: Some(task.as_ref().into()),
             slices,
@@ -74,6 +75,9 @@ pub(super) fn job_status(
             metrics: metrics.map(Load::milli).collect(),
             waits_for: waits_for.unwrap_or_default(),
             last_requests: last_requests.get(session).copied().unwrap_or_default(),
+            latency_seconds: performance.latency.map(|latency| latency.as_secs_f64()),
+            failure_share: performance.failures.map(|it| f64::from(it.millionths()) / 1e6),
+            limited: performance.limit.map(|limit| limit.to_string()).unwrap_or_default(),
         }
     };
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };

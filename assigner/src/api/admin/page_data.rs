@@ -350,6 +350,7 @@ fn describe(
             "draining": task.phase == TaskPhase::Draining,
             "connected": known.is_none_or(|known| known.connected),
             "avoided_by": known.map_or(0, |known| known.avoided_by),
+            "limited": known.and_then(|known| Some(known.performance.limit?.to_string())),
         })
     };
     let total: Load = slices.iter().map(|(_, load)| *load).sum();
@@ -500,7 +501,8 @@ mod tests {
         };
         let loads = job.assignment.slices.iter().map(load).collect();
         let round = Round::new(Arc::clone(&job.assignment), loads, policy());
-        let next = NextRound { round: Some(round), hold: None, due: Duration::ZERO };
+        let next =
+            NextRound { round: Some(round), hold: None, due: Duration::ZERO, limits: vec![] };
         let page = describe(job, Some(&next), &BTreeMap::new(), &[]);
 
         let busiest = &page["busiest"][0];

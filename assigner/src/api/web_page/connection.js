@@ -11,7 +11,8 @@
  * @typedef {[reason: string, moves: number][]} Reasons
  * @typedef {{generation: string, at: number, by: string, moves: number, reasons: Reasons, load: number}} Round
  * @typedef {{name: string, address: string, slices: number, load: number | null, of_mean: number | null,
- *   keys?: number, draining: boolean, connected: boolean, avoided_by: number, zone?: string | null,
+ *   keys?: number, draining: boolean, connected: boolean, avoided_by: number,
+ *   limited?: string | null, zone?: string | null,
  *   revision?: string, began?: number | null}} Task
  * @typedef {[minute: number, loads: number[], busiest?: number | null]} HeatColumn
  * @typedef {{key: string, load: number, share: number, tasks: string[]}} HotKey

@@ -269,6 +269,7 @@ function nextRound({ hold, next_moves: moves, next_reasons: reasons }) {
 /** @param {import("./connection.js").Task} task */
 function taskState(task) {
   if (!task.connected) return { text: "not connected", mark: "bad" };
+  if (task.limited) return { text: task.limited, mark: "bad" };
   if (task.avoided_by > 0) return { text: `fails for ${task.avoided_by} callers`, mark: "bad" };
   return task.draining ? "draining" : "serving";
 }

@@ -19,7 +19,7 @@ use mandoline_core::origin::{EntryOrigin, Operator, WallTime};
 use mandoline_core::plan::{Edit, Move, Plan, Reason};
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::{
-    Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
+    BalanceBy, Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
 };
 use mandoline_core::state::{ClusterState, CommandReply};
 use mandoline_core::task::{SessionId, TaskInfo};
@@ -186,6 +186,10 @@ fn snapshots_are_written_and_read_as_ever() {
     let spec = JobSpec { local_disks: Some(3), ..JobSpec::new(job("e")) };
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     check_snapshot(&state, "snapshot-local-disks");
+    state.apply(Command::EnableFeature { feature: Feature::BalanceBy }).unwrap();
+    let spec = JobSpec { balance_by: BalanceBy::Counts, ..JobSpec::new(job("f")) };
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    check_snapshot(&state, "snapshot-balance-by");
 }
 
 /// Makes a job with two pieces of a slice that wait for their owner's consent.

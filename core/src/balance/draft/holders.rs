@@ -132,12 +132,11 @@ impl<'a> Holders<'a> {
             && self.list.iter().any(|holder| holder.serving && is_there(holder));
         let takes = |holder: &Holder| holder.serving && (!needs_there || is_there(holder));
         let tasks = round.assignment.tasks.values().zip(&self.list);
-        tasks
-            .map(|(task, holder)| match takes(holder) {
-                true => u64::from(task.info.capacity.thousandths()),
-                false => 0,
-            })
-            .collect()
+        let capacity = |task: &Task| {
+            let declared = u64::from(task.info.capacity.thousandths());
+            round.weights.get(&task.session).map_or(declared, |weight| weight.of(declared).max(1))
+        };
+        tasks.map(|(task, holder)| if takes(holder) { capacity(task) } else { 0 }).collect()
     }
 
     /// Returns the number of holders.

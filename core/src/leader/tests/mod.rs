@@ -19,11 +19,13 @@ mod hints;
 mod last_tasks;
 mod sockets;
 mod health;
+mod answers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::*;
+use crate::answers::CallerAnswers;
 use crate::assignment::Assignment;
 use crate::balance::{self, Round};
 use crate::caller_reports::{CallerId, CallerLoad, CallerReport};
@@ -452,6 +454,7 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
                 hot: vec![],
                 avoided: vec![],
                 lacks_outcomes: false,
+                answers: CallerAnswers::EMPTY,
                 sockets: Vec::new(),
             };
             let offer = offer.try_into().unwrap();

@@ -14,8 +14,9 @@ use http::header::{HeaderMap, HeaderValue};
 use http::{Response, StatusCode, Version};
 use mandoline::gateways::Region;
 use mandoline::http::headers::{hops, is_broken};
-use mandoline::http::verdict::verdict;
+use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
+use mandoline_core::answers::{self, AnswerKind};
 use mandoline_input::units::HumanDuration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -84,10 +85,14 @@ pub(crate) async fn exchange(
         });
         let request = counter.as_ref().and_then(RequestCounter::begin);
         checkout.under_way = Some(worker.pool.begin_answer(request));
+        let began = Instant::now();
         let answer = {
             let sent = pin!(send(forwarded, target, trace, &mut checkout, limit));
             within(forwarded, sent, limit, since).await
         };
+        if let Err(ProxyError::ResponseTimeout) = answer {
+            note_answer(forwarded, target, began, AnswerKind::Failed);
+        }
         let answer = answer.map_err(AttemptError::Final)??;
         let (fate, error) = match answer {
             // The gate keeps connections to its server, so this counts as the break of a kept one.
@@ -103,7 +108,9 @@ pub(crate) async fn exchange(
                 if let Some(load) = message::load(&mut response) {
                     admitted.job.owners.record_load(target, load);
                 }
-                if let Some(cost) = message::cost(&mut response) {
+                let cost = message::cost(&mut response);
+                let kind = answer_kind(&response, cost.is_none());
+                if let Some(cost) = cost {
                     count_cost(forwarded, cost);
                 }
                 if forwarded.has_owner()
@@ -112,6 +119,7 @@ pub(crate) async fn exchange(
                     worker.pool.give_back_unread(response.into_body(), checkout);
                     return Err(error);
                 }
+                note_answer(forwarded, target, began, kind);
                 checkout.until = forwarded.deadline;
                 return message::accept(response, checkout, forwarded.upgrade());
             }
@@ -120,6 +128,10 @@ pub(crate) async fn exchange(
         debug!(%error, ?fate, reused = checkout.reused, "Connection to a task broke");
         if let Some(fault) = body.fault() {
             return Err(AttemptError::Final(fault));
+        }
+        // A kept connection may break because it was idle.
+        if !checkout.reused && !matches!(fate, Fate::Untouched) {
+            note_answer(forwarded, target, began, AnswerKind::Failed);
         }
         match (fate, checkout.reused) {
             (Fate::Garbled, _) => {
@@ -145,6 +157,22 @@ pub(crate) async fn exchange(
                 }
             }
         }
+    }
+}
+
+/// Records a task's answer for the balancer. The time counts from the last part of the request, so
+/// a slow client adds nothing. Model servers have a rule of their own.
+fn note_answer(
+    forwarded: &ForwardedRequest<'_>,
+    target: &RequestTarget,
+    began: Instant,
+    kind: AnswerKind,
+) {
+    let ForwardedRequest { admitted, body, key, .. } = forwarded;
+    if forwarded.has_owner() && !admitted.route.is_llm && matches!(target.to, NextHop::Task(_)) {
+        let took = body.moved().map_or(began, |moved| moved.max(began)).elapsed();
+        let answer = answers::Answer { key: *key, task: target.session(), took, kind };
+        admitted.job.owners.clerk.note_answer(answer);
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use mandoline_core::answers::AnswerKind::{self, Timed, Untimed};
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::load::Load;
@@ -108,6 +109,8 @@ async fn each_request_is_counted_once_at_what_it_cost() {
     let report = window.close(slicelet.owned_for_tests(), Instant::now()).unwrap();
     let counted: u64 = report.slices.iter().map(|(_, load)| Load::milli(*load)).sum();
     assert_eq!(counted, 8_500);
+    let kinds: Vec<AnswerKind> = report.answers.answers().iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, [Timed, Untimed, Untimed, Untimed], "a named cost wins over the time");
 }
 
 #[tokio::test]

@@ -1,0 +1,252 @@
+//! Gives fewer keys to a task that answers more slowly than its peers, or that alone fails.
+//!
+//! The result is a weight, which multiplies the task's capacity in the planner. So loads keep their
+//! unit, a slice does not take the slowness of its task along, and all moves are ordinary ones.
+//!
+//! Each key has one vote, however many requests it has. So one slow or broken tenant says nothing
+//! about its task.
+
+mod reading;
+mod slowness;
+mod ejection;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::time::Duration;
+
+use crate::answers::{Answer, CallerAnswers, TaskAnswers};
+use crate::assignment::Assignment;
+use crate::generation::Generation;
+use crate::performance::ejection::Ejection;
+use crate::performance::reading::Reading;
+use crate::performance::slowness::{Peers, Slowness};
+use crate::region::REGION;
+use crate::spec::{BalanceBy, Ratio};
+use crate::state::Job;
+use crate::task::{SessionId, TaskPhase};
+use crate::time::Time;
+
+/// How a task has answered in the last period, and what follows from that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TaskPerformance {
+    /// The median time of its good answers, if there were any.
+    pub latency: Option<Duration>,
+    /// The share of its answers that failed, if any are known.
+    pub failures: Option<Ratio>,
+    /// Why it gets fewer keys, if so.
+    pub limit: Option<TaskLimit>,
+}
+
+/// Why a task gets fewer keys, with the part of its capacity that counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskLimit {
+    /// It answers more slowly than its peers.
+    Slow(Ratio),
+    /// It alone has failed, and has not earned its keys back yet.
+    Failing(Ratio),
+}
+
+impl TaskLimit {
+    /// Returns the part of the task's capacity that counts.
+    pub const fn weight(self) -> Ratio {
+        match self {
+            Self::Slow(weight) | Self::Failing(weight) => weight,
+        }
+    }
+}
+
+/// Prints the rest of a sentence that begins with the task's name.
+impl fmt::Display for TaskLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let weight = f64::from(self.weight().millionths()) / 1e6;
+        match self {
+            Self::Slow(_) => {
+                write!(f, "answers {:.1} times more slowly, so it has fewer keys", 1.0 / weight)
+            }
+            Self::Failing(_) => write!(
+                f,
+                "failed while the other tasks did not, so it has {:.0} % of its share of the keys",
+                weight * 100.0
+            ),
+        }
+    }
+}
+
+/// The answers of a job's tasks. Soft state: a new leader begins with full weights.
+#[derive(Clone, Debug)]
+pub struct PerformanceMonitor {
+    tasks: BTreeMap<SessionId, TaskRecord>,
+    ejection: Ejection,
+    period_began: Time,
+    /// The generations at the beginning of the last periods, the oldest first.
+    generations: VecDeque<Generation>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct TaskRecord {
+    /// The answers of this period, as the task itself and as its callers saw them.
+    own: TaskAnswers,
+    seen: TaskAnswers,
+    latency: Option<Duration>,
+    failures: Option<Ratio>,
+    slowness: Slowness,
+}
+
+impl TaskRecord {
+    /// Returns false if the task times nothing, or leaves most requests without an answer.
+    const fn sees_most_answers(&self) -> bool {
+        self.own.total() >= self.seen.total().saturating_sub(ANSWERS_MIN as u64) / 2
+    }
+}
+
+impl PerformanceMonitor {
+    pub(crate) fn new(now: Time, assignment: &Assignment) -> Self {
+        Self {
+            tasks: assignment.tasks.keys().map(|it| (*it, TaskRecord::default())).collect(),
+            ejection: Ejection::default(),
+            period_began: now,
+            generations: VecDeque::from(vec![assignment.generation; WARM_PERIODS]),
+        }
+    }
+
+    /// Follows a change of the job.
+    pub(crate) fn sync(&mut self, job: &Job) {
+        let tasks = &job.assignment.tasks;
+        if !self.tasks.keys().eq(tasks.keys()) {
+            let record = |task: &SessionId| (*task, self.tasks.remove(task).unwrap_or_default());
+            self.tasks = tasks.keys().map(record).collect();
+        }
+        self.ejection.sync(&job.assignment);
+        if !has_weights(job) {
+            self.ejection = Ejection::default();
+            self.tasks.values_mut().for_each(|task| task.slowness = Slowness::default());
+        }
+    }
+
+    /// Takes the answers in the report of a task.
+    pub(crate) fn note_own(&mut self, session: SessionId, sample: &TaskAnswers) {
+        if let Some(task) = self.tasks.get_mut(&session) {
+            sample.weighted().for_each(|(answer, weight)| task.own.add(answer, weight));
+        }
+    }
+
+    /// Takes the answers in the report of a caller.
+    pub(crate) fn note_seen(&mut self, sample: &CallerAnswers) {
+        for (answer, weight) in sample.weighted() {
+            if let Some(task) = self.tasks.get_mut(&answer.task) {
+                task.seen.add(answer, weight);
+            }
+        }
+    }
+
+    /// Ends the period if it has enough answers. Returns true if a weight has changed.
+    pub(crate) fn judge(&mut self, now: Time, job: &Job, tasks_name_costs: bool) -> bool {
+        if !self.is_period_over(now) {
+            return false;
+        }
+        // Weights recover by the clock, so a quiet job's long periods count several times.
+        let steps = now.since(self.period_began).min(PERIOD_MAX).div_duration_f64(PERIOD);
+        let readings = self.end_period(now, job, tasks_name_costs);
+        if !has_weights(job) || job.frozen {
+            return false;
+        }
+        let before = self.weights();
+        self.ejection.judge(&readings, steps);
+        // The way to another region takes time, so only the tasks of one region are peers.
+        let mut regions: BTreeMap<_, Vec<&Reading>> = BTreeMap::new();
+        for reading in &readings {
+            let region = job.assignment.tasks[&reading.task].info.labels.get(REGION);
+            regions.entry(region).or_default().push(reading);
+        }
+        for readings in regions.values() {
+            let peers = Peers::of(readings);
+            for reading in readings {
+                self.tasks.entry(reading.task).or_default().slowness.update(reading, &peers, steps);
+            }
+        }
+        before != self.weights()
+    }
+
+    fn is_period_over(&self, now: Time) -> bool {
+        let length = now.since(self.period_began);
+        let answers = |task: &TaskRecord| task.own.answers().len().max(task.seen.answers().len());
+        let answers: usize = self.tasks.values().map(answers).sum();
+        length >= PERIOD_MAX || length >= PERIOD_MIN && answers >= ANSWERS_MIN * self.tasks.len()
+    }
+
+    /// Begins the next period. Returns the readings of the serving tasks.
+    fn end_period(&mut self, now: Time, job: &Job, tasks_name_costs: bool) -> Vec<Reading> {
+        let assignment = &job.assignment;
+        // The tasks' own times include neither a slow link nor a wait at a gate. But they cannot be
+        // compared with those of callers, so all tasks must have them.
+        let prefers_own = self.tasks.values().all(TaskRecord::sees_most_answers);
+        self.period_began = now;
+        self.generations.push_back(assignment.generation);
+        let settled = self.generations.pop_front().expect("one was just added");
+        let mut readings = Vec::new();
+        for task in assignment.tasks.values() {
+            let record = self.tasks.entry(task.session).or_default();
+            let [own, seen] = [&mut record.own, &mut record.seen].map(std::mem::take);
+            let sample =
+                if prefers_own && own.total() > 0 || seen.total() == 0 { own } else { seen };
+            // No other task can show whether these keys or their task are at fault.
+            let pins = job.pins.iter().map(|pin| (&pin.task, pin.slice));
+            let fixed = pins.chain(job.quarantines.iter().map(|keys| (&keys.task, keys.slice)));
+            let fixed: Vec<_> = fixed.filter(|(name, _)| **name == task.info.name).collect();
+            let votes = |answer: &Answer| fixed.iter().all(|(_, keys)| !keys.contains(answer.key));
+            let tells_speed = |answer: &Answer| {
+                let replica = assignment.get(answer.key).1.replicas.of(task.session);
+                !tasks_name_costs && replica.is_some_and(|it| it.since <= settled)
+            };
+            let reading = Reading::new(task, sample, votes, tells_speed);
+            record.latency = reading.latency();
+            record.failures = reading.failures();
+            if task.phase == TaskPhase::Serving {
+                readings.push(reading);
+            }
+        }
+        readings
+    }
+
+    /// Returns how a task has answered.
+    pub(crate) fn of(&self, session: SessionId) -> TaskPerformance {
+        let Some(task) = self.tasks.get(&session) else { return TaskPerformance::default() };
+        let limit = self.limit_of(session);
+        TaskPerformance { latency: task.latency, failures: task.failures, limit }
+    }
+
+    /// Returns the tasks that get fewer keys.
+    pub(crate) fn limits(&self) -> impl Iterator<Item = (SessionId, TaskLimit)> {
+        self.tasks.keys().filter_map(|session| Some((*session, self.limit_of(*session)?)))
+    }
+
+    /// Returns the weights of the tasks that get fewer keys.
+    pub(crate) fn weights(&self) -> BTreeMap<SessionId, Ratio> {
+        self.limits().map(|(session, limit)| (session, limit.weight())).collect()
+    }
+
+    fn limit_of(&self, session: SessionId) -> Option<TaskLimit> {
+        let ratio = |weight: f64| Ratio::from_millionths((weight * 1e6) as u32);
+        let failing = self.ejection.weight_of(session).map(ratio).map(TaskLimit::Failing);
+        let slow = self.tasks.get(&session)?.slowness.weight().map(ratio).map(TaskLimit::Slow);
+        failing.into_iter().chain(slow).min_by_key(|limit| limit.weight())
+    }
+}
+
+/// Returns true if the answers of a job's tasks may move its keys.
+fn has_weights(job: &Job) -> bool {
+    job.spec.balance_by == BalanceBy::Answers && job.spec.local_disks.is_none()
+}
+
+/// The usual length of a period: a default round.
+const PERIOD: Duration = Duration::from_secs(10);
+/// A period ends with the first round after this time. In a shorter one, a stall would look like
+/// slowness.
+const PERIOD_MIN: Duration = Duration::from_secs(8);
+/// A period of a quiet job goes on until the mean task has this many answers,
+const ANSWERS_MIN: usize = 10;
+/// but no longer than this.
+const PERIOD_MAX: Duration = Duration::from_secs(60);
+/// A key tells the speed of its task after this many periods there. Before that it may have waited
+/// for its move, or missed the cache.
+const WARM_PERIODS: usize = 3;

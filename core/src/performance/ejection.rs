@@ -1,0 +1,123 @@
+//! Finds the one task that fails while the others do not, and lets it earn its keys back.
+
+use std::collections::BTreeSet;
+
+use crate::assignment::Assignment;
+use crate::key_hash::SliceKey;
+use crate::performance::reading::Reading;
+use crate::task::SessionId;
+
+/// The ejection of at most one task of a job.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ejection {
+    stage: Stage,
+    /// The keys that failed before the last ejection, and their task. If they fail at their next
+    /// task too, the keys are at fault.
+    witnesses: Option<(SessionId, BTreeSet<SliceKey>)>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Stage {
+    #[default]
+    Clear,
+    /// The task has failed for this many periods, each counted by its share of failures.
+    Suspected(SessionId, f64),
+    /// The task has this weight.
+    Ejected(SessionId, f64),
+}
+
+impl Ejection {
+    /// Forgets a task that no longer serves.
+    pub(super) fn sync(&mut self, assignment: &Assignment) {
+        if let Stage::Ejected(task, _) = self.stage
+            && assignment.serving_tasks().all(|serving| serving.session != task)
+        {
+            self.stage = Stage::Clear;
+        }
+    }
+
+    /// Takes the readings of a period that was `steps` times as long as usual.
+    pub(super) fn judge(&mut self, readings: &[Reading], steps: f64) {
+        if let Stage::Ejected(task, weight) = self.stage {
+            let own = readings.iter().find(|reading| reading.task == task);
+            let weight = own.map_or(1.0, |own| next_weight(weight, own, steps));
+            self.stage = if weight < 1.0 { Stage::Ejected(task, weight) } else { Stage::Clear };
+            return;
+        }
+        let accused = readings.iter().filter(|it| self.witnesses_against(it) >= KEYS_MIN);
+        let worst = accused.max_by(|one, other| failing([*one]).total_cmp(&failing([*other])));
+        let before = std::mem::take(&mut self.stage);
+        let Some(worst) = worst.filter(|worst| fails_alone(worst, readings)) else { return };
+        let periods = match before {
+            Stage::Suspected(task, periods) if task == worst.task => periods + failing([worst]),
+            _ => failing([worst]),
+        };
+        if periods < HICCUP_PERIODS {
+            self.stage = Stage::Suspected(worst.task, periods);
+        } else {
+            self.witnesses = Some((worst.task, worst.failing_keys.iter().copied().collect()));
+            self.stage = Stage::Ejected(worst.task, PROBE);
+        }
+    }
+
+    /// Returns the part of a task's capacity that counts, if it is ejected.
+    pub(super) fn weight_of(&self, session: SessionId) -> Option<f64> {
+        match self.stage {
+            Stage::Ejected(task, weight) if task == session => Some(weight),
+            _ => None,
+        }
+    }
+
+    /// Counts the failing keys of a task that have not ejected another one.
+    fn witnesses_against(&self, reading: &Reading) -> usize {
+        let spent = self.witnesses.as_ref().filter(|(task, _)| *task != reading.task);
+        let is_new = |key: &&SliceKey| spent.is_none_or(|(_, keys)| !keys.contains(key));
+        reading.failing_keys.iter().filter(is_new).count()
+    }
+}
+
+/// Returns true if a task fails, the others do not, and the task is not merely full.
+fn fails_alone(own: &Reading, all: &[Reading]) -> bool {
+    let others = || all.iter().filter(|other| other.task != own.task && other.votes > 0);
+    let shared = failing(others());
+    let usual_busy = others().map(Reading::busy).sum::<f64>() / others().count() as f64;
+    others().map(|other| other.votes).sum::<usize>() >= KEYS_MIN
+        && shared < SHARED_ABOVE
+        && failing([own]) > 2.0 * shared + FAILING_ABOVE
+        && own.busy() <= usual_busy
+}
+
+/// Returns the weight of an ejected task after a period.
+fn next_weight(weight: f64, own: &Reading, steps: f64) -> f64 {
+    let failed = failing([own]);
+    match own.votes {
+        0 => weight * GROWTH_UNASKED.powf(steps),
+        _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(steps),
+        _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(steps),
+        _ => PROBE.max(weight * (1.0 - failed)),
+    }
+}
+
+/// Returns the mean share of failures among the keys of some tasks.
+fn failing<'a>(readings: impl IntoIterator<Item = &'a Reading>) -> f64 {
+    let sum = |(failed, all), it: &Reading| (failed + it.failed_votes, all + it.votes);
+    let (failed, all) = readings.into_iter().fold((0.0, 0), sum);
+    failed / all.max(1) as f64
+}
+
+/// Failures of fewer periods are over before moves would pay.
+const HICCUP_PERIODS: f64 = 1.5;
+/// An ejected task keeps this weight, so that its repair shows.
+const PROBE: f64 = 0.03;
+/// The growth of the weight in a good period. It is full again after nine of them.
+const GROWTH: f64 = 1.5;
+/// The growth without requests. The task needs keys to prove itself.
+const GROWTH_UNASKED: f64 = 1.25;
+/// The growth while a single key fails. That key may be at fault, and must not keep the task empty.
+const GROWTH_IN_DOUBT: f64 = 1.05;
+/// It takes this many keys to tell a broken task from a broken tenant.
+const KEYS_MIN: usize = 2;
+/// A task fails if this share of its keys does, beyond twice the share of the others.
+const FAILING_ABOVE: f64 = 0.4;
+/// If the other tasks fail on this share of their keys, a move would gain little.
+const SHARED_ABOVE: f64 = 0.15;

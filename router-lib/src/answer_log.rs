@@ -1,0 +1,43 @@
+//! Samples answers on the request path, for the next load report.
+//!
+//! Each lane of threads has its own sample, so a lock is hardly ever contended.
+
+use std::sync::Mutex;
+
+use mandoline_core::answers::{Answer, AnswerSample};
+
+use crate::counters::{lane, lanes};
+use crate::sync::lock;
+
+/// The answers since the last report.
+pub(crate) struct AnswerLog<const MOST: usize> {
+    // Invariant: the number of lanes is a power of two.
+    lanes: Box<[AnswerLane<MOST>]>,
+}
+
+#[derive(Default)]
+#[repr(align(64))]
+struct AnswerLane<const MOST: usize>(Mutex<AnswerSample<MOST>>);
+
+impl<const MOST: usize> AnswerLog<MOST> {
+    pub(crate) fn new() -> Self {
+        Self { lanes: (0..lanes()).map(|_| AnswerLane::default()).collect() }
+    }
+
+    /// Offers an answer. It is left out if its lane is in use, so that no request waits.
+    pub(crate) fn note(&self, answer: Answer) {
+        if let Ok(mut sample) = self.lanes[lane() & (self.lanes.len() - 1)].0.try_lock() {
+            sample.add(answer, 1);
+        }
+    }
+
+    /// Returns a sample of all lanes, and empties them.
+    pub(crate) fn take(&self) -> AnswerSample<MOST> {
+        let mut all = AnswerSample::EMPTY;
+        for lane in &self.lanes {
+            let sample = std::mem::take(&mut *lock(&lane.0));
+            sample.weighted().for_each(|(answer, weight)| all.add(answer, weight));
+        }
+        all
+    }
+}
