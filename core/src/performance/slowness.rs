@@ -1,7 +1,7 @@
 //! Estimates how many times longer a task takes than its peers.
 //!
 //! The time includes the task's queue, so it falls when keys leave. The estimate therefore rises in
-//! small steps, and falls in smaller ones.
+//! steps, and falls in smaller ones.
 
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ impl Slowness {
         let is_faster = measured < (self.times / NOISE).max(NOISE);
         self.slower_for = if is_slower { self.slower_for.saturating_add(1) } else { 0 };
         self.faster_for = if is_faster { self.faster_for.saturating_add(1) } else { 0 };
-        if self.slower_for >= SLOWER_PERIODS {
+        // After a step, the queue needs a period to drain.
+        if self.slower_for >= SLOWER_PERIODS && self.slower_for.is_multiple_of(2) {
             self.times = (self.times * (measured / self.times).sqrt().min(RISE_MAX)).min(TIMES_MAX);
         } else if self.faster_for >= FASTER_PERIODS {
             self.times = (self.times / FALL.powf(steps)).max(1.0);
@@ -102,7 +103,7 @@ const SLOWER_PERIODS: u32 = 4;
 /// Its keys must also rank at least this many standard deviations above those of all tasks.
 const DEVIATIONS_MIN: f64 = 2.0;
 /// The largest step up. A full queue makes a task look far slower than it is.
-const RISE_MAX: f64 = 1.5;
+const RISE_MAX: f64 = 2.0;
 /// The estimate falls if a task takes less time than estimated, beyond this factor of noise,
 const NOISE: f64 = 1.25;
 /// for this many periods.

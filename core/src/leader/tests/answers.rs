@@ -60,7 +60,7 @@ fn only_a_task_that_alone_is_slow_or_fails_gets_fewer_keys() {
     let slow = |times| format!("t1 answers {times} times more slowly, so it has fewer keys");
     let ejected = "t1 failed while the other tasks did not, so it has 3 % of its share of the keys";
     let cases: [(&str, Behaviour, &str); 13] = [
-        ("slow", FIRST_IS_SLOW, &slow("3.0")),
+        ("slow", FIRST_IS_SLOW, &slow("2.8")),
         ("broken", FIRST_FAILS, ejected),
         ("for ever", |task, _| (Timed, if task == 1 { u64::MAX } else { 0 }), &slow("8.0")),
         ("timeouts", |task, _| if task == 1 { (Failed, 30_000) } else { WELL }, &slow("8.0")),
