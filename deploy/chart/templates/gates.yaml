@@ -27,8 +27,9 @@ spec:
   serviceName: {{ .job }}
   replicas: {{ hasKey . "replicas" | ternary .replicas 3 }}
   podManagementPolicy: Parallel
-  # An update goes on only if the new server has stayed ready with its first keys.
-  minReadySeconds: 15
+  # An update goes on only if the new server has stayed ready with its first keys. It gets them
+  # within 20 s.
+  minReadySeconds: 30
   selector:
     matchLabels: {app: {{ .job }}}
   template:
