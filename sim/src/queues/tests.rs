@@ -22,7 +22,9 @@ fn check(cases: &[QueueCase], consistency: Consistency, proxies: usize) {
             "autoscale" | "deploy" => ours.failed <= ring.failed + 0.01,
             _ => ours.failed <= counts.failed + 0.01 && ours.moves <= 0.5,
         };
-        if !holds || ours.hit_rate < ring.hit_rate - 0.03 {
+        // A quarter of the keys leaves and returns there, and an owner loads them both times.
+        let hits_lost = if case.name == "errors-pass" { 0.04 } else { 0.03 };
+        if !holds || ours.hit_rate < ring.hit_rate - hits_lost {
             missed.push(format!("{}\n  {ours:.3?}\n  {counts:.3?}\n  {ring:.3?}", case.name));
         }
     }
