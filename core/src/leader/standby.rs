@@ -84,9 +84,8 @@ fn sessions(assignment: &Assignment, phase: TaskPhase) -> BTreeSet<SessionId> {
 /// A task that joins this soon after a stop is probably a step of a rollout. Autoscalers take
 /// longer to change their mind.
 const RESTART_WITHIN: Duration = Duration::from_secs(30);
-/// A fill just before the next stop costs moves and gains nothing. So a task waits as long as it
-/// can, if it is to have its share within two default rounds.
-const WAIT_MAX: Duration = Duration::from_secs(18);
+/// A rollout goes on when the task is ready, which Kubernetes probes every ten seconds by default.
+const WAIT_MAX: Duration = Duration::from_secs(12);
 /// A job with short rounds expects faster reactions, so its tasks wait for at most this many.
 const WAIT_ROUNDS: u32 = 3;
 /// In a long rollout, or beside a task that keeps restarting, some task always waits. Hot keys must

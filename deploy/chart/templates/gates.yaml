@@ -27,9 +27,8 @@ spec:
   serviceName: {{ .job }}
   replicas: {{ hasKey . "replicas" | ternary .replicas 3 }}
   podManagementPolicy: Parallel
-  # An update goes on only if the new server has stayed ready with its first keys. It gets them
-  # within 20 s.
-  minReadySeconds: 30
+  # An update goes on only if the new server has stayed ready with its first keys.
+  minReadySeconds: 15
   selector:
     matchLabels: {app: {{ .job }}}
   template:

@@ -175,13 +175,13 @@ fn a_new_task_is_filled_beside_one_that_never_stays_connected() {
 }
 
 #[test]
-fn a_restarted_task_stands_by_for_eighteen_seconds() {
+fn a_restarted_task_stands_by_for_twelve_seconds() {
     for revision in ["v1", "v2"] {
         let mut scene = Scene::new();
         let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "v1")).collect();
         scene.pass(60, &[], uneven);
         let back = scene.restart(1, tasks[0], 2, revision);
-        scene.pass(17, &[], uneven);
+        scene.pass(11, &[], uneven);
         assert_eq!(scene.keys_of(back), 0.0);
         scene.pass(1, &[], uneven);
         assert!(scene.keys_of(back) > 0.2, "{revision}: {}", scene.keys_of(back));
