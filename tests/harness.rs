@@ -203,6 +203,12 @@ fn pause() {
     std::thread::park_timeout(Duration::from_millis(20));
 }
 
+/// Pauses between two polls of state in this process. A busy loop would take a core from the
+/// threads that it waits for.
+pub(crate) async fn next_poll() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
 /// An HTTP answer.
 #[derive(Debug)]
 pub(crate) struct Answer {

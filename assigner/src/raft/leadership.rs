@@ -11,9 +11,14 @@ use crate::raft::types::LogId;
 /// The timeout for another node to take over from a stopping leader. A transfer takes milliseconds,
 /// and without one an election follows anyway.
 pub(crate) const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for a node that has lost its leadership to learn the next leader.
+pub(crate) const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Transfers the leadership to the voter with the most log entries, if this node leads.
 pub(crate) async fn step_down(raft: &Raft) {
+    if !raft.is_leader() {
+        return;
+    }
     let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
     let metrics = raft.metrics().borrow_watched().clone();
     let known = metrics.replication.unwrap_or_default();
@@ -26,9 +31,12 @@ pub(crate) async fn step_down(raft: &Raft) {
     heirs.sort_unstable();
     while let Some((_, heir)) = heirs.pop() {
         let left = deadline.saturating_duration_since(Instant::now());
-        if !raft.is_leader()
-            || left.is_zero()
-            || transfer_leadership(raft, heir, left / (heirs.len() as u32 + 1)).await
+        if !raft.is_leader() {
+            // The election of the previous heir is under way.
+            await_other_leader(raft, left).await;
+            return;
+        }
+        if left.is_zero() || transfer_leadership(raft, heir, left / (heirs.len() as u32 + 1)).await
         {
             return;
         }
@@ -37,9 +45,11 @@ pub(crate) async fn step_down(raft: &Raft) {
 
 /// Transfers the leadership to `heir`. Returns true if `heir` took it in time.
 pub(crate) async fn transfer_leadership(raft: &Raft, heir: u64, within: Duration) -> bool {
-    if raft.trigger().transfer_leader(heir).await.is_err() {
-        return false;
-    }
+    raft.trigger().transfer_leader(heir).await.is_ok() && await_other_leader(raft, within).await
+}
+
+/// Returns true if another node leads within this time.
+async fn await_other_leader(raft: &Raft, within: Duration) -> bool {
     let me = *raft.node_id();
     let wait = raft.wait(Some(within));
     wait.metrics(|now| now.current_leader.is_some_and(|leader| leader != me), "hand-over")

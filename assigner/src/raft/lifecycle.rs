@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
@@ -17,7 +18,7 @@ use crate::raft::disk::{self, RaftDisk, Storage};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::failure::{FailureReporter, NodeFailure};
 use crate::raft::foreign_calls::{Beginning, ForeignCalls, check_unmarked};
-use crate::raft::leadership::step_down;
+use crate::raft::leadership::{LEADER_TRANSFER_TIMEOUT, NEXT_LEADER_TIMEOUT, step_down};
 use crate::raft::log::RaftLog;
 use crate::raft::log_compaction::compact_log;
 use crate::raft::membership_change::finish_interrupted_changes;
@@ -53,6 +54,7 @@ impl Consensus {
             ending: CancellationToken::new(),
             tasks: TaskTracker::new(),
             writer: Arc::new(Mutex::new(Some(writer))),
+            stopping: CancellationToken::new(),
             stopped: Arc::default(),
         };
         consensus.spawn_tasks(publisher, reporter);
@@ -92,7 +94,15 @@ impl Consensus {
         self.stopped.get_or_init(|| self.shut_down()).await;
     }
 
+    /// Returns how long to wait for the name of the next leader, after this node's leadership has
+    /// ended. A node that shuts down learns the name from its transfer. Any other node may be cut
+    /// off, so its callers had better ask elsewhere soon.
+    pub(crate) fn next_leader_timeout(&self) -> Duration {
+        if self.stopping.is_cancelled() { LEADER_TRANSFER_TIMEOUT } else { NEXT_LEADER_TIMEOUT }
+    }
+
     async fn shut_down(&self) {
+        self.stopping.cancel();
         if let Some(raft) = self.node.raft.current() {
             step_down(&raft).await;
             if let Err(error) = raft.shutdown().await {

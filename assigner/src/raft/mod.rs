@@ -91,6 +91,8 @@ pub struct Consensus {
     tasks: TaskTracker,
     /// The thread that writes to the disk.
     writer: Arc<Mutex<Option<JoinHandle<()>>>>,
+    /// Cancelled when the shutdown begins, before the transfer of the leadership.
+    stopping: CancellationToken,
     stopped: Arc<OnceCell<()>>,
 }
 

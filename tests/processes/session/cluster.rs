@@ -184,7 +184,7 @@ pub(crate) async fn eventually<T>(what: &str, answer: impl Fn() -> Option<T>) ->
             if let Some(found) = answer() {
                 return found;
             }
-            tokio::task::yield_now().await;
+            crate::harness::next_poll().await;
         }
     };
     tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("there never was {what}"))

@@ -124,7 +124,7 @@ impl Leader {
             loop {
                 match TcpListener::bind(&self.address).await {
                     Ok(listener) => break listener,
-                    Err(_) => tokio::task::yield_now().await,
+                    Err(_) => crate::harness::next_poll().await,
                 }
             }
         };

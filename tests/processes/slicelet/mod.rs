@@ -55,7 +55,7 @@ async fn ready(slicelet: &Slicelet) -> SessionId {
 async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> bool) {
     let wait = async {
         while !is(slicelet) {
-            tokio::task::yield_now().await;
+            crate::harness::next_poll().await;
         }
     };
     timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
@@ -248,7 +248,7 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
     assert_eq!(heard.lock().unwrap().len(), 1, "it came once");
     let left = timeout(PATIENCE, async {
         while follower.watchers() > 0 {
-            tokio::task::yield_now().await;
+            crate::harness::next_poll().await;
         }
     });
     left.await.expect("whoever is in touch listens to nobody else");

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use mandoline_core::command::Command;
@@ -31,8 +30,6 @@ use crate::api::task::session::{REGISTER_TIMEOUT, SessionContext};
 use crate::raft::{ProposeError, RaftRole};
 use crate::sessions::{Grant, SessionAttachment};
 
-/// The timeout for a node that has lost its leadership to learn the new leader.
-const NEW_LEADER_TIMEOUT: Duration = Duration::from_millis(200);
 /// The most replies in the queue. A task that asks faster than it reads is disconnected.
 const REPLY_QUEUE_MAX: usize = 64;
 /// An agent reports a health check as soon as it has attached, so long before this heartbeat.
@@ -282,7 +279,7 @@ impl SessionConnection {
     async fn redirect_to_leader(&mut self) {
         let known =
             self.role.wait_for(|role| matches!(role, RaftRole::Follower { leader: Some(_) }));
-        let redirect = match timeout(NEW_LEADER_TIMEOUT, known).await {
+        let redirect = match timeout(self.context.consensus.next_leader_timeout(), known).await {
             Ok(Ok(role)) => redirect(&role),
             Ok(Err(_)) | Err(_) => Reply::Redirect(pb::Redirect::default()),
         };
