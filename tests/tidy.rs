@@ -25,7 +25,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
             "tokio-postgres",
             "clap",
             "hyper-rustls",
-            "mandoline-server",
+            "mandoline-control-port",
         ],
     ),
     ("mandoline-assigner", &["mandoline"]),
@@ -61,20 +61,25 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
 
 /// The folders of the workspace's crates.
 fn members() -> Vec<String> {
-    let manifest = read(&root().join("Cargo.toml"));
-    let (_, rest) = manifest.split_once("\nmembers = [").expect("a workspace has members");
-    let (list, _) = rest.split_once(']').expect("the list ends");
-    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+    let files = tracked_files();
+    let folders = files.iter().filter_map(|file| file.strip_suffix("/Cargo.toml"));
+    folders.filter(|folder| !folder.starts_with("bindings/")).map(str::to_owned).collect()
+}
+
+/// The files that git tracks, by their path from the root.
+fn tracked_files() -> Vec<String> {
+    let listed = Command::new("git").args(["ls-files"]).current_dir(root()).output();
+    let listed = listed.expect("git is installed");
+    assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
+    String::from_utf8_lossy(&listed.stdout).lines().map(str::to_owned).collect()
 }
 
 /// All Rust files of the workspace but generated ones, by their path from the root.
 fn sources() -> Vec<(String, String)> {
-    let root = root();
-    // Some crates lie inside others.
-    let outer = members().into_iter().filter(|folder| !folder.contains('/'));
-    let folders = outer.chain(["tests".to_owned()]);
-    let paths = folders.flat_map(|folder| files(&root.join(folder), ".rs"));
-    let paths = paths.filter(|path| !path.components().any(|part| part.as_os_str() == "generated"));
+    let is_source = |file: &String| {
+        file.ends_with(".rs") && !file.starts_with("bindings/") && !file.contains("/generated/")
+    };
+    let paths = tracked_files().into_iter().filter(is_source).map(|file| root().join(file));
     paths.map(|path| (name(&path), read(&path))).collect()
 }
 
@@ -251,10 +256,11 @@ fn modules_are_listed_in_order_of_use() {
 
 #[test]
 fn only_three_commands_link_the_assigner() {
-    let allowed = ["cli/src/assigner_node.rs", "cli/src/snapshots.rs", "lab/src/dev/"];
+    let allowed = ["cli/src/assigner_node.rs", "cli/src/snapshots.rs", "crates/lab/src/dev/"];
     let broken = sources().into_iter().filter(|(name, text)| {
-        let is_command =
-            ["cli/src/", "lab/src/", "terminal/src/"].iter().any(|c| name.starts_with(c));
+        let is_command = ["cli/src/", "crates/lab/src/", "crates/cli-support/src/"]
+            .iter()
+            .any(|c| name.starts_with(c));
         let is_allowed = allowed.iter().any(|path| name.starts_with(path));
         is_command && !is_allowed && text.contains("use mandoline_assigner::")
     });
@@ -341,12 +347,8 @@ fn every_metric_is_documented() {
 
 #[test]
 fn nothing_names_the_machine_that_it_was_written_on() {
-    let listed = Command::new("git").args(["ls-files"]).current_dir(root()).output();
-    let listed = listed.expect("git is installed");
-    assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
-    let listed = String::from_utf8_lossy(&listed.stdout);
     let mut broken = String::new();
-    for file in listed.lines().filter(|file| *file != "tests/tidy.rs") {
+    for file in tracked_files().iter().filter(|file| *file != "tests/tidy.rs") {
         let Ok(text) = fs::read_to_string(root().join(file)) else { continue };
         for (index, line) in text.lines().enumerate() {
             if ["/work/", "/root/", "/tmp/bash_jobs"].iter().any(|path| line.contains(path)) {

@@ -12,9 +12,9 @@ use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use mandoline::slicelet::State as SessionState;
-use mandoline_server::metric_table::{MetricRow, record};
-use mandoline_server::open_metrics::{self, OpenMetricsRecorder};
-use mandoline_server::process_metrics::with_process_metrics;
+use mandoline_control_port::metric_table::{MetricRow, record};
+use mandoline_control_port::open_metrics::{self, OpenMetricsRecorder};
+use mandoline_control_port::process_metrics::with_process_metrics;
 use metrics::labels;
 
 use crate::context::{AgentContext, LastCheck, ServingTask};

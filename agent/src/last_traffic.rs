@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use mandoline::Slicelet;
+use mandoline_cli_support::assigner_client::AssignerClient;
+use mandoline_cli_support::server_defaults::LINGER;
+use mandoline_cli_support::status_output::task_named;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AssignerClient;
-use mandoline_terminal::server_defaults::LINGER;
-use mandoline_terminal::status_output::task_named;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 

@@ -36,15 +36,15 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::TryFutureExt as _;
+use mandoline_cli_support::access_args::AccessArgs;
+use mandoline_cli_support::server_defaults::{LINGER, default_assigners};
+use mandoline_cli_support::{ports, shutdown_signal};
+use mandoline_config_values::units::HumanDuration;
+use mandoline_control_port::access_config::{AccessConfig, connector};
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_input::units::HumanDuration;
 use mandoline_proxy::descriptors;
-use mandoline_server::access_config::{AccessConfig, connector};
-use mandoline_terminal::access_args::AccessArgs;
-use mandoline_terminal::server_defaults::{LINGER, default_assigners};
-use mandoline_terminal::{ports, shutdown_signal};
 use rustix::process::{Signal, kill_process};
 use tracing::{error, info};
 

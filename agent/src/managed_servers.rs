@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mandoline_cli_support::assigner_client::AssignerClient;
+use mandoline_cli_support::status_output::similar_job;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AssignerClient;
-use mandoline_terminal::status_output::similar_job;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};

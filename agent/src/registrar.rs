@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use mandoline::Generation;
 use mandoline::slicelet::{Health, Shutdown, Slicelet, State};
+use mandoline_cli_support::server_defaults::GRACE;
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
-use mandoline_input::units::HumanDuration;
 use mandoline_proxy::services::health_check::{CheckFailure, HealthTracker};
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
-use mandoline_terminal::server_defaults::GRACE;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};

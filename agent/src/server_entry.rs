@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use mandoline_cli_support::server_defaults::Label;
 use mandoline_core::name::{NameError, TaskName};
 use mandoline_core::task::{Address, Capacity};
-use mandoline_terminal::server_defaults::Label;
 
 /// A server to register as a task.
 #[derive(Clone, Debug, PartialEq, Eq)]

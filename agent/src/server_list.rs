@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
+use mandoline_config_values::yaml_file;
 use mandoline_core::name::TaskName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_input::yaml_file;
 use mandoline_proxy::services::server_pools::HealthCheckSchedule;
 use tracing::warn;
 

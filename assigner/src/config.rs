@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use mandoline_access::join_token::JoinToken;
+use mandoline_control_port::access_config::{AccessConfig, OpenPortError};
 use mandoline_core::task::Address;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_server::access_config::{AccessConfig, OpenPortError};
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ impl AssignerConfig {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_server::access_config::ClusterTls;
+    use mandoline_control_port::access_config::ClusterTls;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use mandoline_control_port::metric_table::{MetricRow, record};
+use mandoline_control_port::open_metrics::OpenMetricsRecorder;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::state::Job;
-use mandoline_server::metric_table::{MetricRow, record};
-use mandoline_server::open_metrics::OpenMetricsRecorder;
 use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_recorder};
 use tonic::Code;
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use mandoline_access::join_token::JoinToken;
+use mandoline_control_port::access_config::{AccessConfig, client_tls};
 use mandoline_proto::metadata::NODE_PROOF;
-use mandoline_server::access_config::{AccessConfig, client_tls};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 

@@ -8,9 +8,9 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use mandoline_control_port::open_metrics;
 use mandoline_core::command::ClusterId;
 use mandoline_proto::metadata::CLUSTER;
-use mandoline_server::open_metrics;
 
 /// The data behind the pages.
 pub(crate) trait StatusPages: Send + Sync + 'static {

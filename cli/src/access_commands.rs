@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use mandoline_access::caller_list::{CallerList, NamedCaller};
 use mandoline_access::caller_token::TokenDigest;
+use mandoline_cli_support::access_file::{check_callers, read_access_file};
+use mandoline_cli_support::status_output::OutputArgs;
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::text::Text;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::Text;
-use mandoline_terminal::access_file::{check_callers, read_access_file};
-use mandoline_terminal::status_output::OutputArgs;
-use mandoline_terminal::text_table::TextTable;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 

@@ -8,14 +8,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use futures_util::future::OptionFuture;
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient, ClientArgs};
+use mandoline_cli_support::status_output::{self, OutputArgs, job_name, similar_job, task_named};
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_input::units::HumanDuration;
 use mandoline_proto::pb;
 use mandoline_proxy::access_log::timestamp::timestamp;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs};
-use mandoline_terminal::status_output::{self, OutputArgs, job_name, similar_job, task_named};
 use serde_json::json;
 
 use crate::drain::DrainWait;
@@ -404,7 +404,7 @@ pub(crate) fn read(file: &Path) -> Result<(String, String), UserError> {
             .map_err(|error| UserError::new("cannot read standard input").because(error))?;
         return Ok((text, "standard input".to_owned()));
     }
-    Ok((mandoline_input::yaml_file::read_text(file)?, file.display().to_string()))
+    Ok((mandoline_config_values::yaml_file::read_text(file)?, file.display().to_string()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::{Subcommand, ValueEnum};
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::status_output;
+use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::assignment::{Assignment, SliceAssignment};
 use mandoline_core::hand_off::Transit;
 use mandoline_core::key_hash::SliceKey;
@@ -14,9 +17,6 @@ use mandoline_core::task::SessionId;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proto::update::{Assembler, Update};
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output;
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 use crate::admin_commands::AdminArgs;

@@ -6,16 +6,16 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
-use mandoline_input::units::age;
-use mandoline_proto::flags::millis;
-use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::{
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::status_output::{
     hint_json, hints, incidents, incidents_json, job_name, stale_warning,
 };
-use mandoline_terminal::text_table::TextTable;
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::units::age;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_proto::flags::millis;
+use mandoline_proto::pb;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response};

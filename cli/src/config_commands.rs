@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mandoline::documents::DocumentName;
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::status_output::print_text;
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::text::ChangeReason;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::ChangeReason;
 use mandoline_proto::pb;
 use mandoline_proxy::file::sections::documents::check_document;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::print_text;
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 use crate::admin_commands::{self, AdminArgs, time};

@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient, ClientArgs};
+use mandoline_cli_support::status_output;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient, ClientArgs};
-use mandoline_terminal::status_output;
 use serde_json::Value;
 
 use crate::check::ClusterCheck;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use mandoline_cli_support::assigner_client::AssignerClient;
+use mandoline_cli_support::server_defaults::LINGER;
+use mandoline_cli_support::status_output::{job_name, task_named};
 use mandoline_core::consent::{FINISH_WITHIN, GATE};
 use mandoline_core::name::TaskName;
 use mandoline_core::user_error::UserError;
 use mandoline_core::work_report::describe_losses;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AssignerClient;
-use mandoline_terminal::server_defaults::LINGER;
-use mandoline_terminal::status_output::{job_name, task_named};
 use tokio::time::{Instant, sleep};
 
 /// The default wait, beside the time that the task may take to finish its work.

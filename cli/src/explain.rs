@@ -4,14 +4,14 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use mandoline_cli_support::assigner_client::AdminStub;
+use mandoline_cli_support::status_output::{generation, slice, units};
+use mandoline_config_values::text::one_line;
+use mandoline_config_values::units::{HumanDuration, age};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::one_line;
-use mandoline_input::units::{HumanDuration, age};
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AdminStub;
-use mandoline_terminal::status_output::{generation, slice, units};
 use serde_json::{Value, json};
 
 use crate::admin_commands::{AdminArgs, JobArg, time};

@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::assigner_client::AdminStub;
+use mandoline_cli_support::status_output::{has_too_few_requests, units};
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::text::one_line;
 use mandoline_core::key_hash::TEXT_MAX;
 use mandoline_core::name::JobName;
 use mandoline_core::slice::Slice;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::one_line;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AdminStub;
-use mandoline_terminal::status_output::{has_too_few_requests, units};
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 use crate::admin_commands::AdminArgs;

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_cli_support::{job_file, job_text, status_output};
 use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proto::pb::plan_change_request::Change;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::text_table::TextTable;
-use mandoline_terminal::{job_file, job_text, status_output};
 use serde_json::{Value, json};
 
 use crate::admin_commands::{AdminArgs, read, time};

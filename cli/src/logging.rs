@@ -8,8 +8,8 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal as _};
 
 use clap::ValueEnum;
+use mandoline_config_values::text::{printable_json, without_marks};
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::{printable_json, without_marks};
 use tracing_subscriber::EnvFilter;
 
 /// Format of the log.

@@ -219,7 +219,7 @@ fn main() -> ExitCode {
     match start(read_arguments()) {
         Ok(code) => code,
         Err(failure) => {
-            eprintln!("{}", mandoline_input::text::printable(&failure.to_string()));
+            eprintln!("{}", mandoline_config_values::text::printable(&failure.to_string()));
             ExitCode::from(2)
         }
     }

@@ -4,12 +4,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::status_output::{generation, slice, units};
+use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::{generation, slice, units};
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 use crate::admin_commands::{AdminArgs, time};

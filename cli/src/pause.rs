@@ -4,15 +4,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::text::ChangeReason;
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::{AtEnd, Pause, PauseId, PauseOrder, PausePhase, PauseScope};
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::ChangeReason;
-use mandoline_input::units::HumanDuration;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -5,17 +5,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
-use mandoline_input::units::age;
-use mandoline_proto::pb;
-use mandoline_proto::pb::plan_change_request::Change;
-use mandoline_terminal::assigner_client::AdminStub;
-use mandoline_terminal::job_text;
-use mandoline_terminal::status_output::{
+use mandoline_cli_support::assigner_client::AdminStub;
+use mandoline_cli_support::job_text;
+use mandoline_cli_support::status_output::{
     generation, has_too_few_requests, imbalance, millionths, units,
 };
-use mandoline_terminal::text_table::TextTable;
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::units::age;
+use mandoline_core::name::JobName;
+use mandoline_core::user_error::UserError;
+use mandoline_proto::pb;
+use mandoline_proto::pb::plan_change_request::Change;
 use serde_json::{Value, json};
 
 use crate::admin_commands::{AdminArgs, JobArg, no_such_job, time};

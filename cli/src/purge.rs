@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_core::purges::{PURGES_DOCUMENT, Purge, PurgeError, PurgedResponses};
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::AdminStub;
 use serde_json::json;
 
 use crate::admin_commands::AdminArgs;

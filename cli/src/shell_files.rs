@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap_complete::Shell;
+use mandoline_cli_support::status_output::print_text;
 use mandoline_core::user_error::UserError;
-use mandoline_terminal::status_output::print_text;
 
 /// Prints the file by which a shell completes commands and options
 ///

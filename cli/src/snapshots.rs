@@ -6,11 +6,11 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use mandoline_assigner::raft::backup::{self, Backup, BackupError};
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::status_output::OutputArgs;
+use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AdminStub, AssignerClient};
-use mandoline_terminal::status_output::OutputArgs;
-use mandoline_terminal::text_table::TextTable;
 use serde_json::json;
 
 use crate::admin_commands::{AdminArgs, time};

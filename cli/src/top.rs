@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use mandoline_cli_support::assigner_client::{AssignerClient, ClientArgs};
+use mandoline_cli_support::shutdown_signal;
+use mandoline_cli_support::status_output::{job_name, similar_job, units};
+use mandoline_config_values::text::printable;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::printable;
 use mandoline_proto::pb;
-use mandoline_terminal::assigner_client::{AssignerClient, ClientArgs};
-use mandoline_terminal::shutdown_signal;
-use mandoline_terminal::status_output::{job_name, similar_job, units};
 use rustix::termios::tcgetwinsize;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 #[allow(dead_code)] // `bench` uses the rest of it
-#[path = "../../lab/src/bench/processes.rs"]
+#[path = "../../crates/lab/src/bench/processes.rs"]
 mod processes;
 #[allow(dead_code)] // the target `processes` uses the rest of it
 #[path = "../harness.rs"]

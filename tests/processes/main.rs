@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 #[allow(dead_code)] // `bench` uses the rest of it
-#[path = "../../lab/src/bench/processes.rs"]
+#[path = "../../crates/lab/src/bench/processes.rs"]
 mod processes;
 #[path = "../harness.rs"]
 mod harness;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline::http::key::{KeyFrom, KeyInput};
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_input::units::HumanDuration;
 
 use crate::gate::hook::HookTarget;
 use crate::gate::tls::TlsMode;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use mandoline_access::certificate::CertificateName;
+use mandoline_control_port::access_config::AccessConfig;
+use mandoline_control_port::certificates::ServerTls;
+use mandoline_control_port::client_certificate::ClientNames;
 use mandoline_core::user_error::UserError;
-use mandoline_server::access_config::AccessConfig;
-use mandoline_server::certificates::ServerTls;
-use mandoline_server::client_certificate::ClientNames;
 
 /// What the gate demands of its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mandoline_access::certificate;
+use mandoline_control_port::guard::AccessGuard;
 use mandoline_core::command::NodeId;
-use mandoline_server::guard::AccessGuard;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::raft::RaftStatus;
@@ -74,8 +74,8 @@ mod tests {
     use mandoline_access::caller_list::{CallerList, NamedCaller};
     use mandoline_access::caller_token::TokenDigest;
     use mandoline_access::join_token::JoinToken;
-    use mandoline_server::access_config::AccessConfig;
-    use mandoline_server::access_file::AccessFile;
+    use mandoline_control_port::access_config::AccessConfig;
+    use mandoline_control_port::access_file::AccessFile;
 
     use super::*;
     use crate::alarms::node_findings::tests::healthy;

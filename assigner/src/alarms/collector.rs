@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_control_port::certificates::ServerTls;
+use mandoline_control_port::guard::AccessGuard;
+use mandoline_control_port::process_metrics::open_files;
 use mandoline_core::feature::Feature;
 use mandoline_distributor::hub::Hub;
-use mandoline_server::certificates::ServerTls;
-use mandoline_server::guard::AccessGuard;
-use mandoline_server::process_metrics::open_files;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 

@@ -36,10 +36,10 @@ use std::sync::Arc;
 
 use futures_util::{Stream, stream};
 use mandoline_access::caller::{CallCounts, Caller};
+use mandoline_control_port::access_config::MESSAGE_MAX_BYTES;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_server::{Admin, AdminServer};
-use mandoline_server::access_config::MESSAGE_MAX_BYTES;
 use tonic::{Code, Request, Response, Status};
 
 use crate::alarms::AlarmBoard;

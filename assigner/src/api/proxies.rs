@@ -5,13 +5,13 @@
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
+use mandoline_control_port::connections::PortKind;
 use mandoline_core::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
 use mandoline_proto::flags::{millis, pause_report};
 use mandoline_proto::pb;
 use mandoline_proto::pb::proxies_client::ProxiesClient;
 use mandoline_proto::pb::proxies_server::{Proxies, ProxiesServer};
 use mandoline_proto::pb::standing_reply::Reply;
-use mandoline_server::connections::PortKind;
 use tonic::{Request, Response, Status};
 
 use crate::alarms::rejected_documents::RejectedDocuments;

@@ -12,10 +12,10 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use mandoline_control_port::admission::{SEC_FETCH_SITE, may_change};
+use mandoline_control_port::guard::AccessGuard;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_server::Admin;
-use mandoline_server::admission::{SEC_FETCH_SITE, may_change};
-use mandoline_server::guard::AccessGuard;
 use serde_json::json;
 use tonic::{Code, Status};
 

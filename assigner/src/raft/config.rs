@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_control_port::access_file::AccessFile;
 use mandoline_core::feature::Feature;
-use mandoline_server::access_file::AccessFile;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_control_port::access_file::AccessFile;
 use mandoline_core::command::NodeId;
 use mandoline_core::feature::Feature;
-use mandoline_server::access_file::AccessFile;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio::time::Instant;
 

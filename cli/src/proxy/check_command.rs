@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::config::CheckedConfig;
 use mandoline_proxy::file::built_config::misspelt_stages;
 use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_proxy::upstreams::tls;
-use mandoline_terminal::text_table::TextTable;
 
 /// Checks a configuration file, and shows the order of its routes
 ///

@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mandoline_cli_support::progress::ProgressLine;
+use mandoline_cli_support::status_output::{OutputArgs, print_text};
+use mandoline_cli_support::text_table::TextTable;
+use mandoline_config_values::text::Text;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::Text;
 use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_proxy::config::shield::{ShieldConfig, ShieldDecision};
 use mandoline_proxy::explain::shield_trial::{ShieldTrial, TrialRequest};
@@ -18,9 +21,6 @@ use mandoline_proxy::file::settings::ProxySettings;
 use mandoline_sim::access_log::{AccessLogFormat, PastRequest};
 use mandoline_sim::input_lines::InputError;
 use mandoline_sim::log_reader::{RequestLog, SkippedLines};
-use mandoline_terminal::progress::ProgressLine;
-use mandoline_terminal::status_output::{OutputArgs, print_text};
-use mandoline_terminal::text_table::TextTable;
 use serde_json::{Value, json};
 
 /// The rules and limits that protect tasks

@@ -1,8 +1,8 @@
 //! Compares the JSON Schema of job specs with the parser: both accept the same examples. The
 //! examples of the documentation are tested too.
 
-use mandoline_input::yaml_file;
-use mandoline_terminal::job_file::{parse, schema};
+use mandoline_cli_support::job_file::{parse, schema};
+use mandoline_config_values::yaml_file;
 use serde_json::Value;
 
 use crate::json_schema::fits;

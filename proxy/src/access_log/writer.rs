@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_cha
 use std::thread;
 use std::time::Duration;
 
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::text_form::TextForm;
 use tracing::error;
 
 use crate::output_counts::{OutputCounts, OutputStats};

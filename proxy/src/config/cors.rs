@@ -5,10 +5,10 @@ use std::str::FromStr;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
-use mandoline_input::read_from_text;
-use mandoline_input::text::Text;
-use mandoline_input::text_form::TextForm;
-use mandoline_input::units::HumanDuration;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text::Text;
+use mandoline_config_values::text_form::TextForm;
+use mandoline_config_values::units::HumanDuration;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;

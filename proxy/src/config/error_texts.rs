@@ -6,8 +6,8 @@ use std::str::FromStr;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 use serde_json::json;
 

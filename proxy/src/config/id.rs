@@ -4,7 +4,7 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::text_form::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 

@@ -1,6 +1,6 @@
 //! The limits of a proxy.
 
-use mandoline_input::units::AsBytes;
+use mandoline_config_values::units::AsBytes;
 use mandoline_lua::budget::CallLimits;
 use serde::Deserialize;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::text_form::TextForm;
 
 use crate::config::error::{ProxyConfigError, reject};
 use crate::config::invalid_text::InvalidText;

@@ -36,8 +36,8 @@ use std::time::Duration;
 
 use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text::from_text;
 use mandoline_core::name::JobName;
-use mandoline_input::text::from_text;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;

@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use http::Uri;
 use http::uri::PathAndQuery;
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_shield::spelling::encoded_byte;
 use serde::Deserialize;
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_shield::spelling::encoded_byte;
 
 use crate::config::invalid_text::InvalidText;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::name::JobName;
-use mandoline_input::units::{ByteSize, HumanDuration};
 use serde::Deserialize;
 
 use crate::config::auth::AcceptedAuth;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeySource;
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
 
 use crate::config::invalid_text::{InvalidText, shown};
 

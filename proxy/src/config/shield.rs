@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text_form::TextForm;
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::named_enum;
-use mandoline_input::text_form::TextForm;
-use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::Challenge;
 use mandoline_shield::rate::{RateLimit, RequestRate};
 use serde::Deserialize;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_input::units::AsDuration;
+use mandoline_config_values::units::AsDuration;
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::{Address, AddressError};
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
 
 use crate::config::invalid_text::InvalidText;
 use crate::config::tls::UpstreamTls;

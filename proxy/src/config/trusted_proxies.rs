@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use http::header::{self, HeaderName};
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use http::header::HeaderValue;
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::invalid_text::InvalidText;

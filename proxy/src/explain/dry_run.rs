@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Request, Response};
 use mandoline::{Generation, SessionId};
-use mandoline_input::units::HumanDuration;
+use mandoline_config_values::units::HumanDuration;
 use serde_json::{Value, json};
 
 use crate::active_config::ActiveConfig;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text::{Text, unwrap_texts};
+use mandoline_config_values::units::{ByteSize, HumanDuration};
+use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::closest::closest;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::{Text, unwrap_texts};
-use mandoline_input::units::{ByteSize, HumanDuration};
-use mandoline_input::yaml_file::deserializer::Spanned;
 
 use crate::active_config::ActiveConfig;
 use crate::config::error::ProxyConfigError;

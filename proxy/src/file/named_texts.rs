@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mandoline::documents::Documents;
+use mandoline_config_values::yaml_file;
 use mandoline_core::user_error::UserError;
-use mandoline_input::yaml_file;
 
 use crate::file::remote_texts::{
     REMOTE_TEXT_MAX_BYTES, RemoteText, RemoteTexts, check, split_checksum,

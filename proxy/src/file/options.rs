@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use clap::Args;
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::key::KeyFrom;
+use mandoline_cli_support::access_args::AccessArgs;
+use mandoline_config_values::text::Text;
+use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
-use mandoline_input::text::Text;
-use mandoline_input::units::{ByteSize, HumanDuration};
-use mandoline_terminal::access_args::AccessArgs;
 use serde::Deserialize;
 
 use crate::config::id::ProxyId;

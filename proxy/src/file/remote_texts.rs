@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use mandoline_config_values::yaml_file::decode_text;
 use mandoline_core::user_error::UserError;
-use mandoline_input::yaml_file::decode_text;
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_blocking};

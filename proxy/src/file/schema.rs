@@ -6,7 +6,7 @@
 //! `MANDOLINE_BLESS=1 cargo test --workspace schema` twice: the first run writes the schema, and
 //! the second the page.
 
-use mandoline_input::text_form::TextForm;
+use mandoline_config_values::text_form::TextForm;
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, transform_subschemas};

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use mandoline::documents::{DocumentCache, Documents};
 use mandoline::gateways::Region;
+use mandoline_cli_support::server_defaults::{default_assigners, default_job};
+use mandoline_config_values::overlay;
+use mandoline_config_values::text::{Text, unwrap_texts};
+use mandoline_config_values::yaml_file;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_input::overlay;
-use mandoline_input::text::{Text, unwrap_texts};
-use mandoline_input::yaml_file;
-use mandoline_terminal::server_defaults::{default_assigners, default_job};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 

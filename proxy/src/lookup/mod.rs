@@ -13,9 +13,9 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mandoline_config_values::units::{AsBytes, AsDuration};
 use mandoline_core::key_hash::KEY_MAX_BYTES;
 use mandoline_distributor::log_throttle::LogThrottle;
-use mandoline_input::units::{AsBytes, AsDuration};
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::error::TrySendError;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use mandoline_server::metric_table::{MetricRow, record};
-use mandoline_server::open_metrics::{CountedHistogram, OpenMetricsRecorder};
+use mandoline_control_port::metric_table::{MetricRow, record};
+use mandoline_control_port::open_metrics::{CountedHistogram, OpenMetricsRecorder};
 use metrics::{LabelSet, labels};
 
 use crate::lookup::LookupStats;

@@ -2,7 +2,7 @@
 //! the value.
 
 use mandoline::gateways::{GatewayStats, Link};
-use mandoline_server::metric_table::MetricRow;
+use mandoline_control_port::metric_table::MetricRow;
 
 use crate::lookup::LookupStats;
 use crate::metrics::counters::{Counters, Durations, RouteCounters};

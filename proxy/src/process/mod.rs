@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::Hub;
+use mandoline_cli_support::{ports, shutdown_signal};
+use mandoline_config_values::text::Text;
+use mandoline_config_values::yaml_file::log_warning;
+use mandoline_control_port::access_config::AccessConfig;
+use mandoline_control_port::port::FollowerPort;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::Text;
-use mandoline_input::yaml_file::log_warning;
-use mandoline_server::access_config::AccessConfig;
-use mandoline_server::port::FollowerPort;
-use mandoline_terminal::{ports, shutdown_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;

@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mandoline_cli_support::ports;
 use mandoline_core::user_error::UserError;
-use mandoline_terminal::ports;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::CheckedConfig;

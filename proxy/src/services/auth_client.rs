@@ -21,9 +21,9 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::headers::strip_hop_by_hop;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
-use mandoline_input::text_form::TextForm;
 use mandoline_proto::external::envoy_auth::authorization_client::AuthorizationClient;
 use mandoline_proto::external::envoy_auth::{
     self as pb, AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse,

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::user_error::chain;
-use mandoline_input::text_form::TextForm;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_proto::external::otlp_traces::trace_service_client::TraceServiceClient;
 use mandoline_proto::external::otlp_traces::{

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use mandoline::http::rejection::is_grpc;
-use mandoline_input::units::ByteSize;
+use mandoline_config_values::units::ByteSize;
 
 use crate::config::cors::requested_method;
 use crate::config::headers::TemplateValue;

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use http::header;
-use mandoline_input::units::HumanDuration;
+use mandoline_config_values::units::HumanDuration;
 use mandoline_shield::client_hash::{ClientHash, ClientParts};
 use mandoline_shield::fair_queue::Flows;
 use tokio::time::Instant;

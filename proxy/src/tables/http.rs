@@ -15,9 +15,9 @@ use http::header::{self, HeaderValue};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::key::{KeyFrom, KeyInput};
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeyError;
 use mandoline_http1::encode::percent_encode;
-use mandoline_input::text_form::TextForm;
 use serde_json::Value;
 
 use crate::config::invalid_text::InvalidText;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_input::units::ByteSize;
+use mandoline_config_values::units::ByteSize;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use http::Method;
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::pause_flags::{
     AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
 };
-use mandoline_input::units::HumanDuration;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_input::units::HumanDuration;
+use mandoline_config_values::units::HumanDuration;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;

@@ -6,7 +6,7 @@ use super::harness::{Backend, Owners, Setup, Stage, text};
 
 /// Sets the options of the only route, as a file has them.
 fn options(config: &mut Setup, yaml: &str) {
-    config.routes[0].options = mandoline_input::yaml_file::parse(yaml, "test").unwrap();
+    config.routes[0].options = mandoline_config_values::yaml_file::parse(yaml, "test").unwrap();
 }
 
 /// A task that says which request it got.

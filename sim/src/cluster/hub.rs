@@ -1,4 +1,4 @@
-//! The streams that get assignments from a node: the counterpart of `distributor/src/hub.rs`.
+//! The streams that get assignments from a node: the counterpart of `crates/distributor/src/hub.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

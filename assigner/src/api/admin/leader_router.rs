@@ -5,13 +5,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
+use mandoline_control_port::access_config::MESSAGE_MAX_BYTES;
 use mandoline_core::backoff::Backoff;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds};
 use mandoline_proto::metadata::{CALLER, FORWARDED, OPERATOR};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_server::access_config::MESSAGE_MAX_BYTES;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue, MetadataValue};

@@ -1,9 +1,9 @@
 //! The operator behind a call, for the record of changes.
 
 use mandoline_access::caller::Caller;
+use mandoline_control_port::connections::ConnectionSlot;
 use mandoline_core::origin::{OPERATOR_MAX_BYTES, Operator};
 use mandoline_proto::metadata::{FORWARDED, OPERATOR};
-use mandoline_server::connections::ConnectionSlot;
 use tonic::Request;
 
 /// Returns the proven name of the caller in brackets, the name that it gives itself, and the

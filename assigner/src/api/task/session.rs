@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
+use mandoline_control_port::guard::AccessGuard;
 use mandoline_core::command::Command;
 use mandoline_core::generation::Generation;
 use mandoline_core::internal_jobs::internal_spec;
@@ -16,7 +17,6 @@ use mandoline_distributor::hub::Hub;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
-use mandoline_server::guard::AccessGuard;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

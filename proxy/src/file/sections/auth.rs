@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text::Text;
+use mandoline_config_values::units::AsDuration;
+use mandoline_config_values::yaml_file;
+use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::user_error::UserError;
 use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::key_set::{KeySet, KeySetOrigin};
 use mandoline_identity::token::{AssertionSigner, TokenRules};
-use mandoline_input::text::Text;
-use mandoline_input::units::AsDuration;
-use mandoline_input::yaml_file;
-use mandoline_input::yaml_file::deserializer::Spanned;
 use serde::Deserialize;
 use tracing::warn;
 

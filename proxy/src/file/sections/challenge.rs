@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::user_error::UserError;
-use mandoline_input::units::HumanDuration;
 use mandoline_shield::challenge::{Challenge, PassKeys};
 use serde::Deserialize;
 

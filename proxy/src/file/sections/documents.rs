@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use mandoline::documents::{DocumentName, Documents};
+use mandoline_config_values::text::{Text, TextOr};
+use mandoline_config_values::text_form::TextForm;
+use mandoline_config_values::yaml_file::deserializer::Spanned;
+use mandoline_config_values::yaml_file::{self, ParsedFile};
 use mandoline_core::name::JobName;
 use mandoline_core::purges::PURGES_DOCUMENT;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::{Text, TextOr};
-use mandoline_input::text_form::TextForm;
-use mandoline_input::yaml_file::deserializer::Spanned;
-use mandoline_input::yaml_file::{self, ParsedFile};
 use serde::Deserialize;
 
 use crate::config::limits::ProxyLimits;

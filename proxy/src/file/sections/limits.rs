@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use http::header::{HeaderName, HeaderValue};
+use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::user_error::UserError;
-use mandoline_input::units::{ByteSize, HumanDuration};
 use serde::Deserialize;
 
 use crate::config::{PauseExemptions, ProxyConfig};

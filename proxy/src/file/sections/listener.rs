@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text::from_text;
+use mandoline_config_values::text_form::TextForm;
 use mandoline_core::user_error::UserError;
-use mandoline_input::read_from_text;
-use mandoline_input::text::from_text;
-use mandoline_input::text_form::TextForm;
 use serde::Deserialize;
 
 use crate::config::listener::{
@@ -22,7 +22,7 @@ use crate::config::network::IpNetwork;
 pub(crate) struct ListenerSection {
     /// `IP:PORT`, or `unix:` and the absolute path of a socket.
     #[serde(deserialize_with = "from_text")]
-    #[cfg_attr(test, schemars(with = "mandoline_input::text::Text<ListenAddress>"))]
+    #[cfg_attr(test, schemars(with = "mandoline_config_values::text::Text<ListenAddress>"))]
     address: ListenAddress,
     /// The permissions of a Unix socket, which decide who can connect.
     #[cfg_attr(test, schemars(extend("default" = "0660")))]

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mandoline_config_values::text::Text;
+use mandoline_config_values::yaml_file;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::Text;
-use mandoline_input::yaml_file;
 use serde::Deserialize;
 
 use crate::config::timeouts::TIMEOUT_MAX;

@@ -18,9 +18,9 @@ pub mod documents;
 
 use std::collections::BTreeMap;
 
+use mandoline_config_values::text::Text;
+use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::name::JobName;
-use mandoline_input::text::Text;
-use mandoline_input::yaml_file::deserializer::Spanned;
 use serde::Deserialize;
 
 use crate::config::DebugHeader;

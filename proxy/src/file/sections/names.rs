@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use mandoline_config_values::read_from_text;
+use mandoline_config_values::text_form::TextForm;
+use mandoline_config_values::yaml_file::closest;
 use mandoline_core::user_error::UserError;
-use mandoline_input::read_from_text;
-use mandoline_input::text_form::TextForm;
-use mandoline_input::yaml_file::closest;
 
 use crate::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;
 

@@ -2,11 +2,11 @@
 
 use std::str::FromStr;
 
+use mandoline_config_values::text::{Text, from_text};
+use mandoline_config_values::units::{HumanDuration, Percentage};
+use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::spec::Ratio;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::{Text, from_text};
-use mandoline_input::units::{HumanDuration, Percentage};
-use mandoline_input::yaml_file::deserializer::Spanned;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;

@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mandoline_config_values::text::{Text, from_text, unwrap_texts};
+use mandoline_config_values::units::AsDuration;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::{Text, from_text, unwrap_texts};
-use mandoline_input::units::AsDuration;
 use serde::Deserialize;
 
 use crate::config::transport::UpstreamTransport;

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use http::Method;
 use http::header::{HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text::Text;
+use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_input::text::Text;
-use mandoline_input::yaml_file::deserializer::Spanned;
 use serde::Deserialize;
 
 use crate::config::headers::HeaderKey;

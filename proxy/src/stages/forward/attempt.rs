@@ -16,8 +16,8 @@ use mandoline::gateways::Region;
 use mandoline::http::headers::{hops, is_broken};
 use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::answers::{self, AnswerKind};
-use mandoline_input::units::HumanDuration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 

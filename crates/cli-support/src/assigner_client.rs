@@ -1,0 +1,411 @@
+//! The client for assigners. It first sends a short request, and then makes the call at the first
+//! assigner that answers.
+//!
+//! So it skips hanging assigners. If a change went to such an assigner, its result would be
+//! unknown.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use mandoline_access::tls_advice::{describe, is_about_certificate};
+use mandoline_config_values::units::HumanDuration;
+use mandoline_control_port::access_config::{MESSAGE_MAX_BYTES, connector};
+use mandoline_core::name::JobName;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::connect::{Connector, TokenInjector, check_responds, read_page};
+use mandoline_proto::metadata::{NOT_LEADER, OPERATOR};
+use mandoline_proto::pb;
+use mandoline_proto::pb::admin_client::AdminClient;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tonic::metadata::MetadataValue;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use crate::access_args::AccessArgs;
+
+/// The addresses of the assigners, and the access to them.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ClientArgs {
+    /// Addresses of the assigners: the first one that answers gets the command
+    #[arg(
+        long,
+        env = "MANDOLINE_ASSIGNERS",
+        value_name = "HOST:PORT,..",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:7400"
+    )]
+    pub assigners: Vec<Address>,
+    /// How long to wait for an answer
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    pub timeout: HumanDuration,
+    /// Security of the connection.
+    #[command(flatten)]
+    pub access: AccessArgs,
+}
+
+/// A client that calls the first assigner that answers.
+#[derive(Debug)]
+pub struct AssignerClient {
+    /// The assigners to try.
+    pub addresses: Vec<Address>,
+    /// Makes the connections.
+    pub connector: Connector,
+    /// How long to wait for each answer.
+    pub timeout: Duration,
+}
+
+/// The generated client for the admin API.
+pub type AdminStub = AdminClient<InterceptedService<Channel, TokenInjector>>;
+
+impl AssignerClient {
+    /// Creates a client. It does not connect yet.
+    pub fn new(args: &ClientArgs) -> Result<Self, UserError> {
+        let connector = connector(&args.access.load()?);
+        Ok(Self { addresses: args.assigners.clone(), connector, timeout: args.timeout.0 })
+    }
+
+    /// Returns a client for only one assigner, with the same access.
+    #[must_use]
+    pub fn only(&self, address: Address) -> Self {
+        Self { addresses: vec![address], connector: self.connector.clone(), timeout: self.timeout }
+    }
+
+    /// Returns a page of an assigner, such as `/metrics`.
+    pub async fn page(&self, address: &str, path: &str) -> Result<String, UserError> {
+        let failed = |why: String| UserError::new(format!("no {path} from {address}")).because(why);
+        let address: Address = address.parse().map_err(UserError::new)?;
+        let channel = match self.connect(&address).await.1? {
+            Ok(channel) => channel,
+            Err(why) => return Err(failed(why)),
+        };
+        let page = tokio::time::timeout(self.timeout, read_page(&channel, path, PAGE_MAX_BYTES));
+        match page.await {
+            Ok(page) => page.map_err(|error| failed(error.to_string())),
+            Err(_) => Err(failed(format!("no answer within {}", HumanDuration(self.timeout)))),
+        }
+    }
+
+    /// Returns the status of the cluster. It is stale only if no other assigner of the same cluster
+    /// soon gives a current one.
+    pub async fn status(&self) -> Result<pb::StatusReply, UserError> {
+        let first = self.ask(pb::StatusRequest {}, AdminStub::status).await?;
+        if !first.stale || self.addresses.len() == 1 {
+            return Ok(first);
+        }
+        let mut replies = FuturesUnordered::new();
+        for address in &self.addresses {
+            let one = self.only(address.clone());
+            let asked = async move { one.ask(pb::StatusRequest {}, AdminStub::status).await };
+            replies.push(tokio::time::timeout(CURRENT_STATUS_TIMEOUT, asked));
+        }
+        while let Some(reply) = replies.next().await {
+            // An older node never calls its reply stale, but only a leader knows who is reachable.
+            if let Ok(Ok(reply)) = reply
+                && reply.cluster == first.cluster
+                && reply.nodes.iter().any(|node| node.leader && node.reachable)
+            {
+                return Ok(reply);
+            }
+        }
+        Ok(first)
+    }
+
+    /// Returns a job's status, or `None` if the job does not exist.
+    pub async fn job_status(&self, job: &JobName) -> Result<Option<pb::JobStatus>, UserError> {
+        // A list would leave out a job that the caller may not read, and not say so.
+        let request = pb::GetJobRequest { name: job.to_string() };
+        let call = async |admin: &mut AdminStub, request| match admin.get_job(request).await {
+            Ok(reply) => Ok(reply.map(Some)),
+            Err(status) if status.code() == Code::NotFound => Ok(Response::new(None)),
+            Err(status) => Err(status),
+        };
+        self.ask(request, call).await
+    }
+
+    /// Sends a read request to each assigner in turn until one answers. A refusal is an answer.
+    pub async fn ask<R: Clone, T>(
+        &self,
+        request: R,
+        call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
+    ) -> Result<T, UserError> {
+        self.first_answer(request, None, call).await
+    }
+
+    /// Sends a change. It tries the next assigner only if the last one certainly did nothing, so a
+    /// change never happens twice. `look` is the command that shows whether the change took effect.
+    pub async fn change<R: Clone, T>(
+        &self,
+        request: R,
+        look: &str,
+        call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
+    ) -> Result<T, UserError> {
+        self.first_answer(request, Some(look), call).await
+    }
+
+    async fn first_answer<R: Clone, T>(
+        &self,
+        request: R,
+        look: Option<&str>,
+        call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
+    ) -> Result<T, UserError> {
+        let mut silent: Vec<String> = vec![];
+        // True if an assigner was reached but could not answer.
+        let mut met = false;
+        let mut left: Vec<&Address> = self.addresses.iter().collect();
+        while let Some((address, channel)) = self.first_to_answer(&mut left, &mut silent).await? {
+            let mut client = AdminClient::with_interceptor(channel, self.connector.authorize())
+                .max_decoding_message_size(MESSAGE_MAX_BYTES);
+            let mut request = Request::new(request.clone());
+            request.set_timeout(self.timeout);
+            let name = MetadataValue::from_bytes(operator().as_bytes());
+            request.metadata_mut().insert_bin(OPERATOR, name);
+            let answer = tokio::time::timeout(self.timeout, call(&mut client, request)).await;
+            let (why, nothing_done) = match answer {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) if status.metadata().contains_key("proxy-status") => {
+                    return Err(wrong_port(address, "a proxy answers there"));
+                }
+                Ok(Err(status)) if is_unanswered(&status) => {
+                    // A status without a source came from the server.
+                    met |= std::error::Error::source(&status).is_none();
+                    (status_text(&status), status.metadata().contains_key(NOT_LEADER))
+                }
+                Ok(Err(status)) => return Err(explain_refusal(address, &status)),
+                Err(_) => (format!("no answer within {}", HumanDuration(self.timeout)), false),
+            };
+            let why = format!("{address}: {why}");
+            if let Some(look) = look.filter(|_| !nothing_done) {
+                return Err(UserError::new(
+                    "the change may have been carried out, or may still be",
+                )
+                .because(why)
+                .try_this(format!("check with `{look}` before you try again")));
+            }
+            silent.push(why);
+        }
+        let failure = UserError::new("no assigner could answer").because(silent.join("; "));
+        Err(failure.try_this(if met {
+            "check that more than half of the assigners run and can reach each other (`mandoline cluster status`, or \
+             /readyz?verbose of each)"
+        } else if silent.iter().any(|why| is_about_certificate(why)) {
+            "give the assigner a certificate that is valid for this address, and its authority by --tls-ca"
+        } else {
+            "start one (`mandoline dev`), or set the address of one with --assigners HOST:PORT (7400 is the default port); if it uses TLS, add \
+             --tls-ca FILE"
+        }))
+    }
+
+    /// Finds the first assigner that answers a short request. Removes it from `left`, and also
+    /// those that failed, and adds their errors to `silent`. Each assigner gets a head start before
+    /// the next one is asked too.
+    async fn first_to_answer<'a>(
+        &self,
+        left: &mut Vec<&'a Address>,
+        silent: &mut Vec<String>,
+    ) -> Result<Option<(&'a Address, Channel)>, UserError> {
+        let mut waiting = left.clone().into_iter();
+        let mut asked = FuturesUnordered::new();
+        loop {
+            if asked.is_empty() {
+                let Some(next) = waiting.next() else { return Ok(None) };
+                asked.push(self.connect(next));
+            }
+            tokio::select! {
+                Some((address, found)) = asked.next() => {
+                    let found = found?;
+                    left.retain(|other| *other != address);
+                    match found {
+                        Ok(channel) => return Ok(Some((address, channel))),
+                        Err(why) => silent.push(format!("{address}: {why}")),
+                    }
+                    asked.extend(waiting.next().map(|next| self.connect(next)));
+                }
+                () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {
+                    asked.extend(waiting.next().map(|next| self.connect(next)));
+                }
+            }
+        }
+    }
+
+    /// Connects, and waits for the answer to a short request. Returns the reason if there is none.
+    async fn connect<'a>(&self, address: &'a Address) -> (&'a Address, ConnectOutcome) {
+        let endpoint = match self.connector.endpoint(address) {
+            Ok(endpoint) => endpoint,
+            Err(error) => {
+                let failure = UserError::new(format!("cannot call {address}")).caused_by(&error);
+                return (address, Err(failure));
+            }
+        };
+        let reached = async {
+            let channel = endpoint.connect().await?;
+            check_responds(&channel).await.map(|()| channel)
+        };
+        let reached = match tokio::time::timeout(self.timeout, reached).await {
+            Ok(reached) => reached.map_err(|error| describe(&error)),
+            Err(_) => Err(format!("no answer within {}", HumanDuration(self.timeout))),
+        };
+        if reached.is_err() && speaks_only_http1(address).await {
+            let why = "the port answers HTTP/1.1 but not gRPC, like a proxy's admin port";
+            return (address, Ok(Err(why.to_owned())));
+        }
+        (address, Ok(reached))
+    }
+}
+
+/// A connection, or the reason why this assigner did not answer. The outer error means that the
+/// other assigners would fail too.
+type ConnectOutcome = Result<Result<Channel, String>, UserError>;
+
+/// The wait for a better status than a stale one: time to connect, and the second for which a node
+/// waits for its leader.
+const CURRENT_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The metrics of a thousand jobs take some megabytes.
+const PAGE_MAX_BYTES: usize = 64 << 20;
+
+/// Time for an assigner to answer before the next one is asked too: longer than two round trips
+/// within a region. An assigner in another region still wins if no nearer one answers.
+const HEAD_START: Duration = Duration::from_millis(300);
+
+/// Returns true if a port without gRPC answers HTTP/1.1. A 503 does not count: an assigner with too
+/// many connections also sends it.
+async fn speaks_only_http1(address: &Address) -> bool {
+    let request = format!("GET /livez HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+    let asked = async {
+        let mut stream = TcpStream::connect(address.as_str()).await?;
+        stream.write_all(request.as_bytes()).await?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await?;
+        std::io::Result::Ok(status.starts_with(b"HTTP/1.") && !status.ends_with(b" 503"))
+    };
+    matches!(tokio::time::timeout(HEAD_START, asked).await, Ok(Ok(true)))
+}
+
+/// Returns the name of the person at this terminal, for the record of changes: `ann@laptop`.
+fn operator() -> String {
+    let user = ["SUDO_USER", "USER", "LOGNAME", "USERNAME"]
+        .iter()
+        .find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()));
+    let machine = rustix::system::uname();
+    let machine = machine.nodename().to_string_lossy();
+    user.map_or_else(|| machine.clone().into_owned(), |user| format!("{user}@{machine}"))
+}
+
+/// Returns true if the call failed before a node answered, so another node can be tried. A status
+/// with a source is a local error.
+fn is_unanswered(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+        || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded)
+}
+
+fn explain_refusal(address: &Address, status: &Status) -> UserError {
+    match status.code() {
+        // The message says what to do, with the token or with the certificate.
+        Code::Unauthenticated => {
+            UserError::new(format!("{address} rejected this call")).because(status.message())
+        }
+        Code::Unimplemented => wrong_port(
+            address,
+            "another program answers there, or an assigner that is older than this command",
+        ),
+        _ => UserError::new(status.message()),
+    }
+}
+
+fn wrong_port(address: &Address, why: &str) -> UserError {
+    UserError::new(format!("{address} is not the client port of an assigner"))
+        .because(why)
+        .try_this(
+            "use the port of an assigner's --listen, by default 7400. Other default ports: 7401 is for assigner nodes, 7600 a distributor's, \
+             8080 and 7480 a proxy's",
+        )
+}
+
+/// Returns a status message with its innermost cause. The causes in between only name layers that
+/// operators do not know.
+fn status_text(status: &Status) -> String {
+    let mut cause = std::error::Error::source(status);
+    while let Some(below) = cause.and_then(std::error::Error::source) {
+        cause = Some(below);
+    }
+    match cause.map(ToString::to_string) {
+        Some(cause) if cause != status.message() => format!("{}: {cause}", status.message()),
+        _ => status.message().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::service::Routes;
+    use tonic::transport::Server;
+
+    use super::*;
+
+    /// Starts a node. It answers only the short request.
+    async fn half_alive() -> Address {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let mut routes = Routes::default();
+        *routes.axum_router_mut() = axum::Router::new()
+            .route("/livez", axum::routing::get(async || "ok"))
+            .fallback(std::future::pending::<()>);
+        let serving = Server::builder()
+            .add_routes(routes)
+            .serve_with_incoming(TcpListenerStream::new(listener));
+        tokio::spawn(serving);
+        address
+    }
+
+    async fn transfer(addresses: Vec<Address>, timeout: Duration) -> String {
+        let client = AssignerClient { addresses, connector: Connector::default(), timeout };
+        let asked = client.change(pb::TransferRequest { node: 0 }, "look", AdminStub::transfer);
+        asked.await.unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_refused_certificate_gets_no_advice_about_tokens() {
+        let status = Status::unauthenticated("its certificate has expired: renew it");
+        let error = explain_refusal(&"127.0.0.1:7400".parse().unwrap(), &status).to_string();
+        assert!(error.contains("renew it") && !error.contains("token"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn an_assigner_that_hangs_is_passed_over() {
+        // The kernel accepts its connections, as it does for a stopped process.
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let hangs = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let next = half_alive().await;
+        let failure = transfer(vec![hangs, next.clone()], Duration::from_secs(1)).await;
+        assert!(failure.contains("may have been carried out"), "{failure}");
+        assert!(failure.contains(next.as_str()), "the next one was asked: {failure}");
+    }
+
+    #[tokio::test]
+    async fn a_change_is_not_repeated_once_it_was_sent() {
+        let first = half_alive().await;
+        let second = half_alive().await;
+        let failure = transfer(vec![first.clone(), second.clone()], Duration::from_secs(1)).await;
+        assert!(failure.contains("may have been carried out"), "{failure}");
+        let both = [first, second].map(|address| failure.contains(address.as_str()));
+        assert_eq!(both.iter().filter(|asked| **asked).count(), 1, "{failure}");
+    }
+
+    #[tokio::test]
+    async fn each_assigner_that_does_not_answer_is_named() {
+        let hangs = TcpListener::bind("127.0.0.1:0").unwrap();
+        let gone = "127.0.0.1:1".parse().unwrap();
+        let both = [hangs.local_addr().unwrap(), gone].map(|at| at.to_string().parse().unwrap());
+        let failure = transfer(both.to_vec(), Duration::from_millis(500)).await;
+        assert!(failure.contains("no assigner could answer"), "{failure}");
+        for address in both {
+            assert!(failure.contains(address.as_str()), "{failure}");
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! The configuration of the access to and from a process: TLS proves the identity of the server,
+//! and a token or a certificate that of the caller.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use mandoline_access::certificate::strip_byte_order_mark;
+use mandoline_access::join_token::JoinToken;
+use mandoline_distributor::connect::Connector;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
+
+use crate::access_file::AccessFile;
+use crate::client_certificate::ClientCertificates;
+
+/// The access to a node: TLS and the token.
+#[derive(Clone, Debug, Default)]
+pub struct AccessConfig {
+    /// The certificates. `None`: plain text.
+    pub tls: Option<ClusterTls>,
+    /// The token that each caller needs. This process shows it to others.
+    pub token: Option<JoinToken>,
+    /// The callers with names and rights of their own.
+    pub callers: Option<AccessFile>,
+    /// Allows plain text without a token on any address, for isolated networks.
+    pub insecure: bool,
+    /// Additional host names for browsers and scripts, beside the detected ones. They matter only
+    /// without a token.
+    pub known_hosts: Vec<String>,
+}
+
+/// Certificates, in PEM format.
+#[derive(Clone, Default)]
+pub struct ClusterTls {
+    /// The node's own certificate, with the chain to the authority.
+    pub certificate: Vec<u8>,
+    /// The key of this certificate.
+    pub key: Vec<u8>,
+    /// The authority that signs the certificates of the cluster's nodes and of callers.
+    pub authority: Vec<u8>,
+    /// The lists of certificates that the authority revoked. They may be empty.
+    pub revoked: Vec<u8>,
+    /// The files of these certificates, for reloads.
+    pub files: Option<ClusterTlsFiles>,
+}
+
+/// The files of the certificates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterTlsFiles {
+    /// The node's own certificate. Empty for a caller, which needs none.
+    pub certificate: PathBuf,
+    /// The key of this certificate. Empty for a caller.
+    pub key: PathBuf,
+    /// The authority.
+    pub authority: PathBuf,
+    /// The lists of revoked certificates. Empty: there are none.
+    pub revoked: PathBuf,
+}
+
+impl ClusterTls {
+    /// Returns false for a caller that has only the authority.
+    pub fn has_certificate(&self) -> bool {
+        let has_file = |files: &ClusterTlsFiles| !files.certificate.as_os_str().is_empty();
+        !self.certificate.is_empty() || self.files.as_ref().is_some_and(has_file)
+    }
+
+    /// Returns the authority from its file. Returns the one from the start if the file is missing
+    /// or incomplete.
+    pub fn current_authority(&self) -> Vec<u8> {
+        let is_whole = |pem: &Vec<u8>| {
+            let mut all = CertificateDer::pem_slice_iter(pem).peekable();
+            all.peek().is_some() && all.all(|certificate| certificate.is_ok())
+        };
+        let read = self.read(|files| &files.authority);
+        read.filter(is_whole).unwrap_or_else(|| self.authority.clone())
+    }
+
+    /// Returns the certificate of this process and its key, to show them as a client. Returns
+    /// `None` if there are none, or if they do not fit together while they are replaced.
+    fn current_identity(&self) -> Option<Identity> {
+        let certificate = self.read(|files| &files.certificate)?;
+        let key = self.read(|files| &files.key)?;
+        let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<_, _>>().ok()?;
+        let private = PrivateKeyDer::from_pem_slice(&key).ok()?;
+        let provider = rustls::crypto::ring::default_provider();
+        CertifiedKey::from_der(chain, private, &provider).ok()?;
+        Some(Identity::from_pem(certificate, key))
+    }
+
+    fn read(&self, file: impl Fn(&ClusterTlsFiles) -> &PathBuf) -> Option<Vec<u8>> {
+        let path = self.files.as_ref().map(file).filter(|path| !path.as_os_str().is_empty())?;
+        std::fs::read(path).ok().map(strip_byte_order_mark)
+    }
+}
+
+/// Reads the lists of revoked certificates from a file. A part of them would admit revoked callers,
+/// so an error says what is wrong with the file.
+pub fn read_revocation_lists(path: &Path) -> Result<Vec<u8>, String> {
+    let pem = std::fs::read(path).map(strip_byte_order_mark).map_err(|error| error.to_string())?;
+    let mut lists = CertificateRevocationListDer::pem_slice_iter(&pem).peekable();
+    match lists.peek().is_some() && lists.all(|list| list.is_ok()) {
+        true => Ok(pem),
+        false => Err("it is empty, truncated or not in PEM format".to_owned()),
+    }
+}
+
+impl fmt::Debug for ClusterTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Tls(..)")
+    }
+}
+
+/// A port without TLS or a token is open to other hosts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "other hosts can reach {0}, but {1} is missing: configure it, listen on 127.0.0.1, or give --insecure"
+)]
+pub struct OpenPortError(SocketAddr, &'static str);
+
+impl AccessConfig {
+    /// Checks that an address open to other hosts has TLS, and a token or named callers.
+    pub fn check(&self, address: SocketAddr) -> Result<(), OpenPortError> {
+        if self.insecure || address.ip().is_loopback() {
+            return Ok(());
+        }
+        if self.tls.is_none() {
+            return Err(OpenPortError(address, "TLS (certificate, key, authority)"));
+        }
+        match self.has_callers() {
+            true => Ok(()),
+            false => Err(OpenPortError(address, "a token")),
+        }
+    }
+
+    /// Returns true if each caller has to prove something.
+    pub const fn has_callers(&self) -> bool {
+        self.token.is_some() || self.callers.is_some()
+    }
+}
+
+/// The largest message that a node reads. Larger data travels in parts.
+pub const MESSAGE_MAX_BYTES: usize = 4 << 20;
+
+/// Returns a connector with the TLS and the token of `access`.
+pub fn connector(access: &AccessConfig) -> Connector {
+    let connector = match &access.tls {
+        Some(tls) => {
+            let tls = tls.clone();
+            Connector::default().with_tls_from(move || client_tls(&tls))
+        }
+        None => Connector::default(),
+    };
+    match &access.token {
+        Some(token) => connector.with_join_token(token.clone()),
+        None => connector,
+    }
+}
+
+/// Returns the TLS configuration of a client. It shows the certificate of this process to servers
+/// that ask for one.
+pub fn client_tls(tls: &ClusterTls) -> ClientTlsConfig {
+    let authority = Certificate::from_pem(tls.current_authority());
+    let config = ClientTlsConfig::new().ca_certificate(authority);
+    match tls.current_identity() {
+        Some(identity) => config.identity(identity),
+        None => config,
+    }
+}
+
+/// Returns the TLS configuration of a server.
+pub fn server_tls(tls: &ClusterTls) -> ServerTlsConfig {
+    ServerTlsConfig::new().identity(Identity::from_pem(&tls.certificate, &tls.key))
+}
+
+/// Returns the authority for the certificates of a task's clients. Returns `None` if the task's own
+/// certificate is only for servers. Those of other tasks are so, too, and a server of tonic ends
+/// the handshake of such a client.
+pub fn client_authority(tls: &ClusterTls) -> Option<Certificate> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&tls.certificate).flatten().collect();
+    let clients = ClientCertificates::new(&tls.authority, &tls.revoked).ok()?;
+    clients.names(&chain)?.ok()?;
+    Some(Certificate::from_pem(&tls.authority))
+}
+
+/// Returns the check of a client's certificate at the port of a task. An error says what is wrong
+/// with it. The check reads the revocation list each time, because only few clients connect there.
+pub fn client_check(
+    tls: &ClusterTls,
+) -> Option<impl Fn(&[CertificateDer<'_>]) -> Result<(), &'static str> + Send + Sync + use<>> {
+    let clients = Mutex::new(ClientCertificates::new(&tls.authority, &tls.revoked).ok()?);
+    let authority = tls.authority.clone();
+    let files = tls.files.clone().unwrap_or_default();
+    Some(move |chain: &[CertificateDer<'_>]| {
+        let mut clients = clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(lists) = read_revocation_lists(&files.revoked)
+            && let Ok(changed) = ClientCertificates::new(&authority, &lists)
+        {
+            *clients = changed;
+        }
+        clients.names(chain).map_or(Ok(()), |names| names.map(drop))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_refuses_a_certificate_once_it_is_revoked() {
+        let sample = |name: &str| {
+            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/tls");
+            std::fs::read(folder.join(name)).unwrap()
+        };
+        let list = tempfile::NamedTempFile::new().unwrap();
+        let revoked = list.path().to_owned();
+        let files = Some(ClusterTlsFiles { revoked, ..ClusterTlsFiles::default() });
+        let authority = sample("callers.pem");
+        let check = client_check(&ClusterTls { authority, files, ..ClusterTls::default() });
+        let check = check.unwrap();
+        let callers = ["ann", "revoked"].map(|name| sample(&format!("caller-{name}.pem")));
+        let callers = callers.map(|pem| [CertificateDer::from_pem_slice(&pem).unwrap()]);
+        assert_eq!(callers.each_ref().map(|chain| check(chain).is_ok()), [true, true]);
+        std::fs::write(list.path(), sample("callers.crl")).unwrap();
+        assert_eq!(callers.each_ref().map(|chain| check(chain).is_ok()), [true, false]);
+        std::fs::write(list.path(), "").unwrap();
+        assert_eq!(callers.each_ref().map(|chain| check(chain).is_ok()), [true, false]);
+    }
+}

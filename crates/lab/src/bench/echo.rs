@@ -1,0 +1,265 @@
+//! The application that benches and tests send requests to: a task that returns its name, and
+//! forwards requests for keys of other tasks. The path chooses the action. The key is in the header
+//! `x-shard-key`, unless the caller names another place.
+//!
+//! | path | action |
+//! |---|---|
+//! | `/t.Echo/Say` by gRPC | answers a word with the task's name |
+//! | `/take` | reads the body to its end, and returns its length |
+//! | `/give/N` | answers N bytes |
+//! | `/left` | returns how many bodies broke off, in either direction |
+//! | any other | answers with the task's name |
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use clap::Args;
+use http::{Request, Response};
+use http_body::{Body, Frame};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use mandoline::http::backhaul::BackhaulLayer;
+use mandoline::http::key::KeyFrom;
+use mandoline::http::replay::BoxError;
+use mandoline::{Address, Clerk, Slicelet};
+use mandoline_cli_support::shutdown_signal;
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::accept::Acceptor;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tonic::Status;
+use tonic_prost::ProstCodec;
+use tower::{Layer, Service, service_fn};
+
+/// The default place of the key.
+pub(crate) const KEY_HEADER: &str = "x-shard-key";
+/// Size of the pieces that are sent and read.
+const PART_BYTES: usize = 64 * 1_024;
+
+/// A body of any kind.
+pub(crate) type AnyBody = UnsyncBoxBody<Bytes, BoxError>;
+
+/// Runs the task that the benches send requests to
+#[derive(Debug, Args)]
+pub(crate) struct EchoArgs {
+    /// The task's name
+    #[arg(long)]
+    name: String,
+    /// Address of the task
+    #[arg(long)]
+    listen: SocketAddr,
+    /// Addresses of assigners; without any, the task serves every key
+    #[arg(long, value_delimiter = ',')]
+    assigners: Vec<Address>,
+}
+
+/// Serves until a signal, then drains.
+pub(crate) async fn run(args: EchoArgs) -> Result<ExitCode, UserError> {
+    let stop = shutdown_signal::on_signal()?;
+    let failed =
+        |error: &dyn std::error::Error| UserError::new("the task did not start").because(error);
+    let listener = TcpListener::bind(args.listen).await.map_err(|error| failed(&error))?;
+    let app = EchoApp::new(&args.name);
+    if args.assigners.is_empty() {
+        let serving = serve(listener, service_fn(move |request| app.clone().answer(request)));
+        tokio::select! {
+            () = serving => {}
+            () = stop.cancelled() => {}
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    let slicelet =
+        Slicelet::builder("kv", &args.name, &args.listen.to_string()).assigners(&args.assigners);
+    let slicelet = Arc::new(slicelet.start().map_err(|error| failed(&error))?);
+    let clerk = Clerk::builder("kv").sources(&args.assigners).start();
+    let clerk = clerk.map_err(|error| failed(&error))?;
+    let service = app.forwarding(&slicelet, clerk, KeyFrom::header(KEY_HEADER));
+    let serving = tokio::spawn(serve(listener, service));
+    stop.cancelled().await;
+    slicelet.shutdown().await;
+    serving.abort();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The application.
+#[derive(Clone, Debug)]
+pub(crate) struct EchoApp {
+    name: Arc<str>,
+    left: Arc<AtomicU64>,
+}
+
+impl EchoApp {
+    pub(crate) fn new(name: &str) -> Self {
+        Self { name: name.into(), left: Arc::default() }
+    }
+
+    /// Serves the keys of `slicelet`, and forwards requests for the others.
+    pub(crate) fn forwarding(
+        self,
+        slicelet: &Arc<Slicelet>,
+        clerk: Clerk,
+        key: KeyFrom,
+    ) -> impl Service<
+        Request<Incoming>,
+        Response = Response<impl Body<Data = Bytes, Error: Into<BoxError>> + Send + use<>>,
+        Error = Infallible,
+        Future: Send,
+    > + Clone
+    + Send
+    + use<> {
+        let layer = BackhaulLayer::new(&self.name, Arc::clone(slicelet), clerk, key);
+        layer.layer(service_fn(move |request| self.clone().answer(request)))
+    }
+
+    /// Answers a request.
+    pub(crate) async fn answer<B>(
+        self,
+        request: Request<B>,
+    ) -> Result<Response<AnyBody>, Infallible>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError> + Send,
+    {
+        let path = request.uri().path();
+        if path == "/t.Echo/Say" {
+            return Ok(self.say(request).await);
+        }
+        if let Some(bytes) = path.strip_prefix("/give/") {
+            let bytes = bytes.parse().unwrap_or(0);
+            return Ok(Response::new(any_body(FillerBody {
+                left: bytes,
+                whole: BrokenBodyCounter(Some(self.left)),
+            })));
+        }
+        let text = match path {
+            "/take" => {
+                let mut whole = BrokenBodyCounter(Some(self.left));
+                let mut body = Box::pin(request.into_body());
+                let mut bytes = 0;
+                loop {
+                    match body.frame().await {
+                        Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
+                        Some(Err(_)) => break,
+                        None => {
+                            whole.0 = None;
+                            break;
+                        }
+                    }
+                }
+                bytes.to_string()
+            }
+            "/left" => self.left.load(Ordering::Relaxed).to_string(),
+            _ => self.name.to_string(),
+        };
+        Ok(Response::new(any_body(Full::new(Bytes::from(text)))))
+    }
+
+    async fn say<B>(self, request: Request<B>) -> Response<AnyBody>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError> + Send,
+    {
+        let say = service_fn(move |_: tonic::Request<String>| {
+            let name = self.name.to_string();
+            async move { Ok::<_, Status>(tonic::Response::new(name)) }
+        });
+        let mut grpc = tonic::server::Grpc::new(ProstCodec::<String, String>::default());
+        grpc.unary(say, request.map(tonic::body::Body::new)).await.map(any_body)
+    }
+}
+
+/// Counts a body when it is dropped before its end.
+struct BrokenBodyCounter(Option<Arc<AtomicU64>>);
+
+impl Drop for BrokenBodyCounter {
+    fn drop(&mut self) {
+        if let Some(left) = self.0.take() {
+            left.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A body of this many bytes.
+struct FillerBody {
+    left: u64,
+    whole: BrokenBodyCounter,
+}
+
+/// Returns a body of this many bytes.
+pub(crate) fn filler_body(bytes: u64) -> AnyBody {
+    any_body(FillerBody { left: bytes, whole: BrokenBodyCounter(None) })
+}
+
+impl Body for FillerBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if self.left == 0 {
+            self.whole.0 = None;
+            return Poll::Ready(None);
+        }
+        let bytes = self.left.min(PART_BYTES as u64);
+        self.left -= bytes;
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(&PART[..bytes as usize])))))
+    }
+}
+
+/// The content of all bodies.
+static PART: [u8; PART_BYTES] = [0; PART_BYTES];
+
+/// Boxes a body of any kind.
+pub(crate) fn any_body<B>(body: B) -> AnyBody
+where
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    body.map_err(Into::into).boxed_unsync()
+}
+
+/// Serves HTTP/1.1 and HTTP/2 for as long as it is polled.
+pub(crate) async fn serve<S, B>(listener: TcpListener, service: S)
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    // Dropping the set ends the connections.
+    let mut connections = JoinSet::new();
+    let mut listener = Acceptor::new(listener);
+    loop {
+        let (stream, _) = listener.accept().await;
+        let service = TowerToHyperService::new(service.clone());
+        connections.spawn(async move {
+            // The server's buffers add as much to the memory for a body as the backhaul layer's.
+            let mut builder = auto::Builder::new(TokioExecutor::new());
+            builder.http1().max_buf_size(PART_BYTES);
+            let window = 4 * PART_BYTES as u32;
+            builder
+                .http2()
+                .initial_stream_window_size(window)
+                .initial_connection_window_size(2 * window)
+                .max_send_buf_size(PART_BYTES);
+            // Clients may break a connection in any way.
+            drop(builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await);
+        });
+        while connections.try_join_next().is_some() {}
+    }
+}

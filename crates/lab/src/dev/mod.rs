@@ -1,0 +1,289 @@
+//! `mandoline dev`: a whole cluster in one process on loopback: assigner nodes, a job, tasks of the
+//! sample service, a proxy, and optionally load. All parts talk over sockets, as they do on many
+//! machines.
+
+mod nodes;
+mod newest_assignment;
+mod data_dir;
+mod tasks;
+mod proxy;
+mod cluster;
+mod report;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use mandoline_cli_support::command_future::CommandFuture;
+use mandoline_cli_support::server_defaults::default_job;
+use mandoline_cli_support::{job_file, shutdown_signal};
+use mandoline_config_values::units::HumanDuration;
+use mandoline_config_values::yaml_file;
+use mandoline_core::spec::JobSpec;
+use mandoline_core::user_error::UserError;
+use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
+use mandoline_sim::workload::Workload;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::dev::cluster::DevCluster;
+use crate::dev::report::RunReport;
+use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
+
+/// Starts assigners, tasks and a proxy in one process on loopback, with load if you ask for it
+///
+/// Examples:
+///   mandoline dev                                        # then try the commands that it prints
+///   mandoline dev --load zipf:0.99 --rate 2000           # a skewed load, and how evenly it is spread
+///   mandoline dev --replay access.log --key path --speed 60 --for 2m --json
+///   mandoline dev --data-dir ./dev                       # keeps its data, so a restart continues
+///
+/// With load, it prints a line every second: requests per second, the share that reached the right
+/// task at the first try, the busiest task's load over the mean, slices, moves, the share of load
+/// and keys moved so far, and the generation.
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub struct DevArgs {
+    /// Number of tasks
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=200))]
+    tasks: u16,
+    /// Number of assigner nodes; 3 tolerate the loss of one, 5 the loss of two
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    assigners: u16,
+    /// Directory for the assigners' logs; a restart with the same directory continues [default: a
+    /// temporary directory]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    load: LoadArgs,
+    /// Stop after this time; a recording is repeated until then
+    #[arg(long = "for", value_name = "DURATION")]
+    length: Option<HumanDuration>,
+    /// Print the results as one JSON object on a line; everything else goes to stderr
+    #[arg(long)]
+    json: bool,
+    /// The first node's port for callers; its peer port is the next one, and each further node adds
+    /// ten; 0 picks free ports
+    #[arg(long, default_value_t = 7400, value_name = "PORT")]
+    port_base: u16,
+    /// Address of the proxy [default: 127.0.0.1:8080, or a free port with --port-base 0]
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    #[command(flatten)]
+    job: JobArgs,
+    /// Add a task after this time
+    #[arg(long, value_name = "DURATION")]
+    add_task_at: Option<HumanDuration>,
+    /// Drain and stop a task after this time
+    #[arg(long, value_name = "DURATION")]
+    drain_task_at: Option<HumanDuration>,
+}
+
+/// The load. Without any of these options, there is none.
+#[derive(Debug, Args)]
+struct LoadArgs {
+    /// Generate load, with keys drawn by Zipf's law, such as zipf:0.99 or zipf:1.2,keys=1000
+    #[arg(long, value_name = "LAW", conflicts_with = "replay")]
+    load: Option<Workload>,
+    /// Replay recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip
+    /// or zstd; - reads standard input
+    #[arg(long, value_name = "FILE")]
+    replay: Option<PathBuf>,
+    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
+    /// cookie:NAME, target, host (the client), site, user, referer, agent
+    #[arg(long, value_name = "PART", requires = "replay")]
+    key: Option<KeyPart>,
+    /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
+    /// access_log.format [default: detected from the first lines]
+    #[arg(long, value_name = "FORMAT", requires = "replay")]
+    format: Option<AccessLogFormat>,
+    /// Requests per second [default: 1000]. A miss in the cache costs one more, which fills it
+    #[arg(long, value_name = "PER_SECOND")]
+    rate: Option<Rate>,
+    /// Replay by the recorded times, this many times faster
+    #[arg(long, value_name = "TIMES", requires = "replay", conflicts_with = "rate")]
+    speed: Option<Speed>,
+    /// Seed of the generated load: the same seed draws the same keys
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+impl LoadArgs {
+    /// Returns the load, if one was asked for.
+    fn driver_load(&self) -> Option<DriverLoad> {
+        if let Some(path) = &self.replay {
+            let pace = match (self.rate, self.speed) {
+                (Some(rate), _) => ReplayPace::Rate(rate),
+                (None, Some(speed)) => ReplayPace::Speed(speed),
+                (None, None) => ReplayPace::Rate(usual_rate()),
+            };
+            let path = path.clone();
+            let key = self.key.clone();
+            let format = self.format.clone();
+            return Some(DriverLoad::Recorded { path, key, format, pace });
+        }
+        let workload = self.load?;
+        let rate = self.rate.unwrap_or_else(usual_rate);
+        Some(DriverLoad::Made { workload, seed: self.seed, rate })
+    }
+}
+
+/// The job.
+#[derive(Debug, Args)]
+struct JobArgs {
+    /// Job spec, in the format of `job apply`; fields that the file omits get the defaults of a
+    /// job, not those of dev
+    #[arg(long, value_name = "FILE")]
+    spec: Option<PathBuf>,
+    /// How often tasks report their load [default: 500ms, or as in the spec]
+    #[arg(long, value_name = "DURATION")]
+    report_every: Option<HumanDuration>,
+    /// How often to balance the load [default: 1s, or as in the spec]
+    #[arg(long, value_name = "DURATION")]
+    balance_every: Option<HumanDuration>,
+}
+
+impl JobArgs {
+    /// Builds the job's spec from the file, or from the defaults of `dev`, and from the flags.
+    fn spec(&self) -> Result<JobSpec, UserError> {
+        let mut spec = match &self.spec {
+            Some(path) => {
+                job_file::parse(&yaml_file::read_text(path)?, &path.display().to_string())?
+            }
+            // Short rounds, since a person is watching.
+            None => JobSpec {
+                report_every: Duration::from_millis(500),
+                balance_every: Duration::from_secs(1),
+                ..JobSpec::new(default_job())
+            },
+        };
+        if let Some(HumanDuration(length)) = self.report_every {
+            spec.report_every = length;
+        }
+        if let Some(HumanDuration(length)) = self.balance_every {
+            spec.balance_every = length;
+        }
+        spec.check().map_err(UserError::new)?;
+        Ok(spec)
+    }
+}
+
+fn usual_rate() -> Rate {
+    "1000".parse().expect("a thousand is a rate")
+}
+
+/// Runs the cluster until a signal or the end of `--for`.
+pub fn run(args: DevArgs) -> CommandFuture {
+    Box::pin(run_cluster(args))
+}
+
+async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
+    let stop = shutdown_signal::on_signal()?;
+    let say = |text: String| if args.json { eprintln!("{text}") } else { println!("{text}") };
+    let began = Instant::now();
+    let mut town = tokio::select! {
+        town = DevCluster::start(&args) => town?,
+        () = stop.cancelled() => return Ok(ExitCode::SUCCESS),
+    };
+    say(town.describe(began.elapsed()));
+    let driver = match args.load.driver_load() {
+        Some(load) => {
+            let length = args.length.map(|HumanDuration(length)| length);
+            let limits = RunLimits { length, ..RunLimits::default() };
+            let started = Driver::start(town.proxy_address(), load, limits, &stop).await;
+            match started {
+                Ok(driver) => Some(driver),
+                Err(error) => {
+                    town.stop().await;
+                    return Err(UserError::new("cannot read the load").caused_by(&error));
+                }
+            }
+        }
+        None => None,
+    };
+    let mut report = RunReport::new(&town);
+    let ended = watch(&args, &mut town, driver, &mut report, &stop, &say).await;
+    if stop.is_cancelled() {
+        say("stopping".to_owned());
+    }
+    let summary = report.finish(&town);
+    let stopping = Instant::now();
+    town.stop().await;
+    say(format!("stopped in {:.1} s", stopping.elapsed().as_secs_f64()));
+    ended?;
+    if args.json {
+        println!("{summary}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs until the end of the load. Prints a line every second, and adds or drains a task at its
+/// time.
+async fn watch(
+    args: &DevArgs,
+    town: &mut DevCluster,
+    mut driver: Option<Driver>,
+    report: &mut RunReport,
+    stop: &CancellationToken,
+    say: &impl Fn(String),
+) -> Result<(), UserError> {
+    let start = Instant::now();
+    let at = |span: Option<HumanDuration>| {
+        span.map_or(start + FOR_GOOD, |HumanDuration(after)| start + after)
+    };
+    let mut add_at = at(args.add_task_at);
+    let mut drain_at = at(args.drain_task_at);
+    let end = at(args.length);
+    let mut seconds = tokio::time::interval_at(start + SECOND, SECOND);
+    let error = loop {
+        let ended = ended(driver.as_mut(), end);
+        let next = tokio::select! {
+            error = ended => break error,
+            () = stop.cancelled(), if args.load.driver_load().is_none() => break None,
+            _ = seconds.tick() => DevEvent::Second,
+            () = tokio::time::sleep_until(add_at) => DevEvent::Add,
+            () = tokio::time::sleep_until(drain_at) => DevEvent::Drain,
+        };
+        match (next, &driver) {
+            (DevEvent::Second, Some(driver)) => say(report.second(town, driver)),
+            (DevEvent::Second, None) => {}
+            (DevEvent::Add, _) => {
+                add_at = start + FOR_GOOD;
+                say(town.add_task()?);
+            }
+            (DevEvent::Drain, _) => {
+                drain_at = start + FOR_GOOD;
+                say(town.drain_task());
+            }
+        }
+    };
+    if let Some(driver) = &driver {
+        report.end(driver);
+        say(driver.totals().to_string());
+    }
+    error.map_or(Ok(()), Err)
+}
+
+/// The next thing that happens in a run.
+enum DevEvent {
+    Second,
+    Add,
+    Drain,
+}
+
+/// Waits for the end of the load; without load, until `end`. Returns an error if the load could not
+/// be read.
+async fn ended(driver: Option<&mut Driver>, end: Instant) -> Option<UserError> {
+    let Some(driver) = driver else {
+        tokio::time::sleep_until(end).await;
+        return None;
+    };
+    let (_, error) = driver.finished().await;
+    error.map(|error| UserError::new("cannot read the rest of the load").caused_by(error))
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than any run, and short enough to be added to any `Instant`.
+const FOR_GOOD: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);

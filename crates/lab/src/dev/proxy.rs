@@ -1,0 +1,98 @@
+//! The proxy of a `dev` cluster, with everything that it follows.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mandoline::clerk::Clerk;
+use mandoline::flags::Follower;
+use mandoline::http::key::KeyFrom;
+use mandoline_cli_support::ports;
+use mandoline_core::generation::Generation;
+use mandoline_core::name::JobName;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_proxy::active_config::RunningServices;
+use mandoline_proxy::config::ProxyConfig;
+use mandoline_proxy::listeners::sockets::SocketsError;
+use mandoline_proxy::proxy::{Proxy, ProxyStartError};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::dev::newest_assignment::{FirstTryCounter, NewestAssignment};
+
+/// A proxy for one job.
+pub(crate) struct DevProxy {
+    proxy: Proxy,
+    clerk: Clerk,
+    flags: Follower,
+    /// Reports the progress of pauses.
+    reporting: JoinHandle<()>,
+    first_tries: Arc<FirstTryCounter>,
+}
+
+impl DevProxy {
+    /// Starts the proxy once its clerk has the newest assignment. That may take as long as
+    /// `within`.
+    pub(crate) async fn start(
+        listen: SocketAddr,
+        job: &JobName,
+        assigners: &[Address],
+        newest: &NewestAssignment,
+        within: Duration,
+    ) -> Result<Self, UserError> {
+        let clerk = Clerk::builder(job.clone())
+            .sources(assigners)
+            .named("dev")
+            .report_offered(true)
+            .start()
+            .map_err(|error| UserError::new("the clerk did not start").caused_by(&error))?;
+        // The clerk's node may lag behind the node with the newest assignment.
+        let generation = newest.get().map_or(Generation::ZERO, |newest| newest.generation);
+        clerk.wait_for(generation, within).await.map_err(|error| {
+            UserError::new("the proxy received no assignment of the job").caused_by(&error)
+        })?;
+        let first_tries = Arc::new(FirstTryCounter::default());
+        let flags =
+            Follower::builder().sources(assigners).named("dev").start().map_err(|error| {
+                UserError::new("the proxy cannot follow pauses").caused_by(&error)
+            })?;
+        let services = RunningServices {
+            observer: Some(first_tries.observer(newest)),
+            flags: flags.flags(),
+            ..RunningServices::new([clerk.clone()])
+        };
+        let config = ProxyConfig::new(listen, KeyFrom::path(1), job.clone());
+        let proxy = Proxy::start(config, services, &CancellationToken::new());
+        let proxy = proxy.map_err(not_started)?;
+        let reporting = tokio::spawn(proxy.pauses().report_to(flags.standing()));
+        Ok(Self { proxy, clerk, flags, reporting, first_tries })
+    }
+
+    /// Returns the address for requests.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.proxy.local_addr()
+    }
+
+    /// Returns the number of requests, and how many of them succeeded at the first try.
+    pub(crate) fn first_tries(&self) -> (u64, u64) {
+        self.first_tries.sums()
+    }
+
+    /// Stops the proxy, and then everything that it follows.
+    pub(crate) async fn stop(self) {
+        self.proxy.stop().await;
+        self.reporting.abort();
+        drop(self.flags);
+        drop(self.clerk);
+    }
+}
+
+fn not_started(error: ProxyStartError) -> UserError {
+    match error {
+        ProxyStartError::Sockets(SocketsError::Bind(address, source)) => {
+            ports::explain_taken(address, "the proxy", "--listen", &source)
+        }
+        error => UserError::new("the proxy did not start").caused_by(&error),
+    }
+}
