@@ -12,6 +12,7 @@ mod rolling;
 mod pause;
 mod crash;
 mod reaction;
+pub mod route;
 mod echo;
 mod same_owner;
 mod backhaul;
@@ -46,7 +47,7 @@ enum BenchCommand {
     Pause(pause::PauseArgs),
     Crash(crash::CrashArgs),
     Reaction(reaction::ReactionArgs),
-    Route(mandoline_lookups::RouteArgs),
+    Route(route::RouteArgs),
     Same(same_owner::SameArgs),
     Backhaul(backhaul::BackhaulArgs),
     Stub(stub::StubArgs),
@@ -77,7 +78,7 @@ async fn run_bench(command: BenchCommand) -> Result<ExitCode, UserError> {
         BenchCommand::Pause(args) => pause::run(args).await,
         BenchCommand::Crash(args) => crash::run(args).await,
         BenchCommand::Reaction(args) => reaction::run(args).await,
-        BenchCommand::Route(args) => mandoline_lookups::run(args).await,
+        BenchCommand::Route(args) => route::run(args).await,
         BenchCommand::Same(args) => same_owner::run(args).await,
         BenchCommand::Backhaul(args) => backhaul::run(args).await,
         BenchCommand::Stub(args) => stub::run(args).await,

@@ -23,7 +23,7 @@ use mandoline_core::user_error::UserError;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, json};
 
-use crate::sample::{LookupKey, assignment, keys};
+use crate::bench::route::sample::{LookupKey, assignment, keys};
 
 /// Measures how long a look-up takes, compared with other crates
 ///

@@ -1,5 +1,5 @@
 //! Measures the time to find the task for a key of 16 bytes, in nanoseconds:
-//! `cargo bench -p mandoline-lookups`.
+//! `cargo bench -p mandoline-lab`.
 //!
 //! Slices begin at random places and belong to 50 tasks. Keys are drawn evenly from a set larger
 //! than the first-level cache. For comparison, it measures the hash alone, a binary search instead
@@ -15,7 +15,7 @@ use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, BenchmarkId, Criterion, criterion_group, criterion_main};
 use mandoline::{Assignment, Clerk, SessionId, SliceKey, Utilisation};
 use mandoline_core::spec::Ratio;
-use mandoline_lookups::sample::{LookupKey, assignment, keys};
+use mandoline_lab::bench::route::sample::{LookupKey, assignment, keys};
 
 /// The slices of the comparisons that measure one size only.
 const SLICES: usize = 10_000;
