@@ -30,7 +30,8 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ),
     ("mandoline-assigner", &["mandoline"]),
     ("mandoline-proxy", &["mandoline-assigner", "mandoline-sim"]),
-    ("mandoline-agent", &["mandoline-assigner", "mandoline-sim"]),
+    ("mandoline-agent", &["mandoline-assigner", "mandoline-sim", "mandoline-proxy"]),
+    ("mandoline-picker", &["mandoline-assigner", "mandoline-sim", "mandoline-proxy"]),
 ];
 
 fn root() -> PathBuf {

@@ -18,8 +18,8 @@ use mandoline_core::sockets::{CLOSE_ON_MOVE, END_STREAMS_ON_MOVE};
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
-use mandoline_proxy::services::health_check::{HealthCheck, HealthThresholds};
-use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_upstream::health_check::HealthCheckSchedule;
+use mandoline_upstream::health_check::{HealthCheck, HealthThresholds};
 use tracing::warn;
 
 use crate::child::ServerEnd;

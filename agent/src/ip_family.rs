@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use mandoline_core::task::Address;
-use mandoline_proxy::services::health_check::HealthCheck;
+use mandoline_upstream::health_check::HealthCheck;
 
 /// The choice between the address families of a DNS name.
 #[derive(Debug)]

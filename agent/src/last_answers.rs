@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::task::Address;
-use mandoline_proxy::llm::server_load::MetricsPage;
+use mandoline_upstream::llm::server_load::MetricsPage;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 

@@ -44,7 +44,7 @@ use mandoline_control_port::access_config::{AccessConfig, connector};
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::descriptors;
+use mandoline_upstream::descriptors;
 use rustix::process::{Signal, kill_process};
 use tracing::{error, info};
 

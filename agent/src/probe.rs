@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::services::health_check::HealthCheck;
+use mandoline_upstream::health_check::HealthCheck;
 
 /// Asks the agent of this container, and fails unless it answers with 200
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use mandoline_config_values::yaml_file;
 use mandoline_core::name::TaskName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::warn;
 
 use crate::ip_family::FamilyChooser;
@@ -280,7 +280,7 @@ const FORGET_AFTER: u32 = 3;
 mod tests {
     use std::time::Duration;
 
-    use mandoline_proxy::services::health_check::HealthCheck;
+    use mandoline_upstream::health_check::HealthCheck;
 
     use super::*;
 

@@ -8,6 +8,7 @@ use mandoline::Clerk;
 use mandoline::gateways::Gateways;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::Flags;
+use mandoline_upstream::llm::job::LlmJobs;
 use tokio::sync::watch;
 
 use crate::access_log::writer::LogWriter;
@@ -15,7 +16,6 @@ use crate::config::CheckedConfig;
 use crate::config::auth::AcceptedAuth;
 use crate::identity::auth_method::{AuthMethod, RouteAuth};
 use crate::limits::tables::LimitTables;
-use crate::llm::job::LlmJobs;
 use crate::lookup::Lookup;
 use crate::metrics::stats::PoolServers;
 use crate::request_record::RequestObserver;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use http::request::Parts;
 use mandoline::gateways::Gateways;
+use mandoline_distributor::lock::lock;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tracing::info;
@@ -17,7 +18,6 @@ use crate::active_config::ActiveConfig;
 use crate::explain::dry_run::Explanation;
 use crate::hold::pause_registry::PauseRegistry;
 use crate::identity::auth_method::Proof;
-use crate::lock::lock;
 use crate::metrics::stats::{JobStats, ProxyStats, ReloadStats};
 
 /// A handle to the configuration in force and the workers that use it. All clones share it.

@@ -7,10 +7,8 @@
 //! listen -> identify -> admit -> shield -> authenticate -> cache -> key -> pause -> route -> overload -> forward -> observe
 //! ```
 
-mod lock;
 mod preferences;
 pub mod file_stamp;
-pub mod descriptors;
 pub mod template;
 pub mod output_counts;
 pub mod request_record;
@@ -26,12 +24,10 @@ pub mod messages;
 pub mod config;
 mod hold;
 pub mod upstreams;
-pub mod llm;
 pub mod identity;
 pub mod tables;
 pub mod active_config;
 mod script;
-pub mod tunnel;
 mod workers;
 pub mod stages;
 pub mod explain;

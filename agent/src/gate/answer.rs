@@ -14,7 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use mandoline::http::grpc_end::{is_in_trailers, unavailable_because};
 use mandoline::http::headers::is_event_stream;
-use mandoline_proxy::tunnel::flow::{TunnelFlow, TunnelTraffic};
+use mandoline_upstream::tunnel::flow::{TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -32,7 +32,7 @@ use mandoline::slicelet::{Builder, StartError};
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;

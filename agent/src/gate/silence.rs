@@ -10,8 +10,8 @@ use std::time::Duration;
 use mandoline::Slicelet;
 use mandoline::slicelet::State;
 use mandoline_core::task::{Address, TaskPhase};
-use mandoline_proxy::services::health_check::HealthCheck;
-use mandoline_proxy::services::server_pools::HealthCheckSchedule;
+use mandoline_upstream::health_check::HealthCheck;
+use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 

@@ -6,6 +6,7 @@ pub mod number;
 pub mod text;
 pub mod units;
 pub mod yaml_file;
+pub mod invalid_text;
 pub mod text_form;
 #[cfg(feature = "schema")]
 mod schema;

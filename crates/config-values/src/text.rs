@@ -67,8 +67,12 @@ pub(crate) fn parse_text<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display
 #[macro_export]
 macro_rules! read_from_text {
     ($($type:ident),+ $(,)?) => {
+        $crate::read_from_text!(schema if test; $($type),+);
+    };
+    // For a type whose schema the test of another crate needs.
+    (schema if $condition:meta; $($type:ident),+) => {
         $(
-            #[cfg(test)]
+            #[cfg($condition)]
             $crate::same_schema!($type = $crate::text::Text<Self>);
 
             impl<'de> serde::Deserialize<'de> for $type {

@@ -8,6 +8,8 @@
 //!
 //! All servers link this crate, so it also has `accept`, by which their ports take connections.
 
+#[doc(hidden)]
+pub mod lock;
 pub mod log_throttle;
 pub mod accept;
 pub mod node_address;

@@ -14,8 +14,8 @@ use mandoline_core::task::{SessionId, Task};
 use mandoline_llm::server_choice::key_order;
 use mandoline_proto::external::envoy_ext_proc::ProcessingRequest;
 use mandoline_proto::external::envoy_ext_proc::processing_request::Request;
-use mandoline_proxy::llm::job::LlmJob;
-use mandoline_proxy::llm::request::{LlmRequest, ReportedOutcome};
+use mandoline_upstream::llm::job::LlmJob;
+use mandoline_upstream::llm::request::{LlmRequest, ReportedOutcome};
 use tracing::warn;
 
 use crate::exchange::LastPart;

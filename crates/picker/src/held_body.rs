@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use http::HeaderMap;
 use http::header::CONTENT_ENCODING;
 use mandoline_config_values::units::ByteSize;
-use mandoline_proxy::stages::compression::decoder::decode;
+use mandoline_upstream::decoder::decode;
 use serde::Deserialize;
 
 use crate::refusal::Refusal;

@@ -11,7 +11,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::key_without_session;
 use mandoline_core::key_source::KeyError;
 use mandoline_proto::external::envoy_ext_proc::HeaderMutation;
-use mandoline_proxy::llm::request::is_upload;
+use mandoline_upstream::llm::request::is_upload;
 
 use crate::held_body::{BodyBudget, HeldBody};
 use crate::messages::{DESTINATION, set_header};

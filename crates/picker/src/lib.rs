@@ -37,7 +37,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::external::envoy_ext_proc::external_processor_server::ExternalProcessorServer;
-use mandoline_proxy::llm::job::LlmJob;
+use mandoline_upstream::llm::job::LlmJob;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};

@@ -3,11 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use mandoline_config_values::invalid_text::{InvalidText, shown};
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::named_enum;
-
-use crate::config::invalid_text::{InvalidText, shown};
 
 /// A content coding with its level: `zstd`, `br:4` or `gzip:6`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,13 +5,13 @@ use std::str::FromStr;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::units::HumanDuration;
 use serde::Deserialize;
 
-use crate::config::invalid_text::InvalidText;
 use crate::own_responses::refusals::ReadyAnswer;
 
 /// The pages of other origins that may read responses. Browsers ask before they send most requests

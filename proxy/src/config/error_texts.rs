@@ -6,12 +6,12 @@ use std::str::FromStr;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::config::invalid_text::InvalidText;
 use crate::preferences::weighted;
 
 /// Texts for the errors of the proxy, by status. Clients that accept JSON get an object with the

@@ -6,11 +6,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use http::header::{self, HeaderName};
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 
-use crate::config::invalid_text::InvalidText;
 use crate::template::{TemplatePart, parse_template};
 
 /// Changes to the headers of a request or response.

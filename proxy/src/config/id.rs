@@ -4,9 +4,8 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
-
-use crate::config::invalid_text::InvalidText;
 
 /// The name of a proxy in `Via`: letters, digits, `-`, `_` and `.`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

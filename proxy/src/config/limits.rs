@@ -2,10 +2,10 @@
 
 use mandoline_config_values::units::AsBytes;
 use mandoline_lua::budget::CallLimits;
+use mandoline_upstream::descriptors::{self, CONNECTIONS_MAX};
 use serde::Deserialize;
 
 use crate::config::error::{ProxyConfigError, reject};
-use crate::descriptors::{self, CONNECTIONS_MAX};
 
 /// The limits of a proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

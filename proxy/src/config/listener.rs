@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 
 use crate::config::error::{ProxyConfigError, reject};
-use crate::config::invalid_text::InvalidText;
 use crate::config::limits::check_range;
 use crate::config::network::IpNetwork;
 

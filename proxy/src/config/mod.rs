@@ -1,7 +1,6 @@
 //! The configuration of a proxy, for its start and for reloads. The caller reads it from flags, the
 //! environment or a file.
 
-pub mod invalid_text;
 pub mod id;
 pub mod headers;
 pub mod network;
@@ -12,8 +11,6 @@ pub mod error;
 pub mod limits;
 pub mod timeouts;
 pub mod listener;
-pub mod tls;
-pub mod transport;
 pub mod upgrade;
 pub mod compression;
 pub mod script;
@@ -38,6 +35,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::from_text;
 use mandoline_core::name::JobName;
+use mandoline_upstream::transport::UpstreamTransport;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;
@@ -50,7 +48,6 @@ use crate::config::route::{RouteConfig, RouteDestination};
 use crate::config::route_table::{Match, RouteTable};
 use crate::config::shield::ShieldConfig;
 use crate::config::timeouts::Timeouts;
-use crate::config::transport::UpstreamTransport;
 use crate::config::trusted_proxies::{TrustedProxies, X_FORWARDED_FOR};
 use crate::messages::verified_headers::VerifiedHeaders;
 

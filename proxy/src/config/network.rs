@@ -4,10 +4,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
-
-use crate::config::invalid_text::InvalidText;
 
 /// An IP network, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

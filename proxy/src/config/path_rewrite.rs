@@ -9,12 +9,11 @@ use std::str::FromStr;
 
 use http::Uri;
 use http::uri::PathAndQuery;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_shield::spelling::encoded_byte;
 use serde::Deserialize;
-
-use crate::config::invalid_text::InvalidText;
 
 /// Another beginning for the path of requests on their way to a task. Keys and conditions see the
 /// path of the client.

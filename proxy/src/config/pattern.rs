@@ -5,10 +5,9 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_shield::spelling::encoded_byte;
-
-use crate::config::invalid_text::InvalidText;
 
 /// A host pattern: `shop.example.com`, or `*.example.com` for all subdomains.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::name::JobName;
+use mandoline_upstream::transport::UpstreamProtocol;
 use serde::Deserialize;
 
 use crate::config::auth::AcceptedAuth;
@@ -19,7 +20,6 @@ use crate::config::route_table::Match;
 use crate::config::script::ScriptConfig;
 use crate::config::session_cookie::SessionCookie;
 use crate::config::timeouts::check_timeout;
-use crate::config::transport::UpstreamProtocol;
 use crate::config::upgrade::{OnMove, Upgrade};
 
 /// A route: conditions, and a destination for the requests that meet them.

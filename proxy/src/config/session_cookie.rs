@@ -4,11 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::invalid_text::{InvalidText, shown};
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeySource;
-
-use crate::config::invalid_text::{InvalidText, shown};
 
 /// A cookie in the syntax of `Set-Cookie`, without a value: `cart; Max-Age=86400`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::key_hash::SliceKey;
@@ -18,7 +19,6 @@ use serde::Deserialize;
 
 use crate::config::condition_index::{ClientFindings, ConditionIndex, Places};
 use crate::config::conditions::{ConditionInput, RequestConditions};
-use crate::config::invalid_text::InvalidText;
 
 /// The rules and limits of a proxy.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use http::header::{self, HeaderName};
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
 
-use crate::config::invalid_text::InvalidText;
 use crate::config::network::IpNetwork;
 
 /// The proxies in front of this one, and the forwarding headers that it trusts and sends.

@@ -4,11 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use http::header::HeaderValue;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use serde::Deserialize;
-
-use crate::config::invalid_text::InvalidText;
 
 /// What happens to a tunnel when its task loses its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

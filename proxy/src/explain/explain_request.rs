@@ -6,8 +6,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::Scheme;
 use http::{Method, Request, Uri};
-
-use crate::config::invalid_text::InvalidText;
+use mandoline_config_values::invalid_text::InvalidText;
 
 /// A request to explain.
 #[derive(Debug)]

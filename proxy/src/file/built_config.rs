@@ -11,6 +11,7 @@ use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::closest::closest;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::transport::UpstreamTransport;
 
 use crate::active_config::ActiveConfig;
 use crate::config::error::ProxyConfigError;
@@ -18,7 +19,6 @@ use crate::config::route::{RouteConfig, RouteDestination};
 use crate::config::route_table::Match;
 use crate::config::script::ScriptConfig;
 use crate::config::script::ScriptStage;
-use crate::config::transport::UpstreamTransport;
 use crate::config::{CheckedConfig, ProxyConfig};
 use crate::file::named_texts::document_name;
 use crate::file::sections::auth::accepted_auth;

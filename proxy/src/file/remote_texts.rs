@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use mandoline_config_values::yaml_file::decode_text;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::http_client::{ServiceUrl, http_get};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, spawn_blocking};
@@ -21,7 +22,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::file::transport::tls_to;
-use crate::upstreams::http_client::{ServiceUrl, http_get};
 
 /// The longest text with a checksum.
 pub(crate) const REMOTE_TEXT_MAX_BYTES: u64 = 64 << 20;

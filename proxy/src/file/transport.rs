@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::tls::{UpstreamTls, UpstreamTlsFiles};
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use serde::Deserialize;
-
-use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 
 /// The transport to the tasks of a job, or to the servers of a pool.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use mandoline_core::generation::Generation;
 use mandoline_core::pause_flags::{AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase};
+use mandoline_distributor::lock::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::limits::ProxyLimits;
 use crate::hold::service_holds::ServiceHolds;
-use crate::lock::lock;
 use crate::metrics::stats::PauseStats;
 use crate::own_responses::refusals::PauseRefusalReason;
 

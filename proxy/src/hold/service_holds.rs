@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
+use mandoline_distributor::lock::lock;
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 /// The longest hold.
 pub(crate) const SERVICE_HOLD_MAX: Duration = Duration::from_secs(60);

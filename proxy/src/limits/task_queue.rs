@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mandoline_core::task::SessionId;
+use mandoline_distributor::lock::lock;
 use mandoline_shield::fair_queue::{Flows, Place};
 use mandoline_shield::task_turns::{TaskTurns, TurnCounts, TurnEnd, TurnNumber};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-
-use crate::lock::lock;
 
 /// The requests of one task.
 pub(crate) struct TaskQueue {

@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use listenfd::ListenFd;
 use mandoline_distributor::accept::AcceptBackoff;
+use mandoline_distributor::lock::lock;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
@@ -47,7 +48,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::listeners::sockets::Sockets;
-use crate::lock::lock;
 
 /// The size of a message: an address as text, padded with zeros. The longest path of a Unix socket
 /// has 108 bytes.

@@ -14,6 +14,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use mandoline_distributor::accept::AcceptBackoff;
+use mandoline_upstream::descriptors;
+use mandoline_upstream::dial;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::either::Either;
@@ -22,10 +24,9 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::config::listener::ListenAddress;
-use crate::descriptors;
 use crate::hold::worker_queues::ReleaseSignal;
 use crate::listeners::connection::{Entrance, OpenConnection, connection};
-use crate::messages::client_stream::{self, AcceptedClient, ClientListener};
+use crate::messages::client_stream::{AcceptedClient, ClientListener};
 use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
@@ -245,7 +246,7 @@ async fn accept(doors: &[WorkerListener], first: usize) -> (usize, io::Result<Ac
     .await
 }
 
-fn set_up(socket: &client_stream::Socket, stall: Duration) -> io::Result<()> {
+fn set_up(socket: &dial::Socket, stall: Duration) -> io::Result<()> {
     let Either::Left(stream) = socket else { return Ok(()) };
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -261,7 +262,7 @@ fn set_up(socket: &client_stream::Socket, stall: Duration) -> io::Result<()> {
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// Rejects a client over the connection limit, without reading its request.
-fn turn_away(worker: &Worker, entrance: &Entrance, socket: &client_stream::Socket) {
+fn turn_away(worker: &Worker, entrance: &Entrance, socket: &dial::Socket) {
     worker.counters.count(CounterId::ConnectionsTurnedAway);
     // Before the TLS handshake the proxy cannot send a response.
     if entrance.tls.is_some() {

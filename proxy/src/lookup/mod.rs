@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use mandoline_config_values::units::{AsBytes, AsDuration};
 use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_distributor::lock::lock;
 use mandoline_distributor::log_throttle::LogThrottle;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
@@ -24,7 +25,6 @@ use tokio::task::LocalSet;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use crate::lock::lock;
 use crate::lookup::cache::{Cache, CacheResult, SharedCache};
 
 /// The translation of a key, or `None` if the table has no entry.

@@ -9,14 +9,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mandoline_upstream::dial::Socket;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Sleep, sleep};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-
-/// A socket of either kind.
-pub(crate) type Socket = Either<TcpStream, UnixStream>;
 
 /// A client's connection, with or without TLS.
 pub(crate) type ClientStream = Either<BufferedSocket, Box<TlsStream<BufferedSocket>>>;

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::task::{Address, SessionId};
+use mandoline_distributor::lock::lock;
 
-use crate::lock::lock;
 use crate::request_record::{RequestOutcome, RequestRecord};
 
 /// Defines the counters of the whole proxy: for each its [`CounterId`], its field in

@@ -13,8 +13,8 @@ use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::{PauseId, PauseScope};
 use mandoline_core::task::{Address, SessionId};
+use mandoline_distributor::lock::lock;
 
-use crate::lock::lock;
 use crate::lookup::LookupStats;
 use crate::metrics::counters::{CounterId, Counters, EventCounts, RouteCounters, TaskCounterId};
 use crate::output_counts::OutputStats;

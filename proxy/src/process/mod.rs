@@ -15,13 +15,13 @@ use mandoline_config_values::yaml_file::log_warning;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::port::FollowerPort;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::descriptors;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tracing::info;
 
 use crate::active_config::ActiveConfig;
-use crate::descriptors;
 use crate::documents::in_force::{DocumentsInForce, NextConfig};
 use crate::file::built_config::misspelt_stages;
 use crate::file::options::ProxyArgs;

@@ -15,12 +15,12 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::HeaderMap;
+use mandoline_distributor::lock::lock;
 use mandoline_http_cache::stored_head::{Arrival, StoredHead};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use tokio::time::Instant;
 
-use crate::lock::lock;
 use crate::response_cache::fetch::FetchUnderWay;
 use crate::response_cache::purge::SeenPurges;
 

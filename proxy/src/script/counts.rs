@@ -5,9 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use mandoline_distributor::lock::lock;
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 /// Numbers by name. Each lasts for a while from its first count.
 #[derive(Debug, Default)]

@@ -16,11 +16,11 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
+use mandoline_distributor::lock::lock;
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use crate::lock::lock;
 use crate::pause_reporter::PauseReporter;
 
 /// The settings of a clerk.

@@ -21,28 +21,28 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::headers::strip_hop_by_hop;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};
+use mandoline_distributor::lock::lock;
 use mandoline_proto::external::envoy_auth::authorization_client::AuthorizationClient;
 use mandoline_proto::external::envoy_auth::{
     self as pb, AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse,
     HeaderValueOption, HttpAttributes, HttpRequest, Peer, SocketAddress, Timestamp,
 };
+use mandoline_upstream::http_client::{HttpConnection, ServiceUrl, connect};
+use mandoline_upstream::tls::UpstreamTls;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::headers::FieldName;
-use crate::config::invalid_text::InvalidText;
-use crate::config::tls::UpstreamTls;
 use crate::config::trusted_proxies::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO};
 use crate::identity::auth_method::{
     AcceptedHead, AuthQuestion, AuthService, AuthServiceError, AuthVerdict, RequestHead,
 };
-use crate::lock::lock;
 use crate::messages::verified_headers::dashed;
 use crate::own_responses::refusals::ReadyAnswer;
-use crate::upstreams::http_client::{HttpConnection, ServiceUrl, connect};
 
 /// An auth service, and how to ask it.
 #[derive(Clone, Debug, PartialEq)]

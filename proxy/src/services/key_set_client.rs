@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_identity::key_set::{KeySet, KeySetOrigin, UnusableKey};
+use mandoline_upstream::http_client::{ServiceUrl, http_get};
+use mandoline_upstream::tls::UpstreamTls;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::config::tls::UpstreamTls;
 use crate::identity::auth_method::{FETCH_PAUSE, KeyFetcher, TokenKeys};
-use crate::upstreams::http_client::{ServiceUrl, http_get};
 
 /// The longest time for a fetch.
 const FETCH_WITHIN: Duration = Duration::from_secs(5);

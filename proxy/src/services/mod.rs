@@ -2,7 +2,6 @@
 //! the writers of its log and traces. A part stays the same over reloads while its configuration
 //! does.
 
-pub mod health_check;
 pub mod server_pools;
 pub mod assigners;
 pub mod trace_export;
@@ -26,6 +25,7 @@ use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb::limits_server::LimitsServer;
+use mandoline_upstream::llm::job::LlmJobs;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -36,7 +36,6 @@ use crate::active_config::RunningServices;
 use crate::config::id::ProxyId;
 use crate::identity::auth_method::{AuthService, TokenKeys};
 use crate::limits::tables::LimitTables;
-use crate::llm::job::LlmJobs;
 use crate::lookup::{Lookup, LookupLimits};
 use crate::pause_reporter::PauseReporter;
 use crate::response_cache::{CacheLimits, ResponseCache};

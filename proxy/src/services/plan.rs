@@ -11,11 +11,12 @@ use mandoline_core::spec::Ratio;
 use mandoline_core::user_error::UserError;
 use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::token::TokenRules;
+use mandoline_upstream::http_client::ServiceUrl;
+use mandoline_upstream::tls::UpstreamTls;
 
 use crate::access_log::writer::LogOutput;
 use crate::active_config::RunningServices;
 use crate::config::auth::CredentialSource;
-use crate::config::tls::UpstreamTls;
 use crate::identity::auth_method::{AuthMethod, AuthService, FETCH_PAUSE, Proof, TokenKeys};
 use crate::lookup::{Lookup, LookupLimits};
 use crate::response_cache::{CacheLimits, ResponseCache};
@@ -25,7 +26,6 @@ use crate::services::limit_exchange::LimitSharing;
 use crate::services::server_pools::{PoolConfig, ServerPool};
 use crate::services::trace_export::CollectorUrl;
 use crate::tables::LookupTable;
-use crate::upstreams::http_client::ServiceUrl;
 
 /// What has to run beside a proxy.
 #[derive(Clone, Debug)]

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::time::Duration;
 
 use mandoline::Hub;
 use mandoline::clerk::Clerk;
@@ -17,16 +16,16 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::task::{Address, SessionId, Task, TaskInfo};
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::health_check::{HealthCheckSchedule, HealthTracker};
+use mandoline_upstream::tls::UpstreamTls;
+use mandoline_upstream::transport::UpstreamTransport;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use crate::active_config::RunningServices;
-use crate::config::tls::UpstreamTls;
-use crate::config::transport::UpstreamTransport;
 use crate::metrics::stats::{PoolServer, PoolServers};
-use crate::services::health_check::{HealthCheck, HealthThresholds, HealthTracker};
 
 /// With less than one of so many healthy, all are asked: then it is most likely the checks that are
 /// wrong, and some answer is better than none (Envoy's panic threshold, a half).
@@ -41,19 +40,6 @@ pub struct PoolConfig {
     pub transport: UpstreamTransport,
     /// Without checks every server counts as healthy.
     pub health: Option<HealthCheckSchedule>,
-}
-
-/// How and how often a server is asked whether it is healthy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HealthCheckSchedule {
-    /// How it is asked.
-    pub check: HealthCheck,
-    /// How often.
-    pub every: Duration,
-    /// How long it may take to answer.
-    pub timeout: Duration,
-    /// How many answers in a row decide.
-    pub thresholds: HealthThresholds,
 }
 
 /// A pool that runs: its servers are watched for as long as this lives.

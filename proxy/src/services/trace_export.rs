@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::user_error::chain;
 use mandoline_proto::external::otlp_traces::any_value::Value;
@@ -23,7 +24,6 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use tracing::warn;
 
-use crate::config::invalid_text::InvalidText;
 use crate::output_counts::OutputCounts;
 use crate::trace::{ExportMessage, SpanQueue, TraceSpan};
 

@@ -6,11 +6,11 @@ use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
 use mandoline_core::name::JobName;
+use mandoline_upstream::llm::request::{LlmRequest, is_upload};
 
 use crate::config::script::ScriptStage;
 use crate::hold::in_flight::RequestFacts;
 use crate::identity::client::Host;
-use crate::llm::request::{LlmRequest, is_upload};
 use crate::lookup::{Lookup, LookupError};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::script::RouteScript;

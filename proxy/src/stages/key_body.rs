@@ -16,6 +16,7 @@ use std::sync::Arc;
 use http::header::{CONTENT_ENCODING, HeaderMap};
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
+use mandoline_upstream::decoder::{DecodeError, decode};
 use tokio::sync::Mutex;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
@@ -24,7 +25,6 @@ use crate::messages::byte_budget::ByteBudget;
 use crate::messages::client_body::state::Gathered;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
-use crate::stages::compression::decoder::{DecodeError, decode};
 use crate::stages::incoming_request::{Effects, IncomingRequest};
 
 /// A body in which the proxy looks for something.

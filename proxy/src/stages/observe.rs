@@ -14,6 +14,7 @@ use http::{Method, StatusCode};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::Address;
 use mandoline_proto::external::otlp_traces::any_value::Value;
+use mandoline_upstream::llm::request::{LlmRequest, ReportedOutcome};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -22,7 +23,6 @@ use crate::config::shield::ShieldDecision;
 use crate::hold::in_flight::{InFlightId, RequestFacts};
 use crate::identity::client::{ClientInfo, Host};
 use crate::identity::header_rewrite::RequestValues;
-use crate::llm::request::{LlmRequest, ReportedOutcome};
 use crate::metrics::counters::{CounterId, Counters};
 use crate::request_record::{RequestInfo, RequestOutcome, RequestRecord};
 use crate::stages::taken_limits::TakenLimits;

@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline::OpenSocket;
+use mandoline_upstream::dial::{Io, TaskSocket};
+use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -25,8 +27,6 @@ use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::request_record::RequestOutcome;
 use crate::stages::observe::Exchange;
-use crate::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
-use crate::upstreams::pool::dial::{Io, TaskSocket};
 use crate::workers::Worker;
 
 /// The client's side of a protocol switch. The tunnel is left here for the task that serves the
@@ -80,13 +80,13 @@ impl ProtocolSwitch {
     }
 }
 
-impl TunnelEnd {
-    const fn outcome(&self) -> RequestOutcome {
-        match self {
-            Self::Over | Self::Silent(_) | Self::Moved | Self::Stopped => RequestOutcome::Answered,
-            Self::Client(_) => RequestOutcome::Abandoned,
-            Self::Task(_) => RequestOutcome::Failed,
+const fn outcome_of(end: &TunnelEnd) -> RequestOutcome {
+    match end {
+        TunnelEnd::Over | TunnelEnd::Silent(_) | TunnelEnd::Moved | TunnelEnd::Stopped => {
+            RequestOutcome::Answered
         }
+        TunnelEnd::Client(_) => RequestOutcome::Abandoned,
+        TunnelEnd::Task(_) => RequestOutcome::Failed,
     }
 }
 
@@ -143,7 +143,7 @@ impl Tunnel {
             // After the timeout, the connection closes anyway.
             drop(timeout(CLOSE_WAIT, closing).await);
         }
-        exchange.record.outcome = end.outcome();
+        exchange.record.outcome = outcome_of(&end);
     }
 }
 

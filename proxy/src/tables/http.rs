@@ -15,16 +15,16 @@ use http::header::{self, HeaderValue};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::key::{KeyFrom, KeyInput};
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeyError;
 use mandoline_http1::encode::percent_encode;
+use mandoline_upstream::http_client::{HttpConnection, ServiceUrl, connect};
+use mandoline_upstream::tls::UpstreamTls;
 use serde_json::Value;
 
-use crate::config::invalid_text::InvalidText;
-use crate::config::tls::UpstreamTls;
 use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
 use crate::tables::remote::{self, RemoteTable, down};
-use crate::upstreams::http_client::{HttpConnection, ServiceUrl, connect};
 
 /// The most concurrent queries to a service. One that hangs must not block the others, and the
 /// service may have other clients.

@@ -10,8 +10,9 @@
 
 use std::sync::Arc;
 
-use crate::config::tls::UpstreamTls;
-use crate::config::transport::Endpoint;
+use mandoline_upstream::tls::UpstreamTls;
+use mandoline_upstream::transport::Endpoint;
+
 use crate::tables::secret::Secret;
 
 /// A table in PostgreSQL.

@@ -7,11 +7,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mandoline_core::user_error::chain;
+use mandoline_distributor::lock::lock;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::lock::lock;
 use crate::lookup::cache::SharedCache;
 use crate::lookup::{LookupError, LookupQueue, TableAnswer};
 

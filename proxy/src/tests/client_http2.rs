@@ -11,6 +11,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
@@ -21,7 +22,6 @@ use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Body, Owners, Stage, Wire, status, text, until, within};
 use super::moved_sockets::marked;
 use super::tunnels;
-use crate::tunnel::frames::CLOSE_FOR_CLIENT;
 
 /// An HTTP/2 client.
 pub(super) struct Client {

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_upstream::tls::{UpstreamTls as TaskTls, UpstreamTlsFiles};
+use mandoline_upstream::transport::UpstreamTransport;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -18,8 +20,6 @@ use super::pauses::{Operator, held, in_force, order};
 use super::tunnels;
 use crate::config::headers::HeaderRules;
 use crate::config::listener::{CertificateFiles, ClientCertificates, ListenerTls};
-use crate::config::tls::{UpstreamTls as TaskTls, UpstreamTlsFiles};
-use crate::config::transport::UpstreamTransport;
 
 /// Returns a test file. All certificates are valid until 2120, unless their names say otherwise.
 pub(super) fn pem(name: &str) -> PathBuf {

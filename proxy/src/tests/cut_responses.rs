@@ -9,11 +9,11 @@ use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::harness::{Backend, Owners, Stage, Wire, until, within};
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 use crate::response_cache::{CacheLimits, ResponseCache};
 
 /// How a task breaks off.

@@ -12,12 +12,12 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 
 use super::harness::{Backend, Body, Owners, Stage, status, until, within};
 use super::pauses::{Operator, held, in_force, order};
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 
 /// Encodes a gRPC message: a flag for compression, the length, and the text.
 fn message(says: &'static str) -> Bytes {

@@ -4,13 +4,13 @@ use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_upstream::llm::server_load::MetricsPage;
 use tokio::sync::mpsc;
 
 use super::clock::{Clock, LIMIT};
 use super::harness::{
     Backend, Owners, Setup, Stage, Wire, debug, key_at, status, text, until, within,
 };
-use crate::llm::server_load::MetricsPage;
 
 const CHAT: &str = r#""messages": [{"role": "user", "content": "hi"}]"#;
 

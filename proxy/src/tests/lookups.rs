@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use mandoline_upstream::tls::{UpstreamTls, UpstreamTlsFiles};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -22,7 +23,6 @@ use super::pauses::{Operator, held, in_force, order};
 use crate::access_log::AccessLog;
 use crate::access_log::writer::{LogOutput, LogWriter};
 use crate::config::headers::HeaderRules;
-use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
 use crate::lookup::{Lookup, LookupError, LookupLimits, LookupStats};
 use crate::tables::LookupTable;
 use crate::tables::http::HttpTable;

@@ -8,12 +8,12 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::sockets::CLOSE_ON_MOVE;
 use mandoline_core::spec::Ratio;
 use mandoline_core::task::SessionId;
+use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use tokio::io::AsyncReadExt as _;
 
 use super::harness::{Backend, Owners, Stage, Wire, generation, made, until, within};
 use super::tunnels::{AGREE, ASK, echo, open, says};
 use crate::config::upgrade::OnMove;
-use crate::tunnel::frames::CLOSE_FOR_CLIENT;
 
 /// A text frame that is not final. Its bytes are text, too.
 const FRAME: &str = "\x01\x05hello";

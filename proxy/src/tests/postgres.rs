@@ -8,6 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_upstream::tls::{UpstreamTls, UpstreamTlsFiles};
+use mandoline_upstream::transport::Endpoint;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, MutexGuard};
@@ -15,8 +17,6 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::client_tls::pem;
 use super::harness::{Backend, Stage, key_at, within};
 use super::keys::{halves, owner};
-use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
-use crate::config::transport::Endpoint;
 use crate::lookup::{Lookup, LookupError, LookupLimits};
 use crate::tables::LookupTable;
 use crate::tables::postgres::PostgresTable;

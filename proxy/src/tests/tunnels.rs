@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{SinkExt, StreamExt};
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -13,7 +14,6 @@ use tokio_tungstenite::{accept_async, client_async};
 
 use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Owners, Setup, Stage, Wire, port_closed, until, within};
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 use crate::explain::explain_request::ExplainRequest;
 use crate::request_record::{RequestObserver, RequestOutcome, RequestRecord};
 

@@ -11,11 +11,11 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use mandoline_http2::frame::{self, FrameHead, HEAD_BYTES};
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 use crate::tests::harness::{Backend, Body, Owners, Setup, Stage, show, status, text, within};
 
 const GET: &str = "GET /0/k HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";

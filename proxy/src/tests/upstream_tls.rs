@@ -8,14 +8,14 @@ use std::sync::Arc;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use mandoline_upstream::tls::{UpstreamTls, UpstreamTlsFiles};
+use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
-use crate::config::tls::{UpstreamTls, UpstreamTlsFiles};
-use crate::config::transport::{UpstreamProtocol, UpstreamTransport};
 use crate::tests::harness::{Backend, Owners, Setup, Stage, show, text};
 use crate::tests::reloads::with_route;
 

@@ -2,5 +2,4 @@
 
 pub mod tls;
 pub(crate) mod pool;
-pub mod http_client;
 pub(crate) mod target;

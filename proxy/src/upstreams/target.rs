@@ -12,9 +12,9 @@ use mandoline::snapshot::Snapshot;
 use mandoline::{Call, Clerk, Generation, SendReceipt, SessionId, SliceKey, Utilisation};
 use mandoline_core::task::Task;
 use mandoline_llm::server_choice::ServerChoice;
+use mandoline_upstream::transport::UpstreamTransport;
 use tokio::time::{Instant, timeout_at};
 
-use crate::config::transport::UpstreamTransport;
 use crate::upstreams::pool::ConnectionPool;
 use crate::upstreams::pool::upstream::Upstream;
 

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use mandoline_access::certificate::now;
 use mandoline_access::certificate::{self, CertificateName};
 use mandoline_access::proven_names::ConstrainedRoots;
 use mandoline_access::tls_advice::advice;
+use mandoline_distributor::lock::lock;
+use mandoline_upstream::tls::{authorities, certificates, private_key};
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -21,9 +23,7 @@ use tracing::{error, info};
 use crate::config::listener::{
     CertificateFiles, ClientCertificates, ListenAddress, ListenerConfig, ListenerTls,
 };
-use crate::config::tls::{authorities, certificates, private_key};
 use crate::file_stamp::FileStamp;
-use crate::lock::lock;
 use crate::metrics::stats::TlsStats;
 
 /// The TLS files of a listener cannot be used. The text names the file, and says what to do.
@@ -46,11 +46,6 @@ pub(crate) struct LoadedCertificates {
     pub(crate) constrained: ConstrainedRoots,
     /// The file of each certificate with its expiry time, in seconds since 1970.
     pub(crate) valid_until: Vec<(PathBuf, i64)>,
-}
-
-pub(crate) fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
 /// Loads the files of a listener.

@@ -5,8 +5,8 @@
 
 use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
-use mandoline_proxy::llm::server_load::{from_header, from_page};
-use mandoline_proxy::llm::usage::UsageReader;
+use mandoline_upstream::llm::server_load::{from_header, from_page};
+use mandoline_upstream::llm::usage::UsageReader;
 use serde_json::{Value, json};
 
 use crate::common::pieces;

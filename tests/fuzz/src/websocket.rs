@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use mandoline_proxy::tunnel::frames::FrameCursor;
+use mandoline_upstream::tunnel::frames::FrameCursor;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 
 use crate::common::pieces;

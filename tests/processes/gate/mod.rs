@@ -14,7 +14,7 @@ mod answers;
 
 use std::net::{Ipv4Addr, TcpListener};
 
-use mandoline_proxy::tunnel::frames::CLOSE_FOR_CLIENT;
+use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 use serde_json::Value;
 

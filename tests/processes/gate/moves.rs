@@ -1,7 +1,7 @@
 //! A planned move waits for a key's answers and for its store.
 
 use mandoline_core::task::LABELS_MAX;
-use mandoline_proxy::tunnel::frames::CLOSE_FOR_CLIENT;
+use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};

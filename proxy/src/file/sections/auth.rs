@@ -15,6 +15,7 @@ use mandoline_core::user_error::UserError;
 use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::key_set::{KeySet, KeySetOrigin};
 use mandoline_identity::token::{AssertionSigner, TokenRules};
+use mandoline_upstream::http_client::ServiceUrl;
 use serde::Deserialize;
 use tracing::warn;
 
@@ -29,7 +30,6 @@ use crate::identity::auth_method::TokenKeys;
 use crate::messages::verified_headers::VerifiedHeaders;
 use crate::services::auth_client::{AuthServiceConfig, AuthServiceUrl};
 use crate::services::plan::{AuthPlan, ProofPlan};
-use crate::upstreams::http_client::ServiceUrl;
 
 /// A way for callers to prove who they are.
 #[derive(Clone, Debug, Deserialize)]

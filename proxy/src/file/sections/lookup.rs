@@ -6,10 +6,10 @@ use std::time::Duration;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::transport::Endpoint;
 use serde::Deserialize;
 
 use crate::config::timeouts::TIMEOUT_MAX;
-use crate::config::transport::Endpoint;
 use crate::file::transport::TaskTlsSection;
 use crate::lookup::LookupLimits;
 use crate::tables::LookupTable;

@@ -9,12 +9,13 @@ use mandoline_config_values::units::AsDuration;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::health_check::HealthCheckSchedule;
+use mandoline_upstream::health_check::{HealthCheck, HealthThresholds};
+use mandoline_upstream::transport::UpstreamTransport;
 use serde::Deserialize;
 
-use crate::config::transport::UpstreamTransport;
 use crate::file::transport::TransportSection;
-use crate::services::health_check::{HealthCheck, HealthThresholds};
-use crate::services::server_pools::{HealthCheckSchedule, PoolConfig};
+use crate::services::server_pools::PoolConfig;
 
 /// The settings of one job.
 #[derive(Clone, Debug, Deserialize)]

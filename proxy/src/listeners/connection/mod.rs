@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mandoline_http2::frame::PREFACE;
+use mandoline_upstream::dial::Socket;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -40,7 +41,7 @@ use crate::identity::client::Peer;
 use crate::listeners::connection::http1::serve_http1;
 use crate::listeners::connection::http2::serve_http2;
 use crate::listeners::proxy_protocol::{self, ProxyHeader, ProxyHeaderError};
-use crate::messages::client_stream::{BufferedSocket, ClientStream, Socket};
+use crate::messages::client_stream::{BufferedSocket, ClientStream};
 use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::upstreams::tls::{CertificateIdentity, H2, Terminator};

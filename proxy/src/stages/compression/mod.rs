@@ -5,8 +5,6 @@
 //! loses `Content-Length`, `Accept-Ranges` and digests of its content, and its `Vary` lists
 //! `Accept-Encoding`. `If-None-Match` still works with its weak entity tag.
 
-pub mod decoder;
-
 use std::io::Write;
 
 use bytes::Bytes;

@@ -18,12 +18,13 @@ use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::answers::{self, AnswerKind};
+use mandoline_upstream::dial::{ConnectError, HttpVersion};
+use mandoline_upstream::llm::first_token::has_no_token;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::config::route::RouteOptions;
 use crate::hold::grpc_timeout::client_timeout;
-use crate::llm::first_token::has_no_token;
 use crate::messages::interim_relay::{InterimPeer, InterimRelay};
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;
@@ -31,7 +32,6 @@ use crate::stages::forward::message::{self, Answer, ForwardedRequest};
 use crate::stages::forward::retry::AttemptError;
 use crate::stages::observe::Exchange;
 use crate::trace::TraceContext;
-use crate::upstreams::pool::dial::{ConnectError, HttpVersion};
 use crate::upstreams::pool::fate::Fate;
 use crate::upstreams::pool::upstream::{
     Checkout, ExchangeError, ResponseBody, TaskResponse, Upstream,

@@ -14,12 +14,12 @@ use http::StatusCode;
 use mandoline::http::rejection::is_grpc;
 use mandoline_core::generation::Generation;
 use mandoline_core::task::SessionId;
+use mandoline_upstream::llm::request::{LlmRequest, is_inference};
 use tokio::time::sleep;
 use tracing::debug;
 
 use crate::hold::{HeldRequest, OwnerWait};
 use crate::limits::task_queue::TaskTurn;
-use crate::llm::request::{LlmRequest, is_inference};
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::attempt::{attempt, deadline, http_version};

@@ -10,9 +10,9 @@ use mandoline_core::backoff::Backoff;
 use mandoline_core::generation::Generation;
 use mandoline_core::retry::{AttemptFailure, RetryPolicy, RetryWait};
 use mandoline_core::task::SessionId;
+use mandoline_upstream::dial::ConnectError;
 
 use crate::own_responses::proxy_error::ProxyError;
-use crate::upstreams::pool::dial::ConnectError;
 
 /// What one try came to, if not an answer to pass on.
 pub(crate) enum AttemptError {

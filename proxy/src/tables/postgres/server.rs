@@ -5,10 +5,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_distributor::lock::lock;
 use tokio::time::{error::Elapsed, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::lock::lock;
 use crate::lookup::cache::SharedCache;
 use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
 use crate::tables::postgres::PostgresTable;

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
 use mandoline_core::user_error::chain;
+use mandoline_upstream::dial::{ConnectError, HttpVersion, Io, dial, name_of};
+use mandoline_upstream::tls::UpstreamTls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::spawn_local;
 use tokio_postgres::config::SslMode;
@@ -19,10 +21,8 @@ use tokio_postgres::{AsyncMessage, Client, Config, Connection, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::tls::UpstreamTls;
 use crate::tables::postgres::PostgresTable;
 use crate::tables::secret::Secret;
-use crate::upstreams::pool::dial::{ConnectError, HttpVersion, Io, dial, name_of};
 
 /// A key as an untyped parameter. The server converts it to the type that the query compares it
 /// with.

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use mandoline_distributor::lock::lock;
 use mandoline_http1::encode::percent_encode;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::file_stamp::FileStamp;
-use crate::lock::lock;
 use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
 use crate::tables::sqlite::SqliteTable;
 

@@ -16,6 +16,7 @@ use hyper::ext::ReasonPhrase;
 use mandoline_http1::body::{BodyError, BodyReader};
 use mandoline_http1::framing::{self, BodyLength, FramingError};
 use mandoline_http1::head::{HeadError, HeadLimits, HeadReader, ResponseHead};
+use mandoline_upstream::dial::{Io, TaskSocket};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::spawn_local;
 use tokio_util::io::poll_read_buf;
@@ -28,7 +29,6 @@ use crate::messages::client_body::upload::Upload;
 use crate::messages::outgoing_message::SendError;
 use crate::messages::task_request::TaskRequest;
 use crate::messages::write_batch::{MessageWriter, WriteBatch};
-use crate::upstreams::pool::dial::{Io, TaskSocket};
 use crate::upstreams::pool::fate::Fate;
 
 /// A connection to a task.

@@ -18,6 +18,7 @@ use http_body::Body;
 use mandoline_http2::connection::{Connection, ConnectionLimits};
 use mandoline_http2::event::StreamError;
 use mandoline_http2::frame::ErrorCode;
+use mandoline_upstream::dial::Io;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
@@ -32,7 +33,6 @@ use crate::messages::http2_streams::{
     Failure, Inbox, StreamBody, StreamFailure, StreamHandle, Streams, say_goodbye,
 };
 use crate::messages::task_request::TaskRequest;
-use crate::upstreams::pool::dial::Io;
 use crate::upstreams::pool::fate::Fate;
 
 /// Opens streams on a connection. The connection closes when this is dropped and the last stream
@@ -395,7 +395,7 @@ mod tests {
     use crate::messages::byte_budget::ByteBudget;
     use crate::messages::client_body::ClientBody;
     use crate::messages::request_body::RequestBody;
-    use crate::upstreams::pool::dial::Io;
+    use mandoline_upstream::dial::Io;
 
     const SETTINGS: u8 = 4;
     const PING: u8 = 6;

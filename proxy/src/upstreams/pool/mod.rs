@@ -2,9 +2,7 @@
 //! on each, the last used first, so that the rest grow old and are closed: as many as there are
 //! requests in flight, and `idle_per_task` more for each task. HTTP/2 carries many on few.
 
-mod cut;
 pub(crate) mod fate;
-pub(crate) mod dial;
 mod http2;
 pub(crate) mod http1;
 pub(crate) mod upstream;
@@ -19,16 +17,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline::RequestUnderWay;
 use mandoline_core::task::{Address, SessionId, Task};
+use mandoline_upstream::dial::{self, ConnectError, HttpVersion, TaskSocket};
+use mandoline_upstream::transport::{Endpoint, UpstreamTransport};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::config::limits::ProxyLimits;
 use crate::config::timeouts::Timeouts;
-use crate::config::transport::{Endpoint, UpstreamTransport};
 use crate::messages::buffer_pool::BufferPool;
 use crate::messages::write_batch::WriteBatch;
 use crate::metrics::counters::{CounterId, Counters, TaskCounters};
-use crate::upstreams::pool::dial::{ConnectError, HttpVersion, TaskSocket};
 use crate::upstreams::pool::http1::Http1Connection;
 use crate::upstreams::pool::http2::Http2Connection;
 use crate::upstreams::pool::upstream::{AnswerUnderWay, Checkout, ResponseBody, Sender, Upstream};

@@ -19,7 +19,7 @@ use clap::{Args, ValueEnum, value_parser};
 use mandoline_core::task::TASKS_MAX;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::hub::WATCHERS_MAX;
-use mandoline_proxy::descriptors;
+use mandoline_upstream::descriptors;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 

@@ -28,7 +28,7 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_proxy::descriptors;
+use mandoline_upstream::descriptors;
 use serde_json::json;
 
 use crate::bench::processes::{Cluster, Process, free_port};

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::{Address, AddressError};
 
-use crate::config::invalid_text::InvalidText;
-use crate::config::tls::UpstreamTls;
+use crate::tls::UpstreamTls;
 
 /// The transport to the tasks of a job, or to the servers of a pool.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -35,7 +35,7 @@ pub enum UpstreamProtocol {
     Http2,
 }
 
-read_from_text!(UpstreamProtocol);
+read_from_text!(schema if feature = "schema"; UpstreamProtocol);
 
 impl TextForm for UpstreamProtocol {
     const NAME: Option<&str> = Some("protocol");

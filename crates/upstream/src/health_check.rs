@@ -14,6 +14,7 @@ use http::uri::Authority;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
 use mandoline_access::tls_advice::describe;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
@@ -25,10 +26,9 @@ use tonic::transport::Endpoint;
 use tower::service_fn;
 
 use self::CheckFailure::{BadRequest, Unanswered, Unhealthy};
-use crate::config::invalid_text::InvalidText;
-use crate::config::tls::UpstreamTls;
-use crate::upstreams::http_client::connect;
-use crate::upstreams::pool::dial::{HttpVersion, Io, dial};
+use crate::dial::{HttpVersion, Io, dial};
+use crate::http_client::connect;
+use crate::tls::UpstreamTls;
 
 /// How a server is asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -220,6 +220,19 @@ async fn serving(
         Err(status) if status.source().is_none() => Unhealthy(format!("{address}: {status}")),
         Err(status) => Unanswered(format!("{address}: {}", chain(&status))),
     })
+}
+
+/// How and how often a server is asked whether it is healthy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthCheckSchedule {
+    /// How it is asked.
+    pub check: HealthCheck,
+    /// How often.
+    pub every: Duration,
+    /// How long it may take to answer.
+    pub timeout: Duration,
+    /// How many answers in a row decide.
+    pub thresholds: HealthThresholds,
 }
 
 /// How many checks in a row it takes.

@@ -12,21 +12,21 @@ use futures_util::task::AtomicWaker;
 
 /// Ends one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Cut {
+pub struct Cut {
     is_cut: AtomicBool,
     reader: AtomicWaker,
 }
 
 impl Cut {
     /// Ends the connection as soon as there is nothing to read on it: what has come is passed on.
-    pub(crate) fn cut(&self) {
+    pub fn cut(&self) {
         self.is_cut.store(true, Ordering::Release);
         self.reader.wake();
     }
 
     /// Is ready with an error when the connection is to end. To be asked when there is nothing to
     /// read.
-    pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<io::Error> {
+    pub fn poll(&self, context: &Context<'_>) -> Poll<io::Error> {
         self.reader.register(context.waker());
         if !self.is_cut.load(Ordering::Acquire) {
             return Poll::Pending;

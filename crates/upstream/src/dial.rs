@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mandoline_access::certificate;
+use mandoline_access::certificate::{self, now};
 use rustls::pki_types::{CertificateDer, ServerName};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -18,15 +18,14 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tracing::warn;
 
-use crate::config::tls::UpstreamTls;
-use crate::config::transport::Endpoint;
-use crate::messages::client_stream::Socket;
-use crate::upstreams::pool::cut::Cut;
-use crate::upstreams::tls::now;
+use crate::cut::Cut;
+use crate::tls::UpstreamTls;
+use crate::transport::Endpoint;
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ConnectError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ConnectError {
     #[error("{0} does not accept connections")]
     Refused(Endpoint, #[source] io::Error),
     #[error("{0} did not accept a connection in time")]
@@ -43,7 +42,7 @@ pub(crate) enum ConnectError {
 
 /// The HTTP version of a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HttpVersion {
+pub enum HttpVersion {
     /// HTTP/1.1, with one request at a time.
     Http1,
     /// HTTP/2, with many requests at a time.
@@ -52,14 +51,17 @@ pub(crate) enum HttpVersion {
     Negotiated,
 }
 
+/// A socket of either kind.
+pub type Socket = Either<TcpStream, UnixStream>;
+
 /// A connection, with or without TLS.
-pub(crate) type Io = Either<TaskSocket, Box<TlsStream<TaskSocket>>>;
+pub type Io = Either<TaskSocket, Box<TlsStream<TaskSocket>>>;
 
 /// A socket, and what ends it from outside.
-pub(crate) struct TaskSocket {
+pub struct TaskSocket {
     socket: Socket,
     /// Ends the connection from outside.
-    pub(crate) cut: Arc<Cut>,
+    pub cut: Arc<Cut>,
 }
 
 impl From<Socket> for TaskSocket {
@@ -69,7 +71,7 @@ impl From<Socket> for TaskSocket {
 }
 
 /// Connects, and says whether HTTP/2 is spoken.
-pub(crate) async fn dial(
+pub async fn dial(
     endpoint: &Endpoint,
     tls: Option<&UpstreamTls>,
     version: HttpVersion,
@@ -126,7 +128,7 @@ fn own_fault(own: &CertificateDer<'_>, now: i64) -> Option<&'static str> {
 }
 
 /// The name that whoever listens there must have.
-pub(crate) fn name_of(endpoint: &Endpoint) -> io::Result<ServerName<'static>> {
+pub fn name_of(endpoint: &Endpoint) -> io::Result<ServerName<'static>> {
     let host = match endpoint {
         Endpoint::Tcp(address) => {
             let host = address.as_str().rsplit_once(':').map_or("", |(host, _)| host);
@@ -140,7 +142,7 @@ pub(crate) fn name_of(endpoint: &Endpoint) -> io::Result<ServerName<'static>> {
 
 impl TaskSocket {
     /// Returns the socket of a connection.
-    pub(crate) fn of(io: &Io) -> &Self {
+    pub fn of(io: &Io) -> &Self {
         match io {
             Either::Left(socket) => socket,
             Either::Right(stream) => stream.get_ref().0,
@@ -149,12 +151,12 @@ impl TaskSocket {
 
     /// Has the kernel notice an other side that has vanished: one that does not answer its probes,
     /// or takes nothing for `stall`. Zero sets no such limit.
-    pub(crate) fn keep_alive(&self, stall: Duration) -> io::Result<()> {
+    pub fn keep_alive(&self, stall: Duration) -> io::Result<()> {
         self.probe(&TcpKeepalive::new().with_time(KEEPALIVE), stall)
     }
 
     /// The same with short times, for an other side that reads at all times.
-    pub(crate) fn keep_alive_closely(&self) -> io::Result<()> {
+    pub fn keep_alive_closely(&self) -> io::Result<()> {
         let keepalive =
             TcpKeepalive::new().with_time(KEEPALIVE_CLOSE).with_interval(KEEPALIVE_CLOSE / 2);
         self.probe(&keepalive, STALL_CLOSE)
@@ -237,7 +239,8 @@ mod tests {
     #[test]
     fn an_own_certificate_is_of_use_in_its_time_alone() {
         let fault = |name: &str, now| {
-            let path = format!("{}/src/tests/pem/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+            let path =
+                format!("{}/../../proxy/src/tests/pem/{name}.pem", env!("CARGO_MANIFEST_DIR"));
             own_fault(&CertificateDer::from_pem_file(path).unwrap(), now)
         };
         assert_eq!(fault("client", now()), None);

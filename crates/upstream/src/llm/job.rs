@@ -10,13 +10,13 @@ use mandoline_core::name::JobName;
 use mandoline_core::task::{SessionId, Task};
 use mandoline_core::time::Time;
 use mandoline_distributor::clock::TokioClock;
+use mandoline_distributor::lock::lock;
 use mandoline_llm::server_choice::LlmRouter;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::config::tls::UpstreamTls;
 use crate::llm::server_load::MetricsPage;
-use crate::lock::lock;
+use crate::tls::UpstreamTls;
 
 /// The model servers of one job. Requests to them are few and long, so all threads share one lock.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ pub struct LlmJobs(Mutex<BTreeMap<JobName, Weak<LlmJob>>>);
 
 impl LlmJobs {
     /// Returns the job that other workers use, or starts it. See [`LlmJob::start`].
-    pub(crate) fn job(
+    pub fn job(
         &self,
         clerk: &Clerk,
         tls: Option<Arc<UpstreamTls>>,

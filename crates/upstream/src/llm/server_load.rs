@@ -7,8 +7,8 @@
 use mandoline_core::task::Address;
 use mandoline_llm::server_state::ServerLoad;
 
-use crate::config::tls::UpstreamTls;
-use crate::upstreams::http_client::{ServiceUrl, http_get};
+use crate::http_client::{ServiceUrl, http_get};
+use crate::tls::UpstreamTls;
 
 /// The metrics page of one server.
 #[derive(Clone, Copy, Debug)]

@@ -57,7 +57,7 @@ impl FirstToken {
 }
 
 /// Returns true if the beginning of an answer only says that the server has got the request.
-pub(crate) fn has_no_token(answer: &[u8]) -> bool {
+pub fn has_no_token(answer: &[u8]) -> bool {
     answer.len() < PREAMBLE_MAX_BYTES && FirstToken::default().read(answer).is_none()
 }
 

@@ -189,7 +189,7 @@ impl LlmRequest {
     }
 
     /// Returns true if the server stores the request's session, so no other server may answer.
-    pub(crate) fn needs_owner(&self) -> bool {
+    pub fn needs_owner(&self) -> bool {
         self.prompt.affinity == Affinity::Storage
     }
 
@@ -244,7 +244,7 @@ impl Drop for LlmRequest {
 
 /// Returns true if a request only asks a model for an answer, so that sending it twice does no
 /// harm.
-pub(crate) fn is_inference(head: &Parts) -> bool {
+pub fn is_inference(head: &Parts) -> bool {
     let last = head.uri.path().rsplit('/').next().unwrap_or_default();
     head.method == Method::POST && INFERENCE_PATHS.contains(&last)
 }

@@ -9,13 +9,13 @@ use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 
-use crate::config::invalid_text::InvalidText;
-use crate::config::tls::UpstreamTls;
-use crate::config::transport::Endpoint;
-use crate::upstreams::pool::dial::{ConnectError, HttpVersion, dial};
+use crate::dial::{ConnectError, HttpVersion, dial};
+use crate::tls::UpstreamTls;
+use crate::transport::Endpoint;
 
 /// The URL of a service, such as `https://login.example.com/keys.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,10 +23,12 @@ pub struct ServiceUrl {
     text: Box<str>,
     /// True for `https`.
     pub is_secure: bool,
-    pub(crate) endpoint: Endpoint,
-    pub(crate) host: HeaderValue,
+    /// The address to connect to.
+    pub endpoint: Endpoint,
+    /// The value of the header `Host`.
+    pub host: HeaderValue,
     /// The path with the query.
-    pub(crate) target: Uri,
+    pub target: Uri,
 }
 
 impl FromStr for ServiceUrl {
@@ -64,10 +66,10 @@ fn split_url(text: &str) -> Option<(bool, Endpoint, HeaderValue, String)> {
 }
 
 /// A connection for requests without a body, one at a time.
-pub(crate) type HttpConnection = SendRequest<Empty<Bytes>>;
+pub type HttpConnection = SendRequest<Empty<Bytes>>;
 
 /// Opens a connection.
-pub(crate) async fn connect(
+pub async fn connect(
     endpoint: &Endpoint,
     tls: Option<&UpstreamTls>,
 ) -> Result<HttpConnection, ConnectError> {

@@ -3,6 +3,6 @@
 
 pub mod server_load;
 pub mod usage;
-pub(crate) mod first_token;
+pub mod first_token;
 pub mod job;
 pub mod request;

@@ -26,7 +26,7 @@ fn share(descriptors: u64) -> usize {
 }
 
 /// The largest limit of client connections.
-pub(crate) const CONNECTIONS_MAX: usize = 1_000_000;
+pub const CONNECTIONS_MAX: usize = 1_000_000;
 
 #[cfg(test)]
 mod tests {

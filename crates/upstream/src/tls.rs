@@ -37,10 +37,11 @@ pub struct UpstreamTls {
     // A hash of the files' content, to detect changes.
     fingerprint: u64,
     /// One client configuration for each choice of ALPN: HTTP/1.1, HTTP/2, or either.
-    pub(crate) http1: Arc<ClientConfig>,
+    pub http1: Arc<ClientConfig>,
     pub(crate) http2: Arc<ClientConfig>,
     pub(crate) either: Arc<ClientConfig>,
-    pub(crate) name: Option<ServerName<'static>>,
+    /// The name that the server's certificate must have, if it is not its host.
+    pub name: Option<ServerName<'static>>,
     /// The proxy's own certificate. The throttle limits log lines about an invalid one.
     pub(crate) own: Option<CertificateDer<'static>>,
     pub(crate) complaints: LogThrottle,
@@ -125,7 +126,7 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// Reads the authorities that may sign the other side's certificate.
-pub(crate) fn authorities(path: &Path) -> Result<RootCertStore, String> {
+pub fn authorities(path: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for authority in certificates(path)? {
         let added = roots.add(authority);
@@ -136,7 +137,7 @@ pub(crate) fn authorities(path: &Path) -> Result<RootCertStore, String> {
 }
 
 /// Reads the certificates in a file; at least one.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let all =
@@ -145,7 +146,7 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Reads the private key in a file.
-pub(crate) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let key = PrivateKeyDer::from_pem_slice(&read(path)?);
     key.map_err(|error| not_in_pem(path, "private key", &error))
 }

@@ -21,7 +21,8 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
-    pub(crate) const fn is_unknown_coding(&self) -> bool {
+    /// Returns true if the coding is the problem, and not the data.
+    pub const fn is_unknown_coding(&self) -> bool {
         matches!(self, Self::UnknownCoding(_))
     }
 }
@@ -86,7 +87,6 @@ fn read(decoder: impl Read, most: usize) -> Result<Vec<u8>, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stages::compression::Encoder;
 
     fn headers(coding: &str) -> HeaderMap {
         let line = |coding: &str| (CONTENT_ENCODING, coding.parse().unwrap());
@@ -97,7 +97,12 @@ mod tests {
     }
 
     fn encoded(coding: &str, text: &[u8]) -> Vec<u8> {
-        Encoder::encode(coding.parse().unwrap(), text).to_vec()
+        let encoder: Box<dyn Read> = match coding {
+            "gzip" => Box::new(flate2::read::GzEncoder::new(text, flate2::Compression::default())),
+            "br" => Box::new(brotli::CompressorReader::new(text, BROTLI_BUFFER_BYTES, 4, 22)),
+            _ => Box::new(zstd::stream::read::Encoder::new(text, 0).unwrap()),
+        };
+        read(encoder, 1 << 20).unwrap()
     }
 
     #[test]

@@ -1,0 +1,13 @@
+//! How the proxy, the agent and the picker talk to the servers behind them: connections with TLS,
+//! health checks, tunnels, and requests to model servers.
+
+pub mod descriptors;
+pub mod tls;
+pub mod transport;
+pub mod cut;
+pub mod dial;
+pub mod http_client;
+pub mod health_check;
+pub mod decoder;
+pub mod tunnel;
+pub mod llm;
