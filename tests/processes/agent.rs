@@ -13,15 +13,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, free_ports, local, run, text, until};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv, program};
-use crate::harness::{Process, free_ports, local, run, text, until};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv};
 
 /// An ordinary HTTP server that does not know about keys. It answers any request with its name, and
 /// reports its health at /livez.
@@ -146,7 +147,7 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let keys_of_a = || {
         let is_of_a = |key: &u32| {
             let target = format!("/api/v1/jobs/kv/owner?key={key}");
-            let answer = crate::harness::ask(assigner, "GET", &target, "").unwrap();
+            let answer = mandoline_tests::harness::ask(assigner, "GET", &target, "").unwrap();
             answer.head.lines().any(|line| line == "mandoline-task: a")
         };
         Vec::from_iter((0..60).filter(is_of_a))
@@ -277,7 +278,7 @@ async fn a_file_of_tasks_is_followed() {
 /// Returns a shell command that starts a server and writes its process id to a file. The server
 /// does not know the job: any binary with HTTP works.
 fn command(pid: &Path, port: u16) -> [String; 3] {
-    let serve = env!("CARGO_BIN_EXE_mandoline");
+    let serve = program().to_str().unwrap();
     let serve = format!(
         "echo $$ > {}; exec {serve} distributor --job x --listen {}",
         pid.display(),
@@ -543,7 +544,7 @@ async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for
         &assigner,
     ]);
     until("the proxy to be ready", || {
-        crate::harness::ask(local(ports[1]), "GET", "/readyz", "")
+        mandoline_tests::harness::ask(local(ports[1]), "GET", "/readyz", "")
             .filter(|answer| answer.status == 200)
     });
     if cfg!(target_os = "linux") {

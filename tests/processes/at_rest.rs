@@ -5,8 +5,8 @@
 use std::io::Read as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
-use crate::harness::{PATIENCE, Process, ask, free_ports, local, run_with, text, until};
-use crate::nodes::Nodes;
+use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, local, run_with, text, until};
+use mandoline_tests::nodes::Nodes;
 
 /// The health checks of one observation, a second apart.
 const CHECKS: u64 = 3;

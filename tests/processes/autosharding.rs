@@ -6,6 +6,10 @@ use bytes::Bytes;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_proto::external::autosharding as pb;
 use mandoline_proto::external::autosharding::autosharding_service_client::AutoshardingServiceClient;
+use mandoline_tests::harness::{
+    PATIENCE, Process, ask, free_ports, local, run, run_with, text, until,
+};
+use mandoline_tests::nodes::Nodes;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -14,8 +18,6 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 
 use crate::alarms::raised;
-use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, run_with, text, until};
-use crate::nodes::Nodes;
 
 /// One stream of a client.
 pub(crate) struct Client {

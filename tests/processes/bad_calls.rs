@@ -3,10 +3,9 @@
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, local, until};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
-
-use crate::harness::{PATIENCE, Process, ask, free_ports, local, until};
 
 type Admin = AdminClient<Channel>;
 

@@ -3,9 +3,8 @@
 //! No test judges a time or a rate. Some benches also count failed requests, lost changes or second
 //! owners, and these counts must be zero on any machine.
 
+use mandoline_tests::harness::{Process, free_ports, json, local, run, text, until};
 use serde_json::Value;
-
-use crate::harness::{Process, free_ports, json, local, run, text, until};
 
 /// Runs a bench, and returns its results. The exit code 1 can mean that a figure misses its goal.
 fn bench(flags: &str) -> Value {

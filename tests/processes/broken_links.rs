@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
+use mandoline_tests::harness::{ask, local, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{ask, local, until};
 use crate::hosted_cluster::{CALLERS, HostedCluster};
 use crate::hosts::port_of;
 

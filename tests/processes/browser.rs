@@ -4,9 +4,8 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, until};
 use serde_json::{Value, json};
-
-use crate::harness::{Process, ask, free_ports, local, needed_path, until};
 
 /// A browser without a window.
 pub(crate) struct Browser {

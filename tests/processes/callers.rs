@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use crate::harness::PATIENCE;
+pub(crate) use mandoline_tests::harness::PATIENCE;
 
 /// The outcome of a request.
 #[derive(Clone, Debug)]
@@ -160,11 +160,6 @@ pub(crate) fn assert_none<'a>(what: &str, outcomes: impl IntoIterator<Item = &'a
     let bad: Vec<&Outcome> = outcomes.into_iter().collect();
     let first: Vec<String> = bad.iter().take(5).map(|outcome| format!("{outcome:?}")).collect();
     assert!(bad.is_empty(), "{}: {what}, such as\n  {}", bad.len(), first.join("\n  "));
-}
-
-/// Returns the binary under test.
-pub(crate) fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_mandoline"))
 }
 
 /// Returns the spec of the sample job, with a heartbeat of one second. Balancing is rare, so no key

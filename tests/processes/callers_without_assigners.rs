@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mandoline::clerk::Clerk;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
+use mandoline_tests::harness::program;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, at_rest, bytes_of, kv, number, program};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, at_rest, bytes_of, kv, number};
 
 const KEYS: usize = 120;
 

@@ -4,10 +4,10 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
+use mandoline_tests::harness::{Process, free_ports, local, until};
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};
-use crate::harness::{Process, free_ports, local, until};
 
 /// Answers each request with a page that has a form.
 pub(crate) fn serve_pages() -> SocketAddr {

@@ -6,14 +6,15 @@ use std::process::Output;
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::harness::{
+    Answer, Process, ask, free_ports, json, local, run, run_with, text, until,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
-
-use crate::harness::{Answer, Process, ask, free_ports, json, local, run, run_with, text, until};
 
 struct Cluster {
     // Dropped before the directories that they write to.

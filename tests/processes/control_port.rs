@@ -8,11 +8,10 @@ use std::path::Path;
 use std::process::Command;
 
 use mandoline_proto::pb;
-use prost::Message as _;
-
-use crate::harness::{
+use mandoline_tests::harness::{
     PATIENCE, Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
 };
+use prost::Message as _;
 
 /// Returns the command that starts a node with its data in `dir`, and the node's address.
 fn node(dir: &Path) -> (Command, SocketAddr) {

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, text, until};
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, needed_path, text, until};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::{Callers, PATIENCE, kv};
 
 fn deploy(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)

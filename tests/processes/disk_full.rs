@@ -10,12 +10,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use mandoline_core::spec::{Band, JobSpec, Ratio};
+use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
+use mandoline_tests::harness::ask;
+use mandoline_tests::harness::program;
 
 use crate::alarms::raised;
-use crate::callers::{PATIENCE, program};
-use crate::harness::ask;
-use crate::processes::{Cluster, Process};
+use crate::callers::PATIENCE;
 
 /// A small disk, mounted at a directory. Dropping it unmounts it, even if it is in use.
 struct SmallDisk(PathBuf);

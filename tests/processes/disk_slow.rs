@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{ask, json, until};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::alarms::raised;
-use crate::callers::{PATIENCE, program};
+use crate::callers::PATIENCE;
 use crate::disk_full::job;
-use crate::harness::{ask, json, until};
-use crate::processes::{Cluster, Process};
 
 /// Builds the library that slows down the syncs of a process.
 fn slow_syncs(dir: &Path) -> PathBuf {

@@ -2,10 +2,11 @@
 //! continue with it when all assigners are dead.
 
 use mandoline::{Clerk, Generation};
+use mandoline_lab::bench::processes::{Cluster, address};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, text, until};
 
-use crate::callers::{PATIENCE, at_rest, bytes_of, kv, program};
-use crate::harness::{Answer, Process, ask, free_ports, local, run, text, until};
-use crate::processes::{Cluster, address};
+use crate::callers::{PATIENCE, at_rest, bytes_of, kv};
 use crate::sse_and_key_vectors::{Event, Events};
 
 fn start(upstream: &str, listen: &str, cache: &str) -> Process {

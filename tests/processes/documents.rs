@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 const HELLO: &str = "routes: [{name: hello, path: /hello, job: kv, key: host}]\n";
 

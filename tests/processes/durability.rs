@@ -11,11 +11,13 @@ use std::time::Duration;
 use mandoline::clerk::Clerk;
 use mandoline::{Assignment, Generation};
 use mandoline_core::spec::{Band, JobSpec, Ratio};
+use mandoline_lab::bench::processes::{Cluster, NodeProcess};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_client::TasksClient;
+use mandoline_tests::harness::program;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::task::JoinSet;
@@ -23,8 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, number, program};
-use crate::processes::{Cluster, NodeProcess};
+use crate::callers::{PATIENCE, number};
 
 /// Acknowledged changes of all writers.
 #[derive(Debug, Default)]

@@ -9,15 +9,16 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
+use mandoline_lab::bench::processes::Cluster;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, mandoline, needed_path, text};
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::agent::{ANY, Plain};
-use crate::callers::{PATIENCE, at_rest, bytes_of, kv, program};
-use crate::harness::{Process, mandoline, needed_path, text};
-use crate::processes::Cluster;
+use crate::callers::{PATIENCE, at_rest, bytes_of, kv};
 
 /// A Kubernetes API server. It ends with this.
 struct Kubernetes {

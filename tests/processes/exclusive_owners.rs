@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use mandoline_core::feature::Feature;
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::run;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{PATIENCE, ask, program};
-use crate::harness::run;
-use crate::processes::{Cluster, ProxyOptions, TaskProcess, page};
+use crate::callers::{PATIENCE, ask};
 
 const LEASE: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(500);

@@ -1,10 +1,9 @@
 //! An operator freezes, pins and inspects slices by the command line, with a real node and real
 //! tasks.
 
+use mandoline_tests::harness::until;
+use mandoline_tests::two_tasks::Scene;
 use serde_json::Value;
-
-use crate::harness::until;
-use crate::two_tasks::Scene;
 
 const LOW: &str = "0000000000000000..00000000000000ff";
 

@@ -4,12 +4,13 @@
 use std::net::SocketAddr;
 
 use mandoline::Clerk;
+use mandoline_lab::bench::processes::Cluster;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Process, ask, free_ports, local, run, run_with, text, until};
-use crate::processes::Cluster;
+use crate::callers::PATIENCE;
 
 fn file(name: &str) -> String {
     format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
+use mandoline_tests::harness::{Process, ask, local, run, run_with, text, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Process, ask, local, run, run_with, text, until};
 use crate::hosts::{Hosts, port_of};
 
 /// The host of the operator and the callers.

@@ -8,9 +8,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use mandoline_tests::harness::text;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
-use crate::harness::text;
 
 /// A hardware address that no host has. Packets for it vanish, without a reset.
 const NOBODY: &str = "02:00:00:00:ff:ff";

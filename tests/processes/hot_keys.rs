@@ -6,16 +6,17 @@ use std::time::Duration;
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_distributor::connect::Connector;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::Request;
 
 use crate::agent::{ANY, COSTLY, Plain, agent};
-use crate::callers::{PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, run, run_with, text, until};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::{PATIENCE, kv};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hottest_key_is_shown_as_its_callers_write_it() {

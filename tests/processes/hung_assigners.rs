@@ -3,9 +3,8 @@
 
 use std::net::TcpListener;
 
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 use rustix::process::Signal;
-
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// Starts nodes of one cluster, and returns them with their addresses.
 fn nodes(dir: &std::path::Path, count: usize) -> Vec<(Process, String)> {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, until};
+use mandoline_tests::two_tasks::Scene;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::harness::{Process, ask, free_ports, local, until};
-use crate::two_tasks::Scene;
 
 #[test]
 fn the_story_of_a_key_agrees_with_the_recorded_moves() {

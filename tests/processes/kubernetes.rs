@@ -5,13 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb::{JobStatus, TaskStatus};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{
+    Process, ask, free_ports, local, mandoline, run, run_with, text, until,
+};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Process, ask, free_ports, local, mandoline, run, run_with, text, until};
-use crate::processes::Cluster;
+use crate::callers::PATIENCE;
 
 fn read(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(name);

@@ -22,14 +22,15 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_lab::bench::processes::{Cluster, memory_kib};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::until;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::{PATIENCE, program};
-use crate::harness::until;
-use crate::processes::{Cluster, memory_kib};
+use crate::callers::PATIENCE;
 use crate::web_page::page_data;
 
 const TASKS: u64 = 10_000;

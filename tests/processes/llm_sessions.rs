@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::LLM_SESSION;
+use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
 use rustix::process::Signal;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
 use crate::agent::agent;
-use crate::callers::{PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
-use crate::processes::Cluster;
+use crate::callers::{PATIENCE, kv};
 
 /// Starts a server whose prompts have as many tokens as the query of the request says.
 fn model_server() -> SocketAddr {

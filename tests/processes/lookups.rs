@@ -4,11 +4,12 @@
 use std::process::Command;
 
 use mandoline::Clerk;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, until};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, at_rest, kv, program};
-use crate::harness::{Answer, Process, ask, free_ports, local, until};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use crate::callers::{PATIENCE, at_rest, kv};
 
 /// The sample task serves `/kv/KEY` only if it owns `KEY`. So a request names the expected shard
 /// beside its shop.

@@ -5,14 +5,8 @@
 // Test helpers may unwrap, too.
 #![allow(clippy::unwrap_used)]
 
-#[allow(dead_code)] // `bench` uses the rest of it
-#[path = "../../crates/lab/src/bench/processes.rs"]
-mod processes;
-#[path = "../harness.rs"]
-mod harness;
 #[path = "../../sim/src/recorded_traces.rs"]
 mod recorded_traces;
-mod nodes;
 mod hosts;
 mod hosted_cluster;
 mod browser;
@@ -36,11 +30,9 @@ mod grpc_proxy;
 mod proxy_observe;
 mod llm_sessions;
 mod lookups;
-mod two_tasks;
 mod freeze_and_pin;
 mod job_records;
 mod plans;
-mod operators_tools;
 mod restore;
 mod regions;
 mod sse_and_key_vectors;

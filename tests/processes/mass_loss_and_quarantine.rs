@@ -9,13 +9,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
+use mandoline_tests::harness::{
+    Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::alarms::raised;
-use crate::harness::{
-    Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
-};
 
 struct Scene {
     assigner: String,

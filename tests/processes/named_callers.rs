@@ -10,13 +10,12 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 use prost::Message;
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
 use tower::ServiceExt as _;
-
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name)

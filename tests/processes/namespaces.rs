@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use mandoline_tests::harness::{Process, ask, local, run, until};
 use rustix::process::Signal;
 
-use crate::harness::{Process, ask, local, run, until};
 use crate::hosts::{Hosts, port_of};
 
 const KEYS: usize = 1_000;

@@ -7,10 +7,9 @@ use mandoline_core::feature::Feature;
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
-
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";

@@ -4,10 +4,11 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
+use mandoline_tests::harness::{
+    PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until,
+};
+use mandoline_tests::nodes::Nodes;
 use rustix::process::Signal;
-
-use crate::harness::{PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until};
-use crate::nodes::Nodes;
 
 fn proxy(nodes: &Nodes, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
     let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };

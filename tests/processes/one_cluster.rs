@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+
 use crate::alarms::raised;
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// The addresses of a node.
 struct Seat {

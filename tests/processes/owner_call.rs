@@ -4,10 +4,9 @@ use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
+use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, json, local, run, text, until};
+use mandoline_tests::nodes::Nodes;
 use serde_json::{Value, json};
-
-use crate::harness::{PATIENCE, Process, ask, free_ports, json, local, run, text, until};
-use crate::nodes::Nodes;
 
 /// Sends a request with headers, and returns the whole answer.
 fn send(to: SocketAddr, request: &str, headers: &[&str], body: &str) -> String {

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use mandoline::flags::Follower;
 use mandoline_core::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 use serde_json::Value;
 use tokio::time::Instant;
-
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// A test's own assigner, which can die and come back.
 struct Scene {

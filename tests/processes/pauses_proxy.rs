@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use mandoline_core::pause_flags::{AtEnd, PauseOrder, PauseScope};
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{PATIENCE, program};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
+use crate::callers::PATIENCE;
 
 /// An assigner, a task and a proxy, with an operator's calls.
 struct Scene {

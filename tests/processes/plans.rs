@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::two_tasks::Scene;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde_json::{Value, json};
-
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
-use crate::two_tasks::Scene;
 
 /// Sends requests to a proxy until the flag is set. Some keys are hot, and others later, so slices
 /// move.

@@ -5,12 +5,12 @@ use std::fs;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
+use mandoline_tests::harness::{Process, free_ports, local, mandoline, run_with, text, until};
 use serde_json::Value;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use tonic::{Code, Request, Status};
 
-use crate::harness::{Process, free_ports, local, mandoline, run_with, text, until};
 use crate::replaced_access::pem_parts;
 
 const OPERATORS: usize = 10;

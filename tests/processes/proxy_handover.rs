@@ -12,11 +12,12 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::Cluster;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, until};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Process, ask, free_ports, local, until};
-use crate::processes::Cluster;
+use crate::callers::PATIENCE;
 
 /// Returns the command of a proxy that hands over through this file.
 fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) -> Process {

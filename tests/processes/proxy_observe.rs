@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::{Cluster, TaskProcess};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
-use crate::processes::{Cluster, TaskProcess};
+use crate::callers::PATIENCE;
 
 /// Waits until a log has this many lines, and returns them.
 fn lines(path: &Path, count: usize) -> Vec<String> {

@@ -8,11 +8,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{
+    Answer, Process, ask, free_ports, local, run, text, try_ask, until,
+};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Answer, Process, ask, free_ports, local, run, text, try_ask, until};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use crate::callers::PATIENCE;
 
 /// Changing the zone replaces the clerk each time, and a new clerk has no assignment at first.
 const PLAIN: &str = "zone: a\nroutes:\n  - {name: kv, path: /kv/*, job: kv}\n";

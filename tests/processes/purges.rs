@@ -4,8 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::thread;
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+
 use crate::documents::Scene;
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
 
 /// Serves one request on each connection. Its responses are in the group `shop`, and a POST makes
 /// the group invalid.

@@ -1,9 +1,8 @@
 //! A cluster loses its disks and is founded again. Callers and tasks from before accept the new
 //! one.
 
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run_with, text, until};
 use rustix::process::Signal;
-
-use crate::harness::{Process, ask, free_ports, json, local, run_with, text, until};
 
 #[test]
 fn those_who_outlive_a_wiped_cluster_believe_the_new_one() {

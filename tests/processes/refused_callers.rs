@@ -4,8 +4,7 @@
 use std::fs;
 
 use mandoline_access::caller_token::TokenDigest;
-
-use crate::harness::{Process, ask, free_ports, local, run_with, until};
+use mandoline_tests::harness::{Process, ask, free_ports, local, run_with, until};
 
 #[test]
 fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {

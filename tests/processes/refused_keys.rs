@@ -6,11 +6,12 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, until};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{Answer, Process, ask, free_ports, local, run, until};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::PATIENCE;
 
 const KEY: &str = "/kv/a";
 const ALL: &str = "0000000000000000..ffffffffffffffff";

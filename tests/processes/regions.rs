@@ -15,12 +15,13 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::route::Routing;
 use mandoline::{Clerk, Slicelet};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_tests::harness::{
+    PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until,
+};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::{JoinHandle, JoinSet};
-
-use crate::harness::{PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// The lower half of all keys lives in eu, the upper half in us.
 const SPEC: &str = "name: kv

@@ -11,9 +11,10 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as SessionMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
+use mandoline_tests::harness::{
+    PATIENCE, Process, ask, free_ports, local, run, run_with, text, until,
+};
 use tonic::{Code, Request, Status, Streaming};
-
-use crate::harness::{PATIENCE, Process, ask, free_ports, local, run, run_with, text, until};
 
 /// Two nodes with access files of their own. The first leads.
 struct Pair {

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 
+use mandoline_tests::harness::{Process, run, text, until};
+
 use crate::documents::{Scene, TestProxy};
-use crate::harness::{Process, run, text, until};
 
 /// `printf %s secret | sha256sum`
 const SECRET: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";

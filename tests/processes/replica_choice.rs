@@ -5,14 +5,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mandoline_core::spec::{JobSpec, ReplicaBounds};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{ask as get, json, run, text};
 use serde_json::Value;
 
 use crate::agent::{ANY, Plain, agent};
 use crate::alarms::raised;
-use crate::callers::{Callers, PATIENCE, ask, assert_none, program};
-use crate::harness::{ask as get, json, run, text};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::{Callers, PATIENCE, ask, assert_none};
 
 /// Returns the spec of a job with two replicas of each slice, one in each zone.
 fn spread() -> pb::JobSpec {

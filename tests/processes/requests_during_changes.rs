@@ -19,6 +19,10 @@ use mandoline::http::channel::Channel;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::route::{Idempotent, RouteLayer, Routing};
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{self, Process, free_ports, local, until};
+use mandoline_tests::two_tasks::Scene;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,10 +30,7 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt};
 
-use crate::callers::{PATIENCE, program};
-use crate::harness::{self, Process, free_ports, local, until};
-use crate::processes::{Cluster, ProxyOptions};
-use crate::two_tasks::Scene;
+use crate::callers::PATIENCE;
 
 const KEY: &str = "x-shard-key";
 /// Timeout of a call. A crashed task counts as lost only after some seconds.

@@ -1,9 +1,8 @@
 //! The control plane is down. Running processes continue, and new ones start with an assignment
 //! from a peer or a cache.
 
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run_with, text, until};
 use rustix::process::Signal;
-
-use crate::harness::{Process, ask, free_ports, json, local, run_with, text, until};
 
 #[test]
 fn routing_goes_on_without_any_assigner_and_can_even_begin() {

@@ -4,13 +4,14 @@
 use std::path::Path;
 
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{run, run_with, text};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, kv, program};
-use crate::harness::{run, run_with, text};
-use crate::processes::{Cluster, Process, ProxyOptions, TaskProcess};
+use crate::callers::{Callers, PATIENCE, ask, assert_none, kv};
 
 const KEYS: usize = 60;
 /// The hold-off of 60 s with its margin, an election, and a plan.
@@ -27,8 +28,8 @@ fn command(cluster: &Cluster, args: &[&str], input: &str) -> Value {
 
 /// Starts a task of the exclusive job.
 fn lock_task(cluster: &Cluster, name: &str) -> TaskProcess {
-    let [address, watch] = crate::harness::free_ports(2)[..] else { unreachable!() };
-    let [address, watch] = [address, watch].map(crate::harness::local);
+    let [address, watch] = mandoline_tests::harness::free_ports(2)[..] else { unreachable!() };
+    let [address, watch] = [address, watch].map(mandoline_tests::harness::local);
     let assigners: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let args = ["demo", "task", "--job", "locks", "--name", name, "--listen", &address.to_string()];
     let more = ["--watch-listen", &watch.to_string(), "--assigners", &assigners.join(",")];
@@ -137,7 +138,7 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
 
 #[test]
 fn a_file_that_is_no_whole_snapshot_changes_nothing() {
-    let scene = crate::two_tasks::Scene::start();
+    let scene = mandoline_tests::two_tasks::Scene::start();
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let whole = at("whole");

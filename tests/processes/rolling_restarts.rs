@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, assert_none, program};
+use crate::callers::{Callers, PATIENCE, assert_none};
 use crate::harness;
-use crate::processes::{Cluster, ProxyOptions, TaskProcess};
 
 const TASKS: usize = 6;
 /// Number of keys: enough that their distribution is not mere chance.

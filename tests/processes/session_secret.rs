@@ -11,10 +11,9 @@ use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::task_secret::TaskSecret;
+use mandoline_tests::harness::{PATIENCE, Process, free_ports, local, run_with, text};
 use prost::Message as _;
 use tokio::time::timeout;
-
-use crate::harness::{PATIENCE, Process, free_ports, local, run_with, text};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
@@ -116,7 +115,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
     let assigner = local(ports[0]).to_string();
     let spec = "name: ex\nconsistency: exclusive\n";
     let apply = ["job", "apply", "-", "--assigners", &assigner, "--token-file", &token];
-    crate::harness::until("the job", || {
+    mandoline_tests::harness::until("the job", || {
         let applied = run_with(&apply, spec);
         applied.status.success().then_some(()).or_else(|| {
             println!("{}", text(&applied.stderr));
@@ -146,7 +145,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
             // task.
             drop(node);
             node = start_node(&ports, &data, &token);
-            crate::harness::until("the node to lead again", || {
+            mandoline_tests::harness::until("the node to lead again", || {
                 run_with(&apply, spec).status.success().then_some(())
             });
         }

@@ -3,10 +3,11 @@
 use std::fs;
 
 use mandoline_core::internal_jobs::LIMITS_JOB;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, until};
 
-use crate::callers::{PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, until};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess};
+use crate::callers::{PATIENCE, kv};
 
 /// The requests that a key may have in an hour.
 const LIMIT: usize = 6;

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline_core::spec::{JobSpec, Ratio, Spill};
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, Outcome, PATIENCE, assert_none, at_rest, program};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::{Callers, Outcome, PATIENCE, assert_none, at_rest};
 
 /// Four seconds of requests: enough for the callers of all workers to learn the load.
 const REQUESTS: usize = 1_200;

@@ -10,10 +10,9 @@ use std::path::Path;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
 use mandoline_core::key_source::RequestParts;
+use mandoline_tests::harness::{PATIENCE, ask, local, run_with, text, until};
+use mandoline_tests::nodes::Nodes;
 use serde_json::{Value, json};
-
-use crate::harness::{PATIENCE, ask, local, run_with, text, until};
-use crate::nodes::Nodes;
 
 /// An event.
 #[derive(Debug, Default)]

@@ -1,11 +1,12 @@
 //! A task dies or drains. Measures which requests notice, and for how long.
 
 use mandoline::clerk::Clerk;
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_tests::harness::program;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, PATIENCE, assert_none, at_rest, bytes_of, kv, program};
-use crate::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use crate::callers::{Callers, PATIENCE, assert_none, at_rest, bytes_of, kv};
 
 /// Number of keys: each caller requests all of them within a second.
 const KEYS: usize = 240;

@@ -1,8 +1,7 @@
 //! TLS and a token for all connections: between nodes, and from tasks, proxies and operators.
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
 use serde_json::Value;
-
-use crate::harness::{Process, ask, free_ports, local, run, run_with, text, until};
 
 fn file(name: &str) -> String {
     format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))

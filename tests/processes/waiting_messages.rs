@@ -2,8 +2,8 @@
 
 use std::process::Output;
 
-use crate::harness::{Process, ask, json, local, mandoline, run, run_with, text, until};
-use crate::processes::free_ports_in_a_row;
+use mandoline_lab::bench::processes::free_ports_in_a_row;
+use mandoline_tests::harness::{Process, ask, json, local, mandoline, run, run_with, text, until};
 
 /// Waits for this text on standard error.
 fn says(process: &Process, what: &str) {

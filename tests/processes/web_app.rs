@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use mandoline_tests::harness::{Process, free_ports, local};
 use serde_json::json;
 
 use crate::browser::{Browser, BrowserKind};
 use crate::challenge::serve_pages;
-use crate::harness::{Process, free_ports, local};
 
 #[test]
 #[ignore = "needs browsers"]

@@ -3,13 +3,14 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
+use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::{Callers, PATIENCE, kv, program};
-use crate::harness::{Process, ask, free_ports, local, run, text, until};
-use crate::processes::{Cluster, ProxyOptions};
+use crate::callers::{Callers, PATIENCE, kv};
 
 /// Returns the first data that a page gets from a node.
 pub(crate) fn page_data(node: SocketAddr, job: &str) -> Option<Value> {
@@ -163,7 +164,7 @@ fn get(node: SocketAddr, target: &str, header: &str) -> String {
 
 #[test]
 fn strangers_and_mistakes_get_a_clear_answer() {
-    let scene = crate::two_tasks::Scene::start();
+    let scene = mandoline_tests::two_tasks::Scene::start();
     let node: SocketAddr = scene.assigner.parse().unwrap();
     for (target, headers, status, says) in [
         ("/ui/api/events", "origin: http://evil.example", 403, "not allowed"),

@@ -4,8 +4,9 @@ use std::io::{BufRead as _, BufReader, PipeWriter, Write as _, pipe};
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, channel};
 
+use mandoline_tests::harness::{PATIENCE, until};
+
 use crate::clients::rust_driver;
-use crate::harness::{PATIENCE, until};
 
 /// The command of the driver that needs no process.
 pub(super) const RUST: &str = "rust";

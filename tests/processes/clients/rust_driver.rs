@@ -9,9 +9,8 @@ use mandoline::Clerk;
 use mandoline::http::key::{Key, KeyFrom};
 use mandoline::http::route::{RouteLayer, Routing};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_tests::harness::{PATIENCE, text};
 use tower::{Layer as _, ServiceExt as _};
-
-use crate::harness::{PATIENCE, text};
 
 /// Answers commands until the input or the output ends.
 pub(super) fn run(sources: &str, input: PipeReader, mut output: PipeWriter) {

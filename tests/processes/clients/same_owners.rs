@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use mandoline::Clerk;
+use mandoline_tests::nodes::Nodes;
 
 use crate::autosharding::Client;
 use crate::clients::driver::{Driver, other_drivers};
-use crate::nodes::Nodes;
 
 const KEYS: u64 = 1_000_000;
 

@@ -1,7 +1,8 @@
 //! A client in another language leaves a node that has lost its peers, also behind a distributor.
 
+use mandoline_tests::harness::{Process, json, until};
+
 use crate::clients::driver::{Driver, other_drivers};
-use crate::harness::{Process, json, until};
 use crate::hosted_cluster::{CALLERS, HostedCluster};
 use crate::hosts::port_of;
 

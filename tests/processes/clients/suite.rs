@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use axum::response::Response;
+use mandoline_tests::harness::{PATIENCE, until};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::clients::driver::{Driver, RUST, other_drivers};
 use crate::clients::event::Event;
 use crate::clients::peers::{Peer, TaskRequest, Watch};
-use crate::harness::{PATIENCE, until};
 
 const TASKS: [&str; 3] = ["a", "b", "c"];
 

@@ -1,10 +1,10 @@
 //! Callers and servers of one language, while tasks and the leader come and go.
 
+use mandoline_tests::harness::{Process, free_ports, json, local, until};
+use mandoline_tests::nodes::Nodes;
 use rustix::process::Signal;
 
 use crate::clients::driver::{Driver, command, other_drivers};
-use crate::harness::{Process, free_ports, json, local, until};
-use crate::nodes::Nodes;
 
 /// A driver as a server, with its agent. Dropping it kills both.
 struct Task {

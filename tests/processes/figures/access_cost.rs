@@ -10,9 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mandoline_core::spec::JobSpec;
+use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_proto::pb::update::Update;
+use mandoline_tests::harness::program;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
@@ -20,9 +22,8 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, number, program};
+use crate::callers::{PATIENCE, number};
 use crate::large_cluster::cpu_time;
-use crate::processes::Cluster;
 use crate::session::scripted_task::{Raw, info, register};
 
 const TASKS: u64 = 1_000;

@@ -4,10 +4,11 @@ use std::net::TcpListener;
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
+use mandoline_tests::harness::{free_ports, local, run_with, text};
+use mandoline_tests::nodes::Nodes;
+
 use crate::at_rest::start_on_free_ports;
-use crate::harness::{free_ports, local, run_with, text};
 use crate::large_cluster::cpu_time;
-use crate::nodes::Nodes;
 
 const WATCHED: Duration = Duration::from_secs(60);
 

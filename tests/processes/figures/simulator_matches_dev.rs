@@ -22,10 +22,10 @@ use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
+use mandoline_tests::harness::{Process, json, mandoline, until};
 use serde_json::Value;
 
 use crate::figures::rehearsal::{Rehearsal, RehearsalFigures};
-use crate::harness::{Process, json, mandoline, until};
 use crate::recorded_traces::trace;
 
 const TASKS: usize = 5;

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use mandoline_tests::harness::{free_ports, local, until};
 use serde_json::Value;
 
 use crate::gate::scene::Scene;
 use crate::gate::server::{HookMode, Server};
-use crate::harness::{free_ports, local, until};
 
 #[test]
 fn an_owner_that_alone_fails_loses_its_keys() {

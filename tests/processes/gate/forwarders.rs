@@ -17,13 +17,13 @@ use hyper_util::server::conn::auto;
 use mandoline::http::backhaul::BackhaulLayer;
 use mandoline::http::key::KeyFrom;
 use mandoline::{Assignment, Clerk, Generation, SessionId, Slicelet};
+use mandoline_tests::harness::{PATIENCE, ask, free_ports, local, text, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use crate::gate::EXCLUSIVE;
 use crate::gate::scene::Scene;
-use crate::harness::{PATIENCE, ask, free_ports, local, text, until};
 
 const PROXY: &str = "the proxy";
 const GATE: &str = "a gate";

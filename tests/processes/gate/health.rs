@@ -1,11 +1,11 @@
 //! Servers behind gates fail their health checks, or crash.
 
+use mandoline_tests::harness::{ask, free_ports, local, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::scene::{Scene, Task};
 use crate::gate::server::{HEALTH, HookMode};
 use crate::gate::{EXCLUSIVE, child_of, header, story};
-use crate::harness::{ask, free_ports, local, until};
 
 fn start(scene: &Scene, name: &'static str) -> Task {
     let mut task = scene.start_gate(name, HookMode::Works, &["--health", HEALTH]);

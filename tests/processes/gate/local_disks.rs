@@ -1,11 +1,11 @@
 //! In a job with `local_disks`, keys wait for their task.
 
+use mandoline_tests::harness::until;
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::HookMode;
 use crate::gate::{CLOSE, story};
-use crate::harness::until;
 
 #[test]
 fn keys_wait_through_a_restart_and_leave_an_absent_task_only_by_a_drain() {

@@ -14,13 +14,13 @@ mod answers;
 
 use std::net::{Ipv4Addr, TcpListener};
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, text, until};
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::gate::scene::{Caller, Scene, Task};
 use crate::gate::server::{HOOK, HookMode, Server};
-use crate::harness::{Process, ask, free_ports, local, text, until};
 
 const EXCLUSIVE: &str = "consistency: exclusive\n";
 const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n";

@@ -1,13 +1,13 @@
 //! A planned move waits for a key's answers and for its store.
 
 use mandoline_core::task::LABELS_MAX;
+use mandoline_tests::harness::{ask, free_ports, local, text, until};
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::HookMode;
 use crate::gate::{CLOSE, EXCLUSIVE, SHORT_LEASE, story};
-use crate::harness::{ask, free_ports, local, text, until};
 
 #[test]
 fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use mandoline_tests::harness::{Process, free_ports, local, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::{child_of, first_child};
-use crate::harness::{Process, free_ports, local, until};
 
 /// A wrapper with a child, and with an orphan. Each prints its id.
 const TREE: &str = "(sleep 600 & echo orphan $!); sleep 600 & echo child $!; echo wrapper $$; wait";

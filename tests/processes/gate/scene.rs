@@ -3,10 +3,11 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::gate::server::{HOOK, HookMode, Server};
-use crate::harness::{
+use mandoline_tests::harness::{
     Answer, PATIENCE, Process, ask, free_ports, local, mandoline, run_with, text, until,
 };
+
+use crate::gate::server::{HOOK, HookMode, Server};
 
 /// A node with the job `rooms`. The key `ann` moves only when the test says so.
 pub(super) struct Scene {

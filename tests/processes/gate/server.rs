@@ -13,11 +13,10 @@ use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
+use mandoline_tests::harness::until;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
-
-use crate::harness::until;
 
 pub(super) const HOOK: &str = "/_unload";
 pub(super) const HEALTH: &str = "/_health";

@@ -2,12 +2,13 @@
 
 use std::process::Command;
 
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, ask, free_ports, local, text, until};
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene, Task};
 use crate::gate::server::{HookMode, Server};
 use crate::gate::{CLOSE, EXCLUSIVE, story};
-use crate::harness::{Process, ask, free_ports, local, text, until};
 
 #[test]
 fn gates_store_their_keys_if_the_assigner_stops_with_them_or_before_them() {
@@ -104,7 +105,7 @@ fn agent_line(scene: &Scene, server: &str, log: &std::path::Path) -> String {
     let child = "trap \"echo HUP\" HUP; echo started; while sleep 0.1; do :; done";
     format!(
         "exec {} agent --job rooms --assigners {} --for {server} -- sh -c '{child}' >{} 2>&1",
-        env!("CARGO_BIN_EXE_mandoline"),
+        program().to_str().unwrap(),
         scene.assigner,
         log.display()
     )

@@ -4,13 +4,13 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
+use mandoline_tests::harness::{Process, ask, free_ports, local, run_with, until};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
 use crate::gate::server::{HookMode, Server};
-use crate::harness::{Process, ask, free_ports, local, run_with, until};
 
 const ACCESS: &str = "callers:
   nodes: {certificates: localhost, may: [peer, admin]}

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use mandoline_tests::harness::ask;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use tokio::time::Instant;
 
-use crate::harness::ask;
 use crate::history::checker::{Operation, check};
 
 const COUNTERS: usize = 12;

@@ -5,10 +5,10 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use mandoline_tests::harness::{Process, needed_path, text, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::harness::{Process, needed_path, text, until};
 use crate::hosts::{Hosts, port_of};
 
 /// The user `nobody`. PostgreSQL does not run as root, and namespaces need root.

@@ -14,13 +14,14 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, mandoline, needed_path, until};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
 use crate::gate::child_of;
-use crate::harness::{Process, mandoline, needed_path, until};
 use crate::history::clients::Clients;
 use crate::history::database::Database;
 use crate::history::stalls::stall;
@@ -160,8 +161,7 @@ fn start_task(
     let address = port_of(host, 9000).to_string();
     let mut task = match counters {
         Counters::Rust => {
-            let program = Path::new(env!("CARGO_BIN_EXE_mandoline"))
-                .with_file_name("examples/fenced_counter");
+            let program = program().with_file_name("examples/fenced_counter");
             assert!(program.exists(), "run `cargo build --workspace --examples` first");
             let mut task = Command::new(program);
             task.args([&name, &address, &database.settings]);

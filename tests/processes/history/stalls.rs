@@ -3,12 +3,11 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use mandoline_tests::harness::Process;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use rustix::process::Signal;
 use tokio::time::Instant;
-
-use crate::harness::Process;
 
 /// Stops each process again and again for up to 0.8 s, and lets it run for up to 0.2 s in between.
 pub(crate) fn stall<'a>(processes: impl Iterator<Item = &'a Process>, lasts: Duration) {

@@ -10,15 +10,15 @@ use axum::Router;
 use axum::routing::get;
 use http::StatusCode;
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, Process, free_port};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{PATIENCE, ask, json, until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::server_a80eeecd::{HOOK, Unloads, routes};
-use crate::callers::program;
-use crate::harness::{PATIENCE, ask, json, until};
-use crate::processes::{Cluster, Process, free_port};
 
 /// The server of an agent.
 pub(super) struct Server {

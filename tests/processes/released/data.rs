@@ -3,11 +3,11 @@
 use std::net::TcpListener;
 use std::path::Path;
 
+use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 use serde_json::Value;
 
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
 use super::{copy, kept, released};
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// Released versions with a new format on disk: directories of `data`.
 const VERSIONS: [&str; 2] = ["0e6fa17", "ef604e8"];

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mandoline::SliceKey;
+use mandoline_tests::harness::{
+    Process, ask, free_ports, local, mandoline, needed_path, text, until,
+};
 use regex::bytes::{Captures, Regex};
 
 use super::{copy, released};
-use crate::harness::{Process, ask, free_ports, local, mandoline, needed_path, text, until};
 
 /// A copy of `data/COMMIT`. Its configurations and cached assignments have this run's addresses.
 pub(super) struct DataCopy {

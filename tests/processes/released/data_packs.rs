@@ -12,6 +12,8 @@ use mandoline_assigner::raft::disk::Storage;
 use mandoline_assigner::raft::types::ClusterMember;
 use mandoline_core::feature::Feature;
 use mandoline_proto::pb;
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{Process, text, until};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -19,8 +21,6 @@ use super::agents::{AgentOptions, assert_new_owner};
 use super::data::{compare, generation};
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
 use super::{kept, send};
-use crate::callers::program;
-use crate::harness::{Process, text, until};
 
 /// A folder of `data`, and the facts in which it differs from the others.
 struct Pack {

@@ -3,8 +3,9 @@
 
 use std::net::TcpListener;
 
+use mandoline_tests::harness::{Process, free_ports, local, mandoline, run, run_with, text, until};
+
 use super::{VERSIONS, copy_config, kept, placed, released};
-use crate::harness::{Process, free_ports, local, mandoline, run, run_with, text, until};
 
 /// Returns the parts between lines of `---`, in the files that all versions have by this name.
 fn documents(name: &str) -> Vec<String> {

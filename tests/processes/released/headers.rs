@@ -4,10 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
+use mandoline_tests::harness::{Process, free_ports, local, mandoline};
 use tokio::time::Instant;
 
 use super::{copy_config, send};
-use crate::harness::{Process, free_ports, local, mandoline};
 
 /// Starts a task that sends control headers. Each body has the number of the request, and the
 /// request's head.

@@ -23,7 +23,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Answer, PATIENCE, text};
+use mandoline_tests::harness::{Answer, PATIENCE, text};
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
 const VERSIONS: [(&str, &str); 4] =

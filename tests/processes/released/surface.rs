@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 
+use mandoline_tests::harness::{
+    Answer, Process, ask, free_ports, local, mandoline, run, text, until,
+};
 use serde_json::Value;
 
 use super::{VERSIONS, copy_config, kept, kept_by_all, placed, released, send};
-use crate::harness::{Answer, Process, ask, free_ports, local, mandoline, run, text, until};
 
 #[test]
 fn every_command_still_has_its_options() {

@@ -8,6 +8,9 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
+use mandoline_tests::harness::program;
+use mandoline_tests::harness::{needed_path, text, until};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -15,9 +18,7 @@ use tokio::time::Instant;
 use super::agents::{AgentOptions, Server};
 use super::released;
 use crate::alarms::raised;
-use crate::callers::{Callers, PATIENCE, assert_none, program};
-use crate::harness::{needed_path, text, until};
-use crate::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
+use crate::callers::{Callers, PATIENCE, assert_none};
 
 const TASKS: usize = 4;
 /// Number of keys.

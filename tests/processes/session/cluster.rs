@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use crate::harness::PATIENCE;
+pub(crate) use mandoline_tests::harness::PATIENCE;
 
 pub(crate) fn kv() -> JobName {
     "kv".parse().unwrap()
@@ -184,7 +184,7 @@ pub(crate) async fn eventually<T>(what: &str, answer: impl Fn() -> Option<T>) ->
             if let Some(found) = answer() {
                 return found;
             }
-            crate::harness::next_poll().await;
+            mandoline_tests::harness::next_poll().await;
         }
     };
     tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("there never was {what}"))

@@ -12,13 +12,13 @@ use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proxy::active_config::RunningServices;
 use mandoline_proxy::config::ProxyConfig;
 use mandoline_proxy::proxy::Proxy;
+use mandoline_tests::harness::ask;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::harness::ask;
 use crate::session::cluster::{Cluster, PATIENCE, default_heartbeat, kv};
 use crate::session::scripted_task::{Raw, info, register};
 use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_tests::harness::{Process, free_ports, json, local, run_with, until};
 use tokio::time::sleep;
 
 use super::scripted_task::{Raw, info, register};
-use crate::harness::{Process, free_ports, json, local, run_with, until};
 
 const TASKS: usize = 600;
 const READS_EVERY: Duration = Duration::from_secs(1);

@@ -21,13 +21,12 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
+use mandoline_tests::harness::PATIENCE;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-
-use crate::harness::PATIENCE;
 
 /// A leader with one node and without a log.
 #[derive(Clone)]
@@ -124,7 +123,7 @@ impl Leader {
             loop {
                 match TcpListener::bind(&self.address).await {
                     Ok(listener) => break listener,
-                    Err(_) => crate::harness::next_poll().await,
+                    Err(_) => mandoline_tests::harness::next_poll().await,
                 }
             }
         };

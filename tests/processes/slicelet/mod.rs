@@ -6,7 +6,6 @@ mod fake_leader;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::fake_leader::{Leader, kv, quick};
 use mandoline::slicelet::{Claim, NotReady, SessionProblem, Shutdown, Slicelet, StartError, State};
 use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
 use mandoline_core::command::Command;
@@ -19,9 +18,10 @@ use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_tests::harness::PATIENCE;
 use tokio::time::timeout;
 
-use crate::harness::PATIENCE;
+use self::fake_leader::{Leader, kv, quick};
 
 type Heard = Arc<Mutex<Vec<String>>>;
 
@@ -55,7 +55,7 @@ async fn ready(slicelet: &Slicelet) -> SessionId {
 async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> bool) {
     let wait = async {
         while !is(slicelet) {
-            crate::harness::next_poll().await;
+            mandoline_tests::harness::next_poll().await;
         }
     };
     timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
@@ -248,7 +248,7 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
     assert_eq!(heard.lock().unwrap().len(), 1, "it came once");
     let left = timeout(PATIENCE, async {
         while follower.watchers() > 0 {
-            crate::harness::next_poll().await;
+            mandoline_tests::harness::next_poll().await;
         }
     });
     left.await.expect("whoever is in touch listens to nobody else");

@@ -1,7 +1,6 @@
 //! `mandoline bench`: measures the claims about Mandoline on this machine, with real processes.
 
-#[allow(dead_code)] // the integration tests use the rest of it
-mod processes;
+pub mod processes;
 mod raw_client;
 mod interruptible;
 mod metrics_page;

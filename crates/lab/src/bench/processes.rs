@@ -2,8 +2,7 @@
 //! proxies. Each can be killed or stopped, and restarted with its data on disk. Dropping a handle
 //! kills its process.
 //!
-//! The benches use this module, and the integration tests include it by path. So it must not use
-//! the rest of the binary.
+//! The benches and the tests with processes share it.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -27,12 +26,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 /// The paths of Debian's packages, since /usr/sbin is not on every user's PATH.
-pub(crate) const NGINX: &str = "/usr/sbin/nginx";
-pub(crate) const HAPROXY: &str = "/usr/sbin/haproxy";
+pub const NGINX: &str = "/usr/sbin/nginx";
+pub const HAPROXY: &str = "/usr/sbin/haproxy";
 
 /// A process of the binary under test. Dropping it kills it.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
@@ -40,19 +39,14 @@ pub(crate) struct Process {
 
 impl Process {
     /// Starts `program` with `args`, and appends its log to `DIR/NAME.log`.
-    pub(crate) fn start(
-        program: &Path,
-        name: &str,
-        args: &[String],
-        dir: &Path,
-    ) -> anyhow::Result<Self> {
+    pub fn start(program: &Path, name: &str, args: &[String], dir: &Path) -> anyhow::Result<Self> {
         let mut command = Command::new(program);
         command.args(args);
         Self::spawn(command, name, dir)
     }
 
     /// Starts a command, without the environment variables that would configure it.
-    pub(crate) fn spawn(mut command: Command, name: &str, dir: &Path) -> anyhow::Result<Self> {
+    pub fn spawn(mut command: Command, name: &str, dir: &Path) -> anyhow::Result<Self> {
         let log = dir.join(format!("{name}.log"));
         let file = File::options()
             .create(true)
@@ -76,35 +70,35 @@ impl Process {
     }
 
     /// Kills the process as a power failure would, and returns at once.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         // Fails only if the process has ended already.
         drop(self.child.kill());
     }
 
     /// Asks the process to shut down (SIGTERM).
-    pub(crate) fn terminate(&self) -> anyhow::Result<()> {
+    pub fn terminate(&self) -> anyhow::Result<()> {
         self.signal(Signal::TERM)
     }
 
     /// Sends a signal.
-    pub(crate) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let pid = pid.with_context(|| format!("{} has no process id", self.name))?;
         kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
     /// Returns the process id.
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns the exit status if the process has ended.
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
     /// Waits until the process has ended.
-    pub(crate) async fn wait_ended(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
+    pub async fn wait_ended(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
         let end = Instant::now() + within;
         loop {
             if let Some(status) = self.ended() {
@@ -118,12 +112,12 @@ impl Process {
     }
 
     /// Returns the log, with that of earlier processes of this name.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
     /// Returns the last lines of the log.
-    pub(crate) fn log_tail(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
@@ -140,90 +134,90 @@ impl Drop for Process {
 
 /// One assigner node. It keeps its addresses and its data while it is down.
 #[derive(Debug)]
-pub(crate) struct NodeProcess {
-    pub(crate) client: SocketAddr,
-    pub(crate) peer: SocketAddr,
-    pub(crate) data: PathBuf,
-    pub(crate) process: Option<Process>,
+pub struct NodeProcess {
+    pub client: SocketAddr,
+    pub peer: SocketAddr,
+    pub data: PathBuf,
+    pub process: Option<Process>,
     admin: AdminClient<Channel>,
 }
 
 /// A task of the sample service.
 #[derive(Debug)]
-pub(crate) struct TaskProcess {
-    pub(crate) name: String,
-    pub(crate) address: SocketAddr,
+pub struct TaskProcess {
+    pub name: String,
+    pub address: SocketAddr,
     /// The address for watches.
-    pub(crate) watch: SocketAddr,
-    pub(crate) process: Process,
+    pub watch: SocketAddr,
+    pub process: Process,
 }
 
 /// A task that forwards requests for keys of other tasks.
 #[derive(Debug)]
-pub(crate) struct EchoProcess {
-    pub(crate) name: String,
-    pub(crate) address: SocketAddr,
-    pub(crate) process: Process,
+pub struct EchoProcess {
+    pub name: String,
+    pub address: SocketAddr,
+    pub process: Process,
 }
 
 /// A proxy.
 #[derive(Debug)]
-pub(crate) struct ProxyProcess {
-    pub(crate) address: SocketAddr,
-    pub(crate) admin: SocketAddr,
+pub struct ProxyProcess {
+    pub address: SocketAddr,
+    pub admin: SocketAddr,
     /// The address for watches.
-    pub(crate) watch: SocketAddr,
-    pub(crate) process: Process,
+    pub watch: SocketAddr,
+    pub process: Process,
 }
 
 /// Additional sources of assignments for a proxy.
 #[derive(Debug, Default)]
-pub(crate) struct ProxyOptions {
-    pub(crate) peers: Vec<SocketAddr>,
-    pub(crate) cache: Option<PathBuf>,
+pub struct ProxyOptions {
+    pub peers: Vec<SocketAddr>,
+    pub cache: Option<PathBuf>,
     /// Further flags.
-    pub(crate) flags: Vec<String>,
+    pub flags: Vec<String>,
 }
 
 /// The leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LeadingNode {
+pub struct LeadingNode {
     /// Index among the nodes.
-    pub(crate) index: usize,
-    pub(crate) term: u64,
+    pub index: usize,
+    pub term: u64,
 }
 
 /// What the processes of a cluster show each other. The default is nothing.
 #[derive(Debug, Default)]
-pub(crate) struct ClusterAccess {
+pub struct ClusterAccess {
     /// Flags of the next assigners.
-    pub(crate) node_flags: Vec<String>,
+    pub node_flags: Vec<String>,
     /// Flags of the next tasks.
-    pub(crate) task_flags: Vec<String>,
+    pub task_flags: Vec<String>,
     /// The header `authorization` of own calls.
-    pub(crate) authorization: Option<MetadataValue<Ascii>>,
+    pub authorization: Option<MetadataValue<Ascii>>,
 }
 
 /// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs
 /// and data.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// The binary for the next processes. Tests change it to mix versions in one cluster.
-    pub(crate) program: PathBuf,
-    pub(crate) nodes: Vec<NodeProcess>,
-    pub(crate) access: ClusterAccess,
+    pub program: PathBuf,
+    pub nodes: Vec<NodeProcess>,
+    pub access: ClusterAccess,
     // Dropped last: the processes write into it.
     dir: tempfile::TempDir,
 }
 
 impl Cluster {
     /// Founds a cluster of `count` nodes, and waits until one leads and the others follow.
-    pub(crate) async fn start(program: &Path, count: usize) -> anyhow::Result<Self> {
+    pub async fn start(program: &Path, count: usize) -> anyhow::Result<Self> {
         Self::describe(program, count)?.start_nodes().await
     }
 
     /// Starts all nodes, and waits until one leads and the others follow.
-    pub(crate) async fn start_nodes(mut self) -> anyhow::Result<Self> {
+    pub async fn start_nodes(mut self) -> anyhow::Result<Self> {
         for index in 0..self.nodes.len() {
             self.start_node(index)?;
         }
@@ -232,7 +226,7 @@ impl Cluster {
     }
 
     /// Chooses addresses for nodes, and starts none of them.
-    pub(crate) fn describe(program: &Path, count: usize) -> anyhow::Result<Self> {
+    pub fn describe(program: &Path, count: usize) -> anyhow::Result<Self> {
         let mut dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         if std::env::var_os("MANDOLINE_KEEP").is_some_and(|keep| keep == "1") {
             dir.disable_cleanup(true);
@@ -252,18 +246,18 @@ impl Cluster {
     }
 
     /// Returns the nodes' addresses for callers.
-    pub(crate) fn addresses(&self) -> Vec<Address> {
+    pub fn addresses(&self) -> Vec<Address> {
         let clients = self.nodes.iter().map(|node| node.client);
         clients.map(address).collect()
     }
 
     /// Returns the directory of logs and data. It is deleted with `self`.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Returns the arguments that start a node.
-    pub(crate) fn node_args(&self, index: usize) -> Vec<String> {
+    pub fn node_args(&self, index: usize) -> Vec<String> {
         let seats = self.nodes.iter().map(|node| format!("{}/{}", node.client, node.peer.port()));
         let node = &self.nodes[index];
         let words = [
@@ -281,7 +275,7 @@ impl Cluster {
     }
 
     /// Starts a node, with its old data if it ran before.
-    pub(crate) fn start_node(&mut self, index: usize) -> anyhow::Result<()> {
+    pub fn start_node(&mut self, index: usize) -> anyhow::Result<()> {
         let args = self.node_args(index);
         let name = format!("node-{}", index + 1);
         let process = Process::start(&self.program, &name, &args, self.dir.path())?;
@@ -290,12 +284,12 @@ impl Cluster {
     }
 
     /// Kills a node and waits until it is gone.
-    pub(crate) fn kill_node(&mut self, index: usize) {
+    pub fn kill_node(&mut self, index: usize) {
         self.nodes[index].process = None;
     }
 
     /// Kills all nodes at the same time.
-    pub(crate) fn kill_nodes(&mut self) {
+    pub fn kill_nodes(&mut self) {
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {
                 process.kill();
@@ -307,7 +301,7 @@ impl Cluster {
     }
 
     /// Returns a client of one node. It keeps its connection, and reconnects when that breaks.
-    pub(crate) fn admin(&self, index: usize) -> AdminClient<Channel> {
+    pub fn admin(&self, index: usize) -> AdminClient<Channel> {
         self.nodes[index].admin.clone()
     }
 
@@ -320,7 +314,7 @@ impl Cluster {
     }
 
     /// Asks a node for its status.
-    pub(crate) async fn status(&self, index: usize) -> Result<pb::StatusReply, Status> {
+    pub async fn status(&self, index: usize) -> Result<pb::StatusReply, Status> {
         let mut request = self.request(pb::StatusRequest {});
         request.set_timeout(CALL_WITHIN);
         let mut admin = self.admin(index);
@@ -330,7 +324,7 @@ impl Cluster {
     }
 
     /// Waits until a running node reports that it leads.
-    pub(crate) async fn leader(&self, within: Duration) -> anyhow::Result<LeadingNode> {
+    pub async fn leader(&self, within: Duration) -> anyhow::Result<LeadingNode> {
         let end = Instant::now() + within;
         // All nodes are asked at the same time, so that a slow one does not delay the leader's
         // answer.
@@ -359,7 +353,7 @@ impl Cluster {
     }
 
     /// Waits until one node leads, and all other running nodes follow it and have applied its log.
-    pub(crate) async fn settled(&self, within: Duration) -> anyhow::Result<LeadingNode> {
+    pub async fn settled(&self, within: Duration) -> anyhow::Result<LeadingNode> {
         let look = async |cluster: &Self| {
             let leader = cluster.leader(CALL_WITHIN).await.ok()?;
             let known = cluster.status(leader.index).await.ok()?;
@@ -377,7 +371,7 @@ impl Cluster {
     }
 
     /// Waits until a job has `tasks` registered tasks, and they serve every slice.
-    pub(crate) async fn served(
+    pub async fn served(
         &self,
         job: &str,
         tasks: usize,
@@ -400,7 +394,7 @@ impl Cluster {
 
     /// Creates or updates a job through any node. Retries, since applying a spec twice does no
     /// harm. Returns the last error if no node accepts the spec in time.
-    pub(crate) async fn apply(&self, spec: &pb::JobSpec, within: Duration) -> anyhow::Result<u64> {
+    pub async fn apply(&self, spec: &pb::JobSpec, within: Duration) -> anyhow::Result<u64> {
         let end = Instant::now() + within;
         let mut error = None;
         let running = self.running();
@@ -424,17 +418,17 @@ impl Cluster {
     }
 
     /// Returns the indices of the running nodes.
-    pub(crate) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|index| self.nodes[*index].process.is_some()).collect()
     }
 
     /// Starts a task of the sample service for job `kv`. Use `served` to wait for its slices.
-    pub(crate) fn start_task(&self, name: &str) -> anyhow::Result<TaskProcess> {
+    pub fn start_task(&self, name: &str) -> anyhow::Result<TaskProcess> {
         self.start_task_at(name, free_port()?, free_port()?)
     }
 
     /// Starts a task at these addresses, such as those of an earlier task.
-    pub(crate) fn start_task_at(
+    pub fn start_task_at(
         &self,
         name: &str,
         address: SocketAddr,
@@ -451,7 +445,7 @@ impl Cluster {
     }
 
     /// Starts a task of job `kv` that forwards requests for keys of other tasks.
-    pub(crate) fn start_echo(&self, name: &str) -> anyhow::Result<EchoProcess> {
+    pub fn start_echo(&self, name: &str) -> anyhow::Result<EchoProcess> {
         let address = free_port()?;
         let mut args = words("bench echo");
         args.extend(["--name".to_owned(), name.to_owned()]);
@@ -462,7 +456,7 @@ impl Cluster {
     }
 
     /// Starts a proxy for job `kv`, and waits until it has the job's assignment.
-    pub(crate) async fn start_proxy(
+    pub async fn start_proxy(
         &self,
         name: &str,
         knows: ProxyOptions,
@@ -506,7 +500,7 @@ impl Cluster {
 
     /// Polls until `look` returns something. The error names `what`, and has the last lines of the
     /// nodes' logs.
-    pub(crate) async fn until<T>(
+    pub async fn until<T>(
         &self,
         what: &str,
         within: Duration,
@@ -525,7 +519,7 @@ impl Cluster {
     }
 
     /// Returns the last lines of all nodes' logs.
-    pub(crate) fn logs(&self) -> String {
+    pub fn logs(&self) -> String {
         let of_node = |(index, node): (usize, &NodeProcess)| match &node.process {
             Some(process) => format!("\n-- node {}\n{}", index + 1, process.log_tail()),
             None => format!("\n-- node {} is not running", index + 1),
@@ -535,12 +529,12 @@ impl Cluster {
 }
 
 /// Returns true if `/readyz` answers 200.
-pub(crate) async fn is_ready(admin: SocketAddr) -> bool {
+pub async fn is_ready(admin: SocketAddr) -> bool {
     page(admin, "/readyz").await.is_some_and(|page| page.starts_with("HTTP/1.1 200"))
 }
 
 /// Fetches a page, and returns the answer with its head.
-pub(crate) async fn page(address: SocketAddr, path: &str) -> Option<String> {
+pub async fn page(address: SocketAddr, path: &str) -> Option<String> {
     let asked = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request =
@@ -554,12 +548,12 @@ pub(crate) async fn page(address: SocketAddr, path: &str) -> Option<String> {
 }
 
 /// Converts a socket address.
-pub(crate) fn address(socket: SocketAddr) -> Address {
+pub fn address(socket: SocketAddr) -> Address {
     socket.to_string().parse().expect("a socket's address is an address")
 }
 
 /// Returns a figure from `/proc/PID/status`, such as `VmRSS:`.
-pub(crate) fn memory_kib(process: u32, line: &str) -> anyhow::Result<u64> {
+pub fn memory_kib(process: u32, line: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))
         .context("cannot read the memory of a process: this needs Linux")?;
     let found = status.lines().find_map(|said| said.strip_prefix(line));
@@ -572,13 +566,13 @@ fn words(text: &str) -> Vec<String> {
 }
 
 /// Finds a free port of loopback.
-pub(crate) fn free_port() -> anyhow::Result<SocketAddr> {
+pub fn free_port() -> anyhow::Result<SocketAddr> {
     free_ports_in_a_row(1).map(loopback)
 }
 
 /// Returns the first of `count` free ports in a row. Other benches and test runs leave them alone,
 /// even while nothing listens there.
-pub(crate) fn free_ports_in_a_row(count: u16) -> anyhow::Result<u16> {
+pub fn free_ports_in_a_row(count: u16) -> anyhow::Result<u16> {
     static BLOCKS: Mutex<VecDeque<PortBlock>> = Mutex::new(VecDeque::new());
     let mut blocks = BLOCKS.lock().expect("nothing panics with this lock");
     // Each process begins elsewhere, so it seldom gets the ports of one that has just ended.
@@ -639,7 +633,7 @@ const BLOCK_PORTS: u16 = 64;
 const BLOCKS_MAX: usize = 64;
 /// A start takes a second or two, and several times as long on a busy machine. After this time
 /// something is wrong, and more waiting does not help.
-pub(crate) const START_WITHIN: Duration = Duration::from_secs(120);
+pub const START_WITHIN: Duration = Duration::from_secs(120);
 /// Timeout of a status call. A busy machine may stall for some seconds.
 const CALL_WITHIN: Duration = Duration::from_secs(10);
 /// Interval of polling.

@@ -1,15 +1,16 @@
 //! `debug bundle` and `top`, as an operator runs them.
+// Test helpers may unwrap, too.
+#![allow(clippy::unwrap_used)]
 
 use std::fs::File;
 use std::io::Read as _;
 use std::process::Stdio;
 
 use flate2::read::GzDecoder;
+use mandoline_tests::harness::{mandoline, run, text, until};
+use mandoline_tests::two_tasks::Scene;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
-
-use crate::harness::{mandoline, run, text, until};
-use crate::two_tasks::Scene;
 
 #[test]
 fn a_bundle_has_what_a_report_needs_and_no_secrets() {

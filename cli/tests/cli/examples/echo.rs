@@ -1,7 +1,8 @@
 //! The smallest example, with a protocol of one line.
 
+use mandoline_tests::harness::json;
+
 use super::Scene;
-use crate::harness::json;
 
 #[test]
 fn a_sharded_echo_server_answers_from_whoever_owns_the_key() {

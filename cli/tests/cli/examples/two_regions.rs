@@ -1,8 +1,9 @@
 //! Both regions can read a profile. Without the link between them, only profiles of the other
 //! region are out of reach.
 
+use mandoline_tests::harness::{Answer, ask, free_ports, local, until};
+
 use super::Scene;
-use crate::harness::{Answer, ask, free_ports, local, until};
 
 #[test]
 fn a_profile_is_served_where_it_lives_and_found_from_either_region() {

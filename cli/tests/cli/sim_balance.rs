@@ -3,10 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use mandoline_tests::harness::{Process, json, run, text, until};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::harness::{Process, json, run, text, until};
 
 fn file(dir: &Path, text: &str) -> String {
     let path = dir.join("load");

@@ -1,10 +1,10 @@
 //! A page is made once, and once more after each move to another task.
 
+use mandoline_tests::harness::{Process, ask, text, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Scene, stop};
-use crate::harness::{Process, ask, text, until};
 
 #[test]
 fn a_page_that_moves_is_made_once_more_and_no_more_than_once() {

@@ -7,15 +7,15 @@ use tempfile::TempDir;
 use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// Assigner nodes as processes.
-pub(crate) struct Nodes {
-    pub(crate) nodes: Vec<Process>,
-    pub(crate) ports: Vec<u16>,
-    pub(crate) list: String,
+pub struct Nodes {
+    pub nodes: Vec<Process>,
+    pub ports: Vec<u16>,
+    pub list: String,
     _data: TempDir,
 }
 
 impl Nodes {
-    pub(crate) fn start(count: usize, more: &[&str]) -> Self {
+    pub fn start(count: usize, more: &[&str]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let all = free_ports(2 * count);
         let (ports, peers) = all.split_at(count);
@@ -39,24 +39,24 @@ impl Nodes {
         Self { nodes, ports: ports.to_vec(), list: list.join(","), _data: data }
     }
 
-    pub(crate) fn make_job(&self) {
+    pub fn make_job(&self) {
         self.make_job_with_heartbeat("500ms");
     }
 
-    pub(crate) fn make_job_with_heartbeat(&self, heartbeat: &str) {
+    pub fn make_job_with_heartbeat(&self, heartbeat: &str) {
         let spec =
             format!("name: kv\nheartbeat: {heartbeat}\nreport_every: 500ms\nbalance_every: 1s\n");
         let applied = run_with(&["job", "apply", "-", "--assigners", &self.list], &spec);
         assert!(applied.status.success(), "{}", text(&applied.stderr));
     }
 
-    pub(crate) fn task(&self, name: &str) -> Process {
+    pub fn task(&self, name: &str) -> Process {
         let own = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0"];
         Process::start(&[&own[..], &["--assigners", &self.list]].concat())
     }
 
     /// Starts tasks, and freezes the assignment once all have slices. Returns when nothing moves.
-    pub(crate) fn settled_tasks(&self, names: &[&str]) -> Vec<Process> {
+    pub fn settled_tasks(&self, names: &[&str]) -> Vec<Process> {
         let tasks = names.iter().map(|name| self.task(name)).collect();
         let slices = || self.shown()["slices"].as_array().unwrap().clone();
         until("all tasks to serve", || {
@@ -70,7 +70,7 @@ impl Nodes {
         tasks
     }
 
-    pub(crate) fn has_slices(&self, task: &str) -> bool {
+    pub fn has_slices(&self, task: &str) -> bool {
         self.shown()["slices"]
             .as_array()
             .unwrap()
@@ -78,11 +78,11 @@ impl Nodes {
             .any(|it| it["replicas"][0]["task"] == task)
     }
 
-    pub(crate) fn shown(&self) -> Value {
+    pub fn shown(&self) -> Value {
         json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list])
     }
 
-    pub(crate) fn pin(&self, slice: &str, task: &str) {
+    pub fn pin(&self, slice: &str, task: &str) {
         let pinned = run(&["assignment", "pin", "kv", slice, task, "--assigners", &self.list]);
         assert!(pinned.status.success(), "{}", text(&pinned.stderr));
     }

@@ -1,7 +1,8 @@
 //! reqwest reaches the tasks of the sample cache without a proxy.
 
+use mandoline_tests::harness::{Process, text};
+
 use super::Scene;
-use crate::harness::{Process, text};
 
 #[test]
 fn reqwest_asks_the_owner_of_each_key() {

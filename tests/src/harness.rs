@@ -2,35 +2,49 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+use mandoline_lab::bench::processes::{free_port, memory_kib};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::{free_port, memory_kib};
-
 /// After this time something hangs. Nothing here takes that long, even if all tests share two slow
 /// cores.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A failed test shows this much of each process's log.
 const LAST_LINES: usize = 25;
 
 /// A process of the binary. Dropping it kills it.
-pub(crate) struct Process {
+pub struct Process {
     child: Child,
     out: Arc<Mutex<String>>,
     err: Arc<Mutex<String>>,
     readers: Vec<std::thread::JoinHandle<()>>,
 }
 
+/// Returns the binary under test. Cargo puts it beside the folder of the test programs.
+pub fn program() -> &'static Path {
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+        let test = std::env::current_exe().unwrap();
+        let program = test.parent().unwrap().with_file_name("mandoline");
+        assert!(
+            program.exists(),
+            "{} is missing: run the tests with --workspace",
+            program.display()
+        );
+        program
+    });
+    &PROGRAM
+}
+
 /// Returns the binary's command with these arguments, without our environment variables.
-pub(crate) fn mandoline(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mandoline"));
+pub fn mandoline(args: &[&str]) -> Command {
+    let mut command = Command::new(program());
     let ours = std::env::vars().map(|(name, _)| name).filter(|name| name.starts_with("MANDOLINE_"));
     ours.for_each(|name| {
         command.env_remove(name);
@@ -40,12 +54,12 @@ pub(crate) fn mandoline(args: &[&str]) -> Command {
 }
 
 /// Runs a command to its end.
-pub(crate) fn run(args: &[&str]) -> Output {
+pub fn run(args: &[&str]) -> Output {
     mandoline(args).output().expect("the binary starts")
 }
 
 /// Runs a command with this text on standard input.
-pub(crate) fn run_with(args: &[&str], input: &str) -> Output {
+pub fn run_with(args: &[&str], input: &str) -> Output {
     let mut command = mandoline(args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the binary starts");
@@ -54,23 +68,23 @@ pub(crate) fn run_with(args: &[&str], input: &str) -> Output {
 }
 
 /// Runs a command successfully, and returns its output as JSON.
-pub(crate) fn json(args: &[&str]) -> Value {
+pub fn json(args: &[&str]) -> Value {
     let output = run(args);
     assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
     serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{args:?}: {error}: {}", text(&output.stdout)))
 }
 
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 impl Process {
-    pub(crate) fn start(args: &[&str]) -> Self {
+    pub fn start(args: &[&str]) -> Self {
         Self::spawn(mandoline(args))
     }
 
-    pub(crate) fn spawn(mut command: Command) -> Self {
+    pub fn spawn(mut command: Command) -> Self {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
         let out = Arc::default();
@@ -83,29 +97,29 @@ impl Process {
     }
 
     /// Returns the standard output so far.
-    pub(crate) fn stdout(&self) -> String {
+    pub fn stdout(&self) -> String {
         self.out.lock().expect("readers do not panic").clone()
     }
 
     /// Returns the memory that the process uses.
-    pub(crate) fn memory_kib(&self) -> u64 {
+    pub fn memory_kib(&self) -> u64 {
         memory_kib(self.child.id(), "VmRSS:").unwrap()
     }
 
     /// Sets the process's limit of open files, and returns the old one.
-    pub(crate) fn limit_descriptors(&self, current: Option<u64>) -> Option<u64> {
+    pub fn limit_descriptors(&self, current: Option<u64>) -> Option<u64> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         let pid = Pid::from_raw(self.child.id().cast_signed());
         prlimit(pid, Resource::Nofile, Rlimit { current, maximum }).unwrap().current
     }
 
     /// Returns the standard error so far.
-    pub(crate) fn stderr(&self) -> String {
+    pub fn stderr(&self) -> String {
         self.err.lock().expect("readers do not panic").clone()
     }
 
     /// Waits for a line with this beginning, and returns the rest of it.
-    pub(crate) fn line(&mut self, begins: &str) -> String {
+    pub fn line(&mut self, begins: &str) -> String {
         self.wait_for(begins, |line| {
             Some(line.trim_start().strip_prefix(begins)?.trim().to_owned())
         })
@@ -113,7 +127,7 @@ impl Process {
 
     /// Waits for an event of the log whose message has this beginning, and whose fields contain
     /// these texts. Returns its fields.
-    pub(crate) fn event(&mut self, begins: &str, fields: &[(&str, &str)]) -> Value {
+    pub fn event(&mut self, begins: &str, fields: &[(&str, &str)]) -> Value {
         self.wait_for(begins, |line| {
             let found = serde_json::from_str::<Value>(line).ok()?["fields"].take();
             let has = |(name, text): &(&str, &str)| match &found[name] {
@@ -142,18 +156,18 @@ impl Process {
     }
 
     /// Returns the process id.
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Sends a signal.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a child has a number"), signal).expect("the process is there");
     }
 
     /// Waits for the end of the process, and returns its exit code.
-    pub(crate) fn ended(&mut self) -> Option<i32> {
+    pub fn ended(&mut self) -> Option<i32> {
         let status =
             until("the process to end", || self.child.try_wait().expect("the child is ours"));
         self.readers.drain(..).for_each(|reader| reader.join().expect("reading does not panic"));
@@ -187,7 +201,7 @@ fn read(from: impl Read + Send + 'static, into: Arc<Mutex<String>>) -> std::thre
 }
 
 /// Waits until `look` returns something.
-pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(found) = look() {
@@ -205,25 +219,25 @@ fn pause() {
 
 /// Pauses between two polls of state in this process. A busy loop would take a core from the
 /// threads that it waits for.
-pub(crate) async fn next_poll() {
+pub async fn next_poll() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
 /// An HTTP answer.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
-    pub(crate) head: String,
-    pub(crate) body: String,
+pub struct Answer {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
 }
 
 /// Sends one HTTP/1.1 request on a new connection. Returns `None` without an answer.
-pub(crate) fn ask(address: SocketAddr, method: &str, target: &str, body: &str) -> Option<Answer> {
+pub fn ask(address: SocketAddr, method: &str, target: &str, body: &str) -> Option<Answer> {
     try_ask(address, method, target, body).ok()
 }
 
 /// Does the same, and returns the error.
-pub(crate) fn try_ask(
+pub fn try_ask(
     address: SocketAddr,
     method: &str,
     target: &str,
@@ -272,17 +286,17 @@ fn is_whole(answer: &[u8]) -> bool {
 }
 
 /// Returns free ports that no other test gets.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
+pub fn free_ports(count: usize) -> Vec<u16> {
     let port = || free_port().expect("there are free ports").port();
     std::iter::repeat_with(port).take(count).collect()
 }
 
-pub(crate) fn local(port: u16) -> SocketAddr {
+pub fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
 /// Returns the path in an environment variable, for an ignored test that needs another program.
-pub(crate) fn needed_path(variable: &str) -> PathBuf {
+pub fn needed_path(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable).map(PathBuf::from);
     let path = path.unwrap_or_else(|| panic!("this test needs {variable}; see CONTRIBUTING.md"));
     assert!(path.exists(), "{variable} names {}, which does not exist", path.display());

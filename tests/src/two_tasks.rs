@@ -5,15 +5,15 @@ use serde_json::Value;
 use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
 
 /// A node, and a job with two tasks that both serve.
-pub(crate) struct Scene {
-    pub(crate) assigner: String,
-    pub(crate) processes: Vec<Process>,
+pub struct Scene {
+    pub assigner: String,
+    pub processes: Vec<Process>,
     data: tempfile::TempDir,
 }
 
 impl Scene {
     /// Starts a node, a job and two tasks that both serve.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         let data = tempfile::tempdir().unwrap();
         let ports = free_ports(2);
         let assigner = local(ports[0]).to_string();
@@ -43,25 +43,25 @@ impl Scene {
     }
 
     /// Returns the data directory of the node.
-    pub(crate) fn data_dir(&self) -> &str {
+    pub fn data_dir(&self) -> &str {
         self.data.path().to_str().unwrap()
     }
 
-    pub(crate) fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
+    pub fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
         [args, &["--assigners", &self.assigner]].concat()
     }
 
-    pub(crate) fn json(&self, args: &[&str]) -> Value {
+    pub fn json(&self, args: &[&str]) -> Value {
         json(&[args, &["-o", "json", "--assigners", &self.assigner]].concat())
     }
 
-    pub(crate) fn run_with(&self, args: &[&str], input: &str) -> String {
+    pub fn run_with(&self, args: &[&str], input: &str) -> String {
         let output = run_with(&self.to(args), input);
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
     }
 
-    pub(crate) fn refused(&self, args: &[&str], code: i32, says: &str) {
+    pub fn refused(&self, args: &[&str], code: i32, says: &str) {
         let output = run(&self.to(args));
         let err = text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{args:?}: {err}");

@@ -3,11 +3,10 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
+use mandoline_lab::bench::processes::free_ports_in_a_row;
+use mandoline_tests::harness::{Process, ask, json, mandoline, run, text};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::harness::{Process, ask, json, mandoline, run, text};
-use crate::processes::free_ports_in_a_row;
 
 #[test]
 fn dev_prints_what_works_and_stops_on_ctrl_c() {

@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{free_ports, local, mandoline, run, run_with, text};
+use mandoline_tests::harness::{free_ports, local, mandoline, run, run_with, text};
 
 fn check(args: &[&str], input: &str, expected: &[&str]) {
     let output = run_with(args, input);

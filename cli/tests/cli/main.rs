@@ -2,12 +2,6 @@
 // Test helpers may unwrap, too.
 #![allow(clippy::unwrap_used)]
 
-#[allow(dead_code)] // `bench` uses the rest of it
-#[path = "../../crates/lab/src/bench/processes.rs"]
-mod processes;
-#[allow(dead_code)] // the target `processes` uses the rest of it
-#[path = "../harness.rs"]
-mod harness;
 mod usage_errors;
 mod dev;
 mod examples;

@@ -1,10 +1,10 @@
 //! Listeners at one task get messages that are sent to the other task, before and after a topic
 //! moves.
 
+use mandoline_tests::harness::{Process, ask, until};
 use rustix::process::Signal;
 
 use super::{Scene, stop};
-use crate::harness::{Process, ask, until};
 
 #[test]
 fn publishers_and_listeners_meet_whichever_task_they_ask_and_meet_again_when_it_has_left() {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use mandoline_tests::harness::ask;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::{Scene, stop};
-use crate::harness::ask;
 
 /// The example's burst, and its tokens per second.
 const BURST: f64 = 10.0;

@@ -13,10 +13,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
+use mandoline_tests::harness::{Process, free_ports, local, run, run_with, text, until};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::harness::{Process, free_ports, local, run, run_with, text, until};
 
 /// An assigner with one job.
 struct Scene {

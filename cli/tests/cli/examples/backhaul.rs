@@ -1,7 +1,8 @@
 //! The example of a web application whose tasks forward requests.
 
+use mandoline_tests::harness::{ask, until};
+
 use super::Scene;
-use crate::harness::{ask, until};
 
 #[test]
 fn a_web_application_that_forwards_answers_the_same_wherever_it_is_asked() {

@@ -4,9 +4,8 @@
 use std::fs;
 use std::process::Output;
 
+use mandoline_tests::harness::{run, text};
 use serde_json::{Value, json};
-
-use crate::harness::{run, text};
 
 fn simulate(trace: impl AsRef<[u8]>, args: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();

@@ -1,0 +1,7 @@
+//! The harness of all tests that start the `mandoline` binary.
+// Only tests use this crate, so it follows their rules.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+pub mod harness;
+pub mod nodes;
+pub mod two_tasks;
