@@ -285,7 +285,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     fn generation(number: u64) -> Generation {
         Generation { incarnation: 1, number }
@@ -313,7 +313,7 @@ mod tests {
 
     async fn clerk(hub: &Hub) -> Clerk {
         let clerk = Clerk::follow_hub(hub, "kv".parse().unwrap()).unwrap();
-        clerk.wait_for(generation(1), PATIENCE).await.unwrap();
+        clerk.wait_for(generation(1), TEST_TIMEOUT).await.unwrap();
         clerk
     }
 
@@ -327,7 +327,7 @@ mod tests {
         let hub = Hub::new();
         give(&hub, 1, 1);
         let clerk = clerk(&hub).await;
-        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
         assert_eq!(asked(&mut attempts).await, (1, 1));
         // The task is releasing the slice by 1.2, so wait for a later generation.
         attempts.in_transit(generation(2));
@@ -354,8 +354,8 @@ mod tests {
         let hub = Hub::new();
         give(&hub, 1, 1);
         let clerk = clerk(&hub).await;
-        assert!(!Attempts::new(&clerk, SliceKey(7), PATIENCE).broke_off(false));
-        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        assert!(!Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT).broke_off(false));
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
         assert_eq!(asked(&mut attempts).await, (1, 1));
         assert!(attempts.broke_off(true));
         assert!(attempts.lost(true));
@@ -368,7 +368,7 @@ mod tests {
         let clerk = Clerk::frozen(assignment(1, &[1, 2]));
         // The choice among replicas is random.
         for _ in 0..20 {
-            let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+            let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
             let first = asked(&mut attempts).await;
             assert!(attempts.broke_off(true));
             assert_ne!(asked(&mut attempts).await, first);
@@ -407,7 +407,7 @@ mod tests {
         let hub = Hub::new();
         give(&hub, 1, 1);
         let clerk = clerk(&hub).await;
-        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
         attempts.next().await.unwrap();
         attempts.in_transit(generation(1));
         hub.publish(Arc::new(Assignment::new("kv".parse().unwrap(), generation(2))), None);
@@ -420,7 +420,7 @@ mod tests {
         give(&hub, 1, 1);
         let clerk = self::clerk(&hub).await;
         hub.publish(Arc::new(Assignment::new("kv".parse().unwrap(), generation(2))), None);
-        clerk.wait_for(generation(2), PATIENCE).await.unwrap();
+        clerk.wait_for(generation(2), TEST_TIMEOUT).await.unwrap();
         let attempts = Attempts::new(&clerk, SliceKey(7), Duration::from_millis(20));
         assert!(!attempts.wait_for_task().await, "nobody comes in the caller's time");
     }
@@ -431,7 +431,7 @@ mod tests {
         made.tasks.extend(assignment(1, &[3]).tasks.clone());
         made.spill = Some(Ratio::percent(1_000));
         let clerk = Clerk::frozen(Arc::new(made));
-        let mut attempts = Attempts::new(&clerk, SliceKey(7), PATIENCE);
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
         let ask_both_owners = async |attempts: &mut Attempts<'_>| {
             let (first, _) = asked(attempts).await;
             attempts.unreached();

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, bytes_of, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, bytes_of, kv};
 
 /// An ordinary HTTP server that does not know about keys. It answers any request with its name, and
 /// reports its health at /livez.
@@ -131,18 +131,18 @@ async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
         tasks.dedup();
         (tasks == names).then_some(())
     };
-    cluster.until(&format!("{names:?} to answer"), PATIENCE, look).await.unwrap();
+    cluster.until(&format!("{names:?} to answer"), TEST_TIMEOUT, look).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let tasks = format!("{},{}", a.listed(), b.listed());
     let _agent = agent(&cluster, &["--tasks", &tasks, "--health", "/livez"]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string().parse().unwrap();
     let keys_of_a = || {
         let is_of_a = |key: &u32| {
@@ -163,12 +163,12 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_agent_may_hang_or_die() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
     let mut running = agent(&cluster, &["--tasks", &list]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a", "b"]).await;
     let assigner = cluster.addresses()[0].to_string();
@@ -193,7 +193,7 @@ async fn the_only_agent_may_hang_or_die() {
             _ => running = agent(&cluster, &["--tasks", &list]),
         }
         until("the alarm to end", || (!is_held()).then_some(()));
-        cluster.served("kv", 2, PATIENCE).await.unwrap();
+        cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
         assert_eq!(owners().await, before, "after {signal:?}");
     }
     let outcomes = callers.stop().await;
@@ -203,12 +203,12 @@ async fn the_only_agent_may_hang_or_die() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_a_task_while_it_is_healthy() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
     let mut agent = agent(&cluster, &["--tasks", &list, "--health", "/livez"]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
@@ -246,7 +246,7 @@ async fn a_server_is_a_task_while_it_is_healthy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_tasks_is_followed() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let servers =
         [Plain::start("a", ANY).await, Plain::start("b", ANY).await, Plain::start("c", ANY).await];
     let [a, b, c] = servers.each_ref().map(Plain::listed);
@@ -254,7 +254,7 @@ async fn a_file_of_tasks_is_followed() {
     let write = |text: String| std::fs::write(&path, text).unwrap();
     write(format!("# ours\n{a} zone=x\n{b}\n"));
     let mut agent = agent(&cluster, &["--file", path.to_str().unwrap()]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     answered_by(&cluster, &proxy, &["a", "b"]).await;
     write(format!("{a}\n{c}\n"));
@@ -290,7 +290,7 @@ fn command(pid: &Path, port: u16) -> [String; 3] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agents() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let pid = cluster.dir().join("pid");
     let start = |name: &str, port| {
         let server = format!("http://{}", local(port));
@@ -300,16 +300,16 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
     };
     let ports = free_ports(2);
     let mut first = start("first", ports[0]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let mut second = start("second", ports[1]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
 
     first.signal(Signal::TERM);
     assert_eq!(first.ended(), Some(0), "{}", first.stderr());
     let said = first.stderr();
     let at = |line: &str| said.find(line).unwrap_or_else(|| panic!("no {line:?}: {said}"));
     assert!(at("Task is drained") < at("distributor: stopped"), "{said}");
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
     let server = std::fs::read_to_string(&pid).unwrap().trim().parse().unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(server).unwrap(), Signal::KILL)
@@ -321,13 +321,13 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_after_the_server_s_end_can_be_cut_short() {
     let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let server = Plain::start("a", ANY).await;
     let address = server.address.to_string();
     let pid = cluster.dir().join("pid");
     let sleep = format!("echo $$ > {}; exec sleep 600", pid.display());
     let mut agent = agent(&cluster, &["--for", &address, "--name", "a", "--", "sh", "-c", &sleep]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     // The task is served by another process, so the child may not have started yet.
     let child = until("the child's process id", || {
         std::fs::read_to_string(&pid).ok()?.strip_suffix('\n')?.parse().ok()
@@ -353,14 +353,14 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_is_no_child_is_told_to_stop_after_the_drain() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let port = free_ports(1)[0];
     let listen = local(port).to_string();
     let mut server = Process::start(&["distributor", "--job", "x", "--listen", &listen]);
     server.line("distributor: serving x");
     let pid = server.id().to_string();
     let mut agent = agent(&cluster, &["--for", &listen, "--name", "kv-0", "--then-stop", &pid]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     agent.signal(Signal::TERM);
     assert_eq!(agent.ended(), Some(0), "{}", agent.stderr());
     assert_eq!(server.ended(), Some(0), "{}", server.stderr());
@@ -378,11 +378,11 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
         balance_every: Duration::from_secs(1),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
     let servers = [Plain::start("a", ANY).await, Plain::start("b", ANY).await];
     let list = servers.each_ref().map(Plain::listed).join(",");
     let _agent = agent(&cluster, &["--tasks", &list]);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let clerk = mandoline::Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
     clerk.ready().await;
@@ -414,7 +414,7 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
         let moved = keys.iter().filter(|key| owner(**key).is_ok_and(|owner| owner == "b")).count();
         (12..=28).contains(&moved).then_some(moved)
     };
-    let moved = cluster.until("half of the load to be b's", PATIENCE, look).await.unwrap();
+    let moved = cluster.until("half of the load to be b's", TEST_TIMEOUT, look).await.unwrap();
     stop.cancel();
     while let Some(ended) = calling.join_next().await {
         ended.unwrap();
@@ -430,8 +430,8 @@ async fn what_cannot_be_is_said() {
     // The job does not exist yet.
     let mut early = agent(&cluster, &["--for", &url, "--name", "a"]);
     early.event("Agent waits for its job", &[("why", "there is no job kv yet")]);
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
     // The name is taken.
     let other = Plain::start("b", ANY).await;
@@ -456,7 +456,7 @@ async fn what_cannot_be_is_said() {
     // The job is exclusive.
     let spec =
         JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new("locks".parse().unwrap()) };
-    cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let refused = run(&["agent", "--job", "locks", "--for", &url, "--assigners", &assigner]);
     let says = text(&refused.stderr);
@@ -481,12 +481,12 @@ async fn what_cannot_be_is_said() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dns_name_is_a_task_for_each_address() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let server = Plain::start("a", ANY).await;
     let name = format!("localhost:{}", server.address.port());
     let mut agent = agent(&cluster, &["--dns", &name]);
     agent.event("Task is registered", &[("task", &format!("127.0.0.1-{}", server.address.port()))]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 }
 
 /// Returns the ports on which a process listens, from the kernel.
@@ -515,7 +515,7 @@ fn listens(pid: u32) -> Option<Vec<u16>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let server = Plain::start("a", ANY).await;
     let url = server.address.to_string();
@@ -524,7 +524,7 @@ async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for
     let slicelet = slicelet.start().unwrap();
     slicelet.ready().await.unwrap();
     assert_eq!(slicelet.watch_address(), None);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let watched = |slicelet: &mandoline::Slicelet| {
         let tasks = slicelet.assignment().tasks.clone();
         tasks.values().filter(|task| task.info.watch.is_some()).count()

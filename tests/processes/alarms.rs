@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::callers::{Callers, PATIENCE, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, kv};
 use crate::web_page::page_data;
 
 /// Waits until an assigner has an alarm, both in its metrics and in `check`. Returns the alarm.
@@ -55,7 +55,7 @@ pub(crate) fn raised_with(assigner: &str, name: &str, access: &[&str]) -> Value 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_and_a_lost_majority_are_alarms() {
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
-    let leader = cluster.settled(PATIENCE).await.unwrap().index;
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     let client = |index: usize| cluster.nodes[index].client.to_string();
     let first = client(leader);
     let lost = (leader + 1) % 3;
@@ -81,9 +81,9 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
         prepare_within: 10 * long,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
     let _serves = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
     // This caller has room for a part of the first assignment, and reads nothing.
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.nodes[0].client)).unwrap();
@@ -100,7 +100,7 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
         let tasks = cluster.status(0).await.ok()?.jobs.pop()?.tasks;
         (tasks.len() == 2).then_some(())
     };
-    cluster.until("the second task to register", PATIENCE, moves).await.unwrap();
+    cluster.until("the second task to register", TEST_TIMEOUT, moves).await.unwrap();
     stops.process.signal(Signal::STOP).unwrap();
     let assigner = cluster.nodes[0].client.to_string();
     let alarm = raised(&assigner, "callers_lag");
@@ -115,9 +115,9 @@ async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     let assigner = cluster.nodes[0].client.to_string();
     // The brake would keep the last task.
     let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new("kv".parse().unwrap()) };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     drop(task);
     let alarm = raised(&assigner, "slices_unserved");
     assert_eq!((&alarm["job"], &alarm["advice"]), (&"kv".into(), &"start tasks of the job".into()));
@@ -179,7 +179,7 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
     late.args(cluster.node_args(2));
     let late = processes::Process::spawn(late, "late", cluster.dir()).unwrap();
     cluster.nodes[2].process = Some(late);
-    let leader = cluster.settled(PATIENCE).await.unwrap().index;
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     let alarm = raised(&cluster.nodes[leader].client.to_string(), "clocks_differ");
     let what = alarm["what"].as_str().unwrap();
     assert!(
@@ -220,9 +220,9 @@ async fn a_hint_is_shown_everywhere_and_fails_no_check() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let metrics = vec![pb::Metric { name: "memory".to_owned(), band: 200_000 }];
     let spec = pb::JobSpec { metrics, balance_every_ms: 500, ..kv() };
-    cluster.apply(&spec, PATIENCE).await.unwrap();
+    cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let command = |name| run(&[name, "--assigners", &assigner]);
     let hint = "hint metric_missing: job kv: no task reports a value above zero for memory";
@@ -241,7 +241,7 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     // The brake would keep the last task.
     let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new("kv".parse().unwrap()) };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let command = |name| run(&[name, "--assigners", &assigner]);
     let incident = "incident task_lost: job kv: kv-0 crashed or fell silent";
@@ -250,7 +250,7 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
     };
     for crashes in 0..3 {
         let task = cluster.start_task("kv-0").unwrap();
-        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         if crashes == 1 {
             until("a check that passes with the incident", || {
                 let check = command("check");
@@ -258,7 +258,7 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
             });
         }
         drop(task);
-        cluster.until("the task to be lost", PATIENCE, is_gone).await.unwrap();
+        cluster.until("the task to be lost", TEST_TIMEOUT, is_gone).await.unwrap();
     }
     assert_eq!(raised(&assigner, "tasks_unstable")["job"], "kv");
     assert!(text(&command("status").stdout).contains(incident));
@@ -269,11 +269,11 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_from_a_caller_to_a_task_that_the_leader_hears_is_named() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let closed = local(free_ports(1)[0]).to_string();
     let _task = Slicelet::builder("kv", "kv-0", &closed).assigners([&assigner]).start().unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let _callers = Callers::start(proxy.address, 60);
     let alarm = raised(&assigner, "tasks_failing").to_string();

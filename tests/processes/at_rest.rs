@@ -5,7 +5,9 @@
 use std::io::Read as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
-use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, local, run_with, text, until};
+use mandoline_tests::harness::{
+    Process, TEST_TIMEOUT, ask, free_ports, local, run_with, text, until,
+};
 use mandoline_tests::nodes::Nodes;
 
 /// The health checks of one observation, a second apart.
@@ -120,7 +122,7 @@ fn each_port_without_descriptors_says_so_sleeps_and_recovers() {
             until_asleep(process);
             process.limit_descriptors(limit);
             client.shutdown(Shutdown::Write).unwrap();
-            client.set_read_timeout(Some(PATIENCE)).unwrap();
+            client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
             client.read_to_end(&mut Vec::new()).expect("the port accepts the client, and closes");
             assert_eq!(warnings(), before + 1, "{port}");
         }

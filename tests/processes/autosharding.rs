@@ -7,7 +7,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_proto::external::autosharding as pb;
 use mandoline_proto::external::autosharding::autosharding_service_client::AutoshardingServiceClient;
 use mandoline_tests::harness::{
-    PATIENCE, Process, ask, free_ports, local, run, run_with, text, until,
+    Process, TEST_TIMEOUT, ask, free_ports, local, run, run_with, text, until,
 };
 use mandoline_tests::nodes::Nodes;
 use prost::Message as _;
@@ -52,7 +52,7 @@ impl Client {
     pub(crate) async fn next(&mut self) -> Result<Table, Status> {
         let mut all = pb::AssignmentChunk::default();
         let generation = loop {
-            let message = timeout(PATIENCE, self.responses.message()).await.unwrap()?.unwrap();
+            let message = timeout(TEST_TIMEOUT, self.responses.message()).await.unwrap()?.unwrap();
             match (message.chunk, message.metadata) {
                 (Some(chunk), None) => all.merge(chunk).unwrap(),
                 (None, Some(end)) => break end.generation,

@@ -3,7 +3,7 @@
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, local, until};
+use mandoline_tests::harness::{Process, TEST_TIMEOUT, ask, free_ports, local, until};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
@@ -36,7 +36,7 @@ async fn node(data: &str) -> (Process, Admin) {
         ask(local(ports[0]), "GET", "/readyz", "").filter(|answer| answer.status == 200)
     });
     let endpoint = Endpoint::from_shared(format!("http://{listen}")).unwrap();
-    (node, AdminClient::new(endpoint.timeout(PATIENCE).connect().await.unwrap()))
+    (node, AdminClient::new(endpoint.timeout(TEST_TIMEOUT).connect().await.unwrap()))
 }
 
 /// Checks the code of a refusal, and a part of its message.

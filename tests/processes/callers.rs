@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use mandoline_tests::harness::PATIENCE;
+pub(crate) use mandoline_tests::harness::TEST_TIMEOUT;
 
 /// The outcome of a request.
 #[derive(Clone, Debug)]
@@ -183,7 +183,7 @@ pub(crate) async fn at_rest(clerk: &Clerk, tasks: usize) -> Generation {
             && all().all(|slice| slice.transit.is_none())
     };
     let mut changes = clerk.changes();
-    let known = timeout(PATIENCE, changes.wait_for(rests)).await;
+    let known = timeout(TEST_TIMEOUT, changes.wait_for(rests)).await;
     let known = known.unwrap_or_else(|_| panic!("slices still move: {:?}", clerk.assignment()));
     known.unwrap().as_ref().expect("it rests").generation
 }

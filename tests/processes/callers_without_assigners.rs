@@ -11,7 +11,7 @@ use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskP
 use mandoline_tests::harness::program;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, at_rest, bytes_of, kv, number};
+use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, at_rest, bytes_of, kv, number};
 
 const KEYS: usize = 120;
 
@@ -35,7 +35,7 @@ async fn routes(cluster: &Cluster, proxy: &ProxyProcess, what: &str) {
         let answer = ask(&mut None, proxy.address, "GET", 0).await.ok()?;
         (answer.status < 500).then_some(())
     };
-    cluster.until(what, PATIENCE, look).await.unwrap();
+    cluster.until(what, TEST_TIMEOUT, look).await.unwrap();
     assert_eq!(answerers(proxy).await, ["kv-0", "kv-1"], "{what}");
 }
 
@@ -54,7 +54,7 @@ async fn callers_go_on_and_new_ones_start_while_every_assigner_is_gone() {
         route_all(&clerks);
         (gone_at.elapsed() >= away).then_some(())
     };
-    let passes = service.cluster.until("the time to pass", away + PATIENCE, look);
+    let passes = service.cluster.until("the time to pass", away + TEST_TIMEOUT, look);
     passes.await.unwrap();
     let away_for = gone_at.elapsed();
 
@@ -89,10 +89,10 @@ struct Service {
 impl Service {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 3).await.unwrap();
-        cluster.apply(&kv(), PATIENCE).await.unwrap();
+        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
         let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
-        cluster.served("kv", 2, PATIENCE).await.unwrap();
-        cluster.settled(PATIENCE).await.unwrap();
+        cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
+        cluster.settled(TEST_TIMEOUT).await.unwrap();
         let [proxy_cache, clerk_cache] =
             ["proxy.assignment", "clerk.assignment"].map(|name| cluster.dir().join(name));
         let knows = ProxyOptions { cache: Some(proxy_cache.clone()), ..ProxyOptions::default() };
@@ -109,7 +109,7 @@ impl Service {
             (known.generation == generation).then_some(())
         };
         let look = async |_: &Cluster| holds(&proxy_cache).and_then(|()| holds(&clerk_cache));
-        cluster.until("both caches to have what is known", PATIENCE, look).await.unwrap();
+        cluster.until("both caches to have what is known", TEST_TIMEOUT, look).await.unwrap();
         routes(&cluster, &proxy, "the proxy to route").await;
         Self { proxy, clerk, proxy_cache, clerk_cache, tasks, cluster }
     }
@@ -146,7 +146,7 @@ impl Service {
             ("disk", builder().cache(copy)),
         ] {
             let clerk = builder.start().unwrap();
-            let ready = timeout(PATIENCE, clerk.ready()).await;
+            let ready = timeout(TEST_TIMEOUT, clerk.ready()).await;
             ready.unwrap_or_else(|_| panic!("a clerk that learns from a {from} knows nothing"));
             clerks.push(clerk);
         }
@@ -168,14 +168,14 @@ async fn all_follow_again(
     clerks: &[&Clerk],
     proxies: &[&ProxyProcess],
 ) -> TaskProcess {
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     let new = cluster.start_task("kv-2").unwrap();
-    cluster.served("kv", 3, PATIENCE).await.unwrap();
+    cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     for clerk in clerks {
         let mut changes = clerk.changes();
         let has_it =
             changes.wait_for(|known| known.as_ref().is_some_and(|known| known.tasks.len() == 3));
-        let heard = timeout(PATIENCE, has_it).await.map(|heard| drop(heard.unwrap()));
+        let heard = timeout(TEST_TIMEOUT, has_it).await.map(|heard| drop(heard.unwrap()));
         heard.unwrap_or_else(|_| {
             panic!("a clerk has not heard of the new task: {:?}", clerk.state())
         });
@@ -183,7 +183,10 @@ async fn all_follow_again(
     for proxy in proxies {
         let look =
             async |_: &Cluster| answerers(proxy).await.contains(&"kv-2".to_owned()).then_some(());
-        cluster.until("the new task to answer through each proxy", PATIENCE, look).await.unwrap();
+        cluster
+            .until("the new task to answer through each proxy", TEST_TIMEOUT, look)
+            .await
+            .unwrap();
     }
     new
 }

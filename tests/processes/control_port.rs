@@ -9,7 +9,7 @@ use std::process::Command;
 
 use mandoline_proto::pb;
 use mandoline_tests::harness::{
-    PATIENCE, Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
+    Process, TEST_TIMEOUT, ask, free_ports, json, local, mandoline, run, run_with, text, until,
 };
 use prost::Message as _;
 
@@ -32,7 +32,7 @@ fn ready(at: SocketAddr) {
 /// Sends raw bytes by HTTP/1.1, and returns the status of the answer.
 fn send(at: SocketAddr, head: &str, body: &[u8]) -> u16 {
     let mut stream = TcpStream::connect(at).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let length = body.len();
     write!(stream, "{head}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n").unwrap();
     stream.write_all(body).unwrap();

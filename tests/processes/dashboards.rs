@@ -10,7 +10,7 @@ use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, text, until};
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, kv};
 
 fn deploy(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)
@@ -70,9 +70,9 @@ fn series(prometheus: SocketAddr, query: &str) -> Option<usize> {
 async fn each_panel_finds_data() {
     let programs = needed_path("MANDOLINE_PROMETHEUS");
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let _callers = Callers::start(proxy.address, 60);
     let config = cluster.dir().join("prometheus.yml");

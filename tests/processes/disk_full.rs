@@ -16,7 +16,7 @@ use mandoline_tests::harness::ask;
 use mandoline_tests::harness::program;
 
 use crate::alarms::raised;
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 /// A small disk, mounted at a directory. Dropping it unmounts it, even if it is in use.
 struct SmallDisk(PathBuf);
@@ -70,7 +70,7 @@ async fn check(cluster: &Cluster, jobs: u32) {
 #[tokio::test]
 async fn the_metrics_show_the_space_that_the_file_takes_and_not_its_length() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&job(1), PATIENCE).await.unwrap();
+    cluster.apply(&job(1), TEST_TIMEOUT).await.unwrap();
     let node = &cluster.nodes[0];
     // The database lengthens a full file in the same way, without writing to the new part.
     let file = std::fs::File::options().write(true).open(node.data.join("raft.redb")).unwrap();
@@ -96,10 +96,10 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
     for index in 0..3 {
         cluster.start_node(index).unwrap();
     }
-    let leader = cluster.settled(PATIENCE).await.unwrap();
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap();
     let mut jobs = 0;
     while jobs < 20 {
-        cluster.apply(&job(jobs), PATIENCE).await.unwrap();
+        cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
         jobs += 1;
     }
 
@@ -109,14 +109,14 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
     let mut gone = cluster.nodes[leader.index].process.take().unwrap();
     while gone.ended().is_none() {
         assert!(jobs < 900, "900 changes fit onto a full disk");
-        cluster.apply(&job(jobs), PATIENCE).await.unwrap();
+        cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
         jobs += 1;
     }
     assert_named(&mut gone, &data[leader.index]);
     drop(gone);
     // The leader may have ended after its last answer. Another change reaches the other nodes in
     // any case.
-    cluster.apply(&job(jobs), PATIENCE).await.unwrap();
+    cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
     jobs += 1;
     check(&cluster, jobs).await;
 
@@ -124,10 +124,10 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
     // has to write.
     disks[leader.index].make_room();
     cluster.start_node(leader.index).unwrap();
-    cluster.settled(PATIENCE).await.unwrap();
-    cluster.apply(&job(jobs), PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
+    cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
     jobs += 1;
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     check(&cluster, jobs).await;
     println!(
         "the leader's disk was full: it stopped by name, {jobs} changes are there, and it is back"
@@ -139,7 +139,7 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
 /// Tests one node with a limit on the size of its file.
 async fn file_may_not_grow() {
     let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&job(0), PATIENCE).await.unwrap();
+    cluster.apply(&job(0), TEST_TIMEOUT).await.unwrap();
     let mut jobs = 1;
     let bytes: u64 = std::fs::read_dir(&cluster.nodes[0].data)
         .unwrap()
@@ -154,18 +154,18 @@ async fn file_may_not_grow() {
     limited.args(["-c", &script]).arg(program()).args(cluster.node_args(0));
     let process = Process::spawn(limited, "limited", cluster.dir()).unwrap();
     cluster.nodes[0].process = Some(process);
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     while cluster.apply(&job(jobs), Duration::from_secs(5)).await.is_ok() {
         jobs += 1;
         assert!(jobs < 900, "900 changes fit into a file that may not grow");
     }
     let mut gone = cluster.nodes[0].process.take().unwrap();
-    gone.wait_ended(PATIENCE).await.unwrap();
+    gone.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert_named(&mut gone, &cluster.nodes[0].data);
     cluster.start_node(0).unwrap();
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     check(&cluster, jobs).await;
-    cluster.apply(&job(jobs), PATIENCE).await.unwrap();
+    cluster.apply(&job(jobs), TEST_TIMEOUT).await.unwrap();
     println!("the node's file could not grow: it stopped by name, {jobs} changes are there");
 }
 

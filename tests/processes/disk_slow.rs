@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::alarms::raised;
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 use crate::disk_full::job;
 
 /// Builds the library that slows down the syncs of a process.
@@ -42,9 +42,9 @@ fn start() -> (Cluster, [PathBuf; 3]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_write_never_ends_hands_over() {
     let (cluster, delays) = start();
-    let hung = cluster.settled(PATIENCE).await.unwrap().index;
+    let hung = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     std::fs::write(&delays[hung], "600000").unwrap();
-    cluster.apply(&job(1), PATIENCE).await.unwrap();
+    cluster.apply(&job(1), TEST_TIMEOUT).await.unwrap();
     assert_eq!(raised(&cluster.nodes[hung].client.to_string(), "disk_slow")["node"], hung + 1);
     // The first address is that of the hung node, whose own view is stale.
     let both = [hung, (hung + 1) % 3].map(|node| cluster.nodes[node].client.to_string()).join(",");
@@ -58,7 +58,7 @@ async fn a_leader_whose_write_never_ends_hands_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     let (mut cluster, delays) = start();
-    let leader = cluster.settled(PATIENCE).await.unwrap().index;
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     let slow = (leader + 1) % 3;
     let other = (leader + 2) % 3;
     let change = |number| pb::JobSpec { name: "kv".to_owned(), ..job(number) };
@@ -71,16 +71,16 @@ async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     };
     // Only writes show that a disk is slow. The leader sends many while the disk is busy with one.
     let mut changes = 0;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !has_alarm() {
         assert!(Instant::now() < deadline, "waited for the alarm{}", cluster.logs());
         changes += 1;
-        cluster.apply(&change(changes), PATIENCE).await.unwrap();
+        cluster.apply(&change(changes), TEST_TIMEOUT).await.unwrap();
     }
     assert_eq!(raised(&client.to_string(), "disk_slow")["node"], slow + 1);
 
     std::fs::write(&delays[slow], "0").unwrap();
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     cluster.kill_node(other);
-    cluster.apply(&change(changes + 1), PATIENCE).await.unwrap();
+    cluster.apply(&change(changes + 1), TEST_TIMEOUT).await.unwrap();
 }

@@ -6,7 +6,7 @@ use mandoline_lab::bench::processes::{Cluster, address};
 use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, text, until};
 
-use crate::callers::{PATIENCE, at_rest, bytes_of, kv};
+use crate::callers::{TEST_TIMEOUT, at_rest, bytes_of, kv};
 use crate::sse_and_key_vectors::{Event, Events};
 
 fn start(upstream: &str, listen: &str, cache: &str) -> Process {
@@ -26,7 +26,7 @@ fn start(upstream: &str, listen: &str, cache: &str) -> Process {
 }
 
 async fn knows(clerk: &Clerk, what: &str) {
-    let ready = tokio::time::timeout(PATIENCE, clerk.ready()).await;
+    let ready = tokio::time::timeout(TEST_TIMEOUT, clerk.ready()).await;
     ready.unwrap_or_else(|_| panic!("{what} knows nothing: {:?}", clerk.state()));
     for key in 0..60 {
         let target = clerk.route(&bytes_of(key));
@@ -44,9 +44,9 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     let first = start(&upstream, &place(at_first), &cache);
     says_that_there_is_no_job(at_first);
 
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let _tasks = [cluster.start_task("kv-0").unwrap(), cluster.start_task("kv-1").unwrap()];
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     is_ready(at_first);
     // A second distributor follows the first one.
     let second_cache = cluster.dir().join("second").display().to_string();
@@ -56,7 +56,7 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     knows(&above, "a clerk of the first tier").await;
     knows(&below, "a clerk of the second tier").await;
     let generation = at_rest(&above, 2).await;
-    below.wait_for(generation, PATIENCE).await.unwrap();
+    below.wait_for(generation, TEST_TIMEOUT).await.unwrap();
     shows_watchers_and_events(at_first, generation);
 
     cluster.kill_nodes();

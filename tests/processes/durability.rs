@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, number};
+use crate::callers::{TEST_TIMEOUT, number};
 
 /// Acknowledged changes of all writers.
 #[derive(Debug, Default)]
@@ -217,7 +217,8 @@ async fn check(cluster: &Cluster, index: usize, notes: &Notes, shown: &Mutex<Sho
 async fn check_new_watchers(cluster: &Cluster, shown: &Mutex<Shown>) {
     for address in cluster.addresses() {
         let clerk = Clerk::builder("tasks").sources([address]).start().unwrap();
-        let assignment = timeout(PATIENCE, clerk.ready()).await.expect("a node tells what it has");
+        let assignment =
+            timeout(TEST_TIMEOUT, clerk.ready()).await.expect("a node tells what it has");
         let newest = shown.lock().unwrap().newest();
         let generation = assignment.generation;
         assert!(Some(generation) >= newest, "{generation} after {newest:?}");
@@ -241,7 +242,7 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("tasks".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let notes = Notes::default();
     let shown = Arc::<Mutex<Shown>>::default();
     let stop = CancellationToken::new();
@@ -252,7 +253,7 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
     for round in 1..=kills {
         // One node in four dies during its start.
         if prng.random_range(0..4_u64) > 0 {
-            let leader = cluster.settled(PATIENCE).await.unwrap();
+            let leader = cluster.settled(TEST_TIMEOUT).await.unwrap();
             check(&cluster, leader.index, &notes, &shown).await;
         }
         sleep(Duration::from_millis(prng.random_range(0..KILL_WITHIN_MS))).await;
@@ -265,10 +266,10 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
             println!("{round} kills: {} changes, {} tasks", notes.changes, notes.sessions.len());
         }
     }
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     let took = began.elapsed();
     writing.shutdown().await;
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     for index in 0..3 {
         check(&cluster, index, &notes, &shown).await;
     }

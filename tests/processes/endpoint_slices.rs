@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::agent::{ANY, Plain};
-use crate::callers::{PATIENCE, at_rest, bytes_of, kv};
+use crate::callers::{TEST_TIMEOUT, at_rest, bytes_of, kv};
 
 /// A Kubernetes API server. It ends with this.
 struct Kubernetes {
@@ -89,7 +89,7 @@ impl Kubernetes {
 async fn the_pods_of_a_service_are_tasks() {
     let kubernetes = Kubernetes::start();
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let server = Plain::start("any", ANY).await;
     let health = format!("http://{}/livez", server.listed().trim_start_matches("any="));
 
@@ -113,7 +113,7 @@ async fn the_pods_of_a_service_are_tasks() {
     agent.event("Not all pods", &[("problem", "it does not exist, or has no EndpointSlices")]);
 
     kubernetes.set_pods(&[("kv-0", false), ("kv-1", false), ("kv-2", false)]);
-    cluster.served("kv", 3, PATIENCE).await.unwrap();
+    cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     // A new label changes nothing. The agent sees it before the pod that terminates.
     kubernetes.kubectl(&["label", "endpointslice", "kv-1", "colour=blue"], "");
     kubernetes.set_pods(&[("kv-0", true), ("kv-1", false), ("kv-2", false)]);
@@ -141,7 +141,7 @@ async fn the_pods_of_a_service_are_tasks() {
         old_sessions.keys().all(|old| !known.tasks.contains_key(old))
             && known.slices.iter().all(|(_, slice)| !slice.replicas.as_slice().is_empty())
     };
-    timeout(PATIENCE, clerk.changes().wait_for(is_taken_over)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, clerk.changes().wait_for(is_taken_over)).await.unwrap().unwrap();
     assert_eq!(owners(), before);
 }
 

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{PATIENCE, ask};
+use crate::callers::{TEST_TIMEOUT, ask};
 
 const LEASE: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(500);
@@ -36,10 +36,10 @@ fn job(consistency: Consistency) -> pb::JobSpec {
 
 async fn two_tasks(spec: &pb::JobSpec) -> (Cluster, TaskProcess, TaskProcess) {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(spec, PATIENCE).await.unwrap();
+    cluster.apply(spec, TEST_TIMEOUT).await.unwrap();
     let one = cluster.start_task("kv-0").unwrap();
     let two = cluster.start_task("kv-1").unwrap();
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     (cluster, one, two)
 }
 
@@ -47,13 +47,13 @@ async fn two_tasks(spec: &pb::JobSpec) -> (Cluster, TaskProcess, TaskProcess) {
 async fn serves(task: SocketAddr, key: usize) -> bool {
     let mut connection = None;
     let asked = ask(&mut connection, task, "GET", key);
-    let answer = timeout(PATIENCE, asked).await;
+    let answer = timeout(TEST_TIMEOUT, asked).await;
     matches!(answer, Ok(Ok(answer)) if matches!(answer.status, 200 | 404))
 }
 
 /// Waits until `owner` serves any key, and returns that key.
 async fn key_of(owner: &TaskProcess) -> usize {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         for key in 0..KEYS {
             if serves(owner.address, key).await {
@@ -67,7 +67,7 @@ async fn key_of(owner: &TaskProcess) -> usize {
 /// Waits until a task serves a key, and returns the time since `since`.
 async fn until_served(task: &TaskProcess, key: usize, since: Instant) -> Duration {
     while !serves(task.address, key).await {
-        assert!(since.elapsed() < PATIENCE, "{} never serves it", task.name);
+        assert!(since.elapsed() < TEST_TIMEOUT, "{} never serves it", task.name);
     }
     since.elapsed()
 }
@@ -97,7 +97,7 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     let asked = tokio::spawn(async move { ask(&mut None, owner.address, "GET", key).await });
     tokio::task::yield_now().await;
     owner.process.signal(Signal::CONT).unwrap();
-    let answer = timeout(PATIENCE, asked).await.unwrap().unwrap().unwrap();
+    let answer = timeout(TEST_TIMEOUT, asked).await.unwrap().unwrap().unwrap();
     assert!(matches!(answer.status, 421 | 503), "{answer:?}");
     for _ in 0..20 {
         assert!(!serves(owner.address, key).await, "it has one owner");
@@ -112,7 +112,7 @@ async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>
     let assigner = cluster.nodes[0].client.to_string();
     let args = ["assignment", "show", "kv", "--task", task, "-o", "json"];
     let look = async |cluster: &Cluster| {
-        let job = cluster.served("kv", 2, PATIENCE).await.ok()?;
+        let job = cluster.served("kv", 2, TEST_TIMEOUT).await.ok()?;
         if newest.get().0 != job.generation {
             newest.set((job.generation, Instant::now()));
         }
@@ -125,7 +125,7 @@ async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>
         let stays = !slices.is_empty() && slices.iter().all(|slice| slice["transit"].is_null());
         stays.then(|| (job, slices.iter().map(|slice| slice["slice"].to_string()).collect()))
     };
-    cluster.until("nothing to be on its way", PATIENCE, look).await.unwrap()
+    cluster.until("nothing to be on its way", TEST_TIMEOUT, look).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +142,7 @@ async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
             let jobs = cluster.status(0).await.ok()?.jobs;
             (jobs[0].tasks.len() == 1).then(|| jobs[0].unserved)
         };
-        let waits = cluster.until("it to be found lost", PATIENCE, unserved).await.unwrap();
+        let waits = cluster.until("it to be found lost", TEST_TIMEOUT, unserved).await.unwrap();
         assert_eq!(waits as usize, had.len(), "they wait for it");
         assert!(!serves(other.address, key).await);
         let back = cluster.start_task(&crashes.name).unwrap();
@@ -159,9 +159,9 @@ async fn restart_all(consistency: Consistency) -> (usize, String) {
     const TASKS: usize = 3;
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = pb::JobSpec { lease_ms: None, heartbeat_ms: 1_000, ..job(consistency) };
-    cluster.apply(&spec, PATIENCE).await.unwrap();
+    cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
     let mut tasks = vec![cluster.start_task("kv-0").unwrap()];
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let mut connection = None;
     for key in 0..KEYS {
@@ -170,13 +170,13 @@ async fn restart_all(consistency: Consistency) -> (usize, String) {
     }
     // Writes while no hand-off is running, since an affinity job may lose writes to a moving slice.
     tasks.extend((1..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()));
-    cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+    cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
     for task in &mut tasks {
         task.process.terminate().unwrap();
-        let ended = task.process.wait_ended(PATIENCE).await.unwrap();
+        let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         assert!(ended.success(), "{ended}: {}", task.process.log_tail());
         *task = cluster.start_task(&task.name).unwrap();
-        cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+        cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
     }
     let mut left = 0;
     for key in 0..KEYS {
@@ -205,7 +205,7 @@ async fn look_up(tasks: &[&TaskProcess], method: &str, key: usize) -> Option<(u1
     for task in tasks {
         let mut connection = None;
         let asked = ask(&mut connection, task.address, method, key);
-        if let Ok(Ok(answer)) = timeout(PATIENCE, asked).await
+        if let Ok(Ok(answer)) = timeout(TEST_TIMEOUT, asked).await
             && matches!(answer.status, 200 | 204 | 404)
         {
             return Some((answer.status, answer.body));
@@ -225,7 +225,7 @@ async fn owners_keep_what_they_hold_while_no_assigner_answers_for_longer_than_th
         let page = page(cluster.nodes[0].client, "/metrics").await?;
         page.contains(&all_features).then_some(())
     };
-    cluster.until("the features to be on", PATIENCE, resumes).await.unwrap();
+    cluster.until("the features to be on", TEST_TIMEOUT, resumes).await.unwrap();
     // The end of a session during a hand-off gives the slice to the next task, which may not have
     // its values yet.
     slices_of(&cluster, &two.name).await;
@@ -238,13 +238,13 @@ async fn owners_keep_what_they_hold_while_no_assigner_answers_for_longer_than_th
         let owner = async |key| look_up(&tasks, "GET", key).await;
         (owner(0).await.is_none() && owner(1).await.is_none()).then_some(())
     };
-    cluster.until("the leases to be over", PATIENCE, lapsed).await.unwrap();
+    cluster.until("the leases to be over", TEST_TIMEOUT, lapsed).await.unwrap();
     cluster.start_node(0).unwrap();
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let mut lost = 0;
     for key in 0..KEYS {
         let got = async |_: &Cluster| look_up(&tasks, "GET", key).await;
-        let (status, _) = cluster.until("an owner", PATIENCE, got).await.unwrap();
+        let (status, _) = cluster.until("an owner", TEST_TIMEOUT, got).await.unwrap();
         lost += usize::from(status != 200);
     }
     assert_eq!(lost, 0, "of {KEYS} keys: {}", cluster.logs());

@@ -10,7 +10,7 @@ use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, t
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 fn file(name: &str) -> String {
     format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
@@ -75,10 +75,10 @@ pools:
     let task = ["demo", "task", "--name", "a", "--listen", &listen, "--assigners", &clear];
     let _task = Process::start(&task);
     let clerk = Clerk::builder("kv").sources([&clear]).start().unwrap();
-    timeout(PATIENCE, clerk.ready()).await.expect("the clerk hears");
+    timeout(TEST_TIMEOUT, clerk.ready()).await.expect("the clerk hears");
     let mut changes = clerk.changes();
     let has_task = changes.wait_for(|known| known.as_ref().is_some_and(|it| !it.tasks.is_empty()));
-    drop(timeout(PATIENCE, has_task).await.expect("the task is told of").unwrap());
+    drop(timeout(TEST_TIMEOUT, has_task).await.expect("the task is told of").unwrap());
     let open = || number(admin, "mandoline_proxy_route_requests_in_flight{route=\"watches\"");
     until("the streams to be open", || (open() >= 1).then_some(()));
 

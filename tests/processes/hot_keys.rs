@@ -16,14 +16,14 @@ use tokio::task::block_in_place;
 use tonic::Request;
 
 use crate::agent::{ANY, COSTLY, Plain, agent};
-use crate::callers::{PATIENCE, kv};
+use crate::callers::{TEST_TIMEOUT, kv};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hottest_key_is_shown_as_its_callers_write_it() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigners = cluster.addresses()[0].to_string();
     until("the hottest key to be named", || {
         for _ in 0..100 {
@@ -39,10 +39,10 @@ async fn the_hottest_key_is_shown_as_its_callers_write_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_the_library_names_the_cost_of_a_key() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let server = Plain::start("plain", ANY).await;
     let _agent = agent(&cluster, &["--tasks", &server.listed()]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let assigners = cluster.addresses()[0].to_string();
     until("the costly key to have most of the load", || {

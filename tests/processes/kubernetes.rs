@@ -14,7 +14,7 @@ use mandoline_tests::harness::{
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 fn read(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
@@ -83,7 +83,7 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.nodes[0].client.to_string();
     let hook = |words: &[String], task: &str| {
         let mut command = mandoline(&words.iter().map(String::as_str).collect::<Vec<_>>());
@@ -94,18 +94,18 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
     for words in hooks() {
         let mut task = cluster.start_task("kv-0").unwrap();
         let look = async |cluster: &Cluster| {
-            let job = cluster.served("kv", 2, PATIENCE).await.ok()?;
+            let job = cluster.served("kv", 2, TEST_TIMEOUT).await.ok()?;
             (slices(&job, "kv-0")? > 0).then_some(())
         };
-        cluster.until("the task to have slices", PATIENCE, look).await.unwrap();
+        cluster.until("the task to have slices", TEST_TIMEOUT, look).await.unwrap();
         let ended = hook(&words, "kv-0");
         assert!(ended.status.success(), "{words:?}: {}", text(&ended.stderr));
-        let job = cluster.served("kv", 2, PATIENCE).await.unwrap();
+        let job = cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
         assert_eq!(slices(&job, "kv-0"), Some(0));
         // The task gets SIGTERM with no slices left.
         task.process.terminate().unwrap();
-        assert!(task.process.wait_ended(PATIENCE).await.unwrap().success());
-        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        assert!(task.process.wait_ended(TEST_TIMEOUT).await.unwrap().success());
+        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
         // The last task has no other to take over its slices.
         let limit = words.iter().position(|word| word.starts_with("--within="));

@@ -30,7 +30,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 use crate::web_page::page_data;
 
 const TASKS: u64 = 10_000;
@@ -136,7 +136,7 @@ async fn ten_thousand_tasks_are_explained_and_shown() {
     let content = Backup::new(state(tasks), true).encode();
     backup::place(&cluster.nodes[0].data, &content).unwrap();
     cluster.start_node(0).unwrap();
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     let node = cluster.nodes[0].client;
     let process = cluster.nodes[0].process.as_ref().unwrap().id();
     println!(

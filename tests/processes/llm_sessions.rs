@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
 use crate::agent::agent;
-use crate::callers::{PATIENCE, kv};
+use crate::callers::{TEST_TIMEOUT, kv};
 
 /// Starts a server whose prompts have as many tokens as the query of the request says.
 fn model_server() -> SocketAddr {
@@ -68,7 +68,10 @@ async fn serve(routes: axum::Router) -> SocketAddr {
 /// Makes a job with spill, and registers its servers with the agent's defaults.
 async fn start_job(cluster: &Cluster, job: &str, servers: &[SocketAddr]) -> Process {
     let spill = Some(pb::Spill { cap: 1_050_000 });
-    cluster.apply(&pb::JobSpec { name: job.to_owned(), spill, ..kv() }, PATIENCE).await.unwrap();
+    cluster
+        .apply(&pb::JobSpec { name: job.to_owned(), spill, ..kv() }, TEST_TIMEOUT)
+        .await
+        .unwrap();
     let tasks: Vec<String> = servers.iter().map(|at| format!("s{}={at}", at.port())).collect();
     let tasks = tasks.join(",");
     let assigner = cluster.addresses()[0].to_string();
@@ -83,7 +86,7 @@ async fn start_job(cluster: &Cluster, job: &str, servers: &[SocketAddr]) -> Proc
         "--assigners",
         &assigner,
     ]);
-    cluster.served(job, servers.len(), PATIENCE).await.unwrap();
+    cluster.served(job, servers.len(), TEST_TIMEOUT).await.unwrap();
     agent
 }
 
@@ -161,7 +164,7 @@ async fn a_router_that_dies_fails_no_request_of_another() {
     let _lost = turns(first);
     let mut kept = turns(second);
     for _ in 0..20 {
-        tokio::time::timeout(PATIENCE, arrivals.recv()).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, arrivals.recv()).await.unwrap();
     }
     dying.signal(Signal::KILL);
     dying.ended();
@@ -188,9 +191,9 @@ async fn a_server_whose_health_check_takes_seconds_is_a_task() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_session_with_the_most_tokens_is_the_hottest_and_has_no_name() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let _agent = agent(&cluster, &["--for", &model_server().to_string()]);
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let (proxy, listen, admin) = start_proxy(&cluster, &["--job", "kv", "--key", "llm-session"]);
     let turn = |session: &str, tokens: u32| {

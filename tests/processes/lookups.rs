@@ -9,7 +9,7 @@ use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, until};
 use rustix::process::Signal;
 
-use crate::callers::{PATIENCE, at_rest, kv};
+use crate::callers::{TEST_TIMEOUT, at_rest, kv};
 
 /// The sample task serves `/kv/KEY` only if it owns `KEY`. So a request names the expected shard
 /// beside its shop.
@@ -61,9 +61,9 @@ struct ServedShop {
 impl Shops {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&kv(), PATIENCE).await.unwrap();
+        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
         let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
-        cluster.served("kv", 2, PATIENCE).await.unwrap();
+        cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
         at_rest(&clerk, 2).await;
 

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use mandoline_tests::harness::{
-    PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until,
+    Process, TEST_TIMEOUT, ask, free_ports, json, local, run, run_with, text, until,
 };
 use mandoline_tests::nodes::Nodes;
 use rustix::process::Signal;
@@ -40,7 +40,7 @@ fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
     nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::KILL));
 
     let mut watch = TcpStream::connect(last).unwrap();
-    watch.set_read_timeout(Some(PATIENCE)).unwrap();
+    watch.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     write!(
         watch,
         "GET /api/v1/jobs/kv/watch HTTP/1.1\r\nhost: {last}\r\nconnection: close\r\n\r\n"

@@ -4,14 +4,16 @@ use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, json, local, run, text, until};
+use mandoline_tests::harness::{
+    Process, TEST_TIMEOUT, ask, free_ports, json, local, run, text, until,
+};
 use mandoline_tests::nodes::Nodes;
 use serde_json::{Value, json};
 
 /// Sends a request with headers, and returns the whole answer.
 fn send(to: SocketAddr, request: &str, headers: &[&str], body: &str) -> String {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let mut head =
         format!("{request} HTTP/1.0\r\nhost: {to}\r\ncontent-length: {}\r\n", body.len());
     headers.iter().for_each(|header| write!(head, "{header}\r\n").unwrap());

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 /// An assigner, a task and a proxy, with an operator's calls.
 struct Scene {
@@ -27,9 +27,9 @@ impl Scene {
         let cluster = Cluster::start(program(), 1).await.unwrap();
         let heartbeat = Duration::from_millis(500);
         let spec = JobSpec { heartbeat, ..JobSpec::new("kv".parse().unwrap()) };
-        cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+        cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
         let task = Some(cluster.start_task("kv-0").unwrap());
-        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
         Self { task, proxy, cluster }
     }
@@ -56,9 +56,9 @@ impl Scene {
     async fn restart_task(&mut self) {
         let mut task = self.task.take().unwrap();
         task.process.terminate().unwrap();
-        task.process.wait_ended(PATIENCE).await.unwrap();
+        task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         self.task = Some(self.cluster.start_task("kv-0").unwrap());
-        self.cluster.served("kv", 1, PATIENCE).await.unwrap();
+        self.cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     }
 
     /// Reads a pause's metric from the proxy's page.
@@ -70,7 +70,7 @@ impl Scene {
 
     async fn until(&self, what: &str, id: u64, number: u64) {
         let so = async |_: &Cluster| (self.number(what, id).await? == number).then_some(());
-        self.cluster.until(&format!("{what} to be {number}"), PATIENCE, so).await.unwrap();
+        self.cluster.until(&format!("{what} to be {number}"), TEST_TIMEOUT, so).await.unwrap();
     }
 
     /// Sends a request, and returns the stream with its answer.
@@ -89,7 +89,7 @@ impl Scene {
 /// Reads an answer to its end.
 async fn answer(mut stream: TcpStream) -> String {
     let mut answer = String::new();
-    let read = timeout(PATIENCE, stream.read_to_string(&mut answer)).await;
+    let read = timeout(TEST_TIMEOUT, stream.read_to_string(&mut answer)).await;
     read.expect("an answer comes").unwrap();
     answer
 }

@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use mandoline_tests::harness::{PATIENCE, Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::harness::{Process, TEST_TIMEOUT, ask, free_ports, local, run, text, until};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -349,6 +349,6 @@ pools:
         front.metrics().contains("mandoline_proxy_pool_servers{pool=\"pictures\"} 1").then_some(())
     });
     b.is_well(false);
-    let ended = tokio::time::timeout(PATIENCE, front.answers(&mut client, 60)).await;
+    let ended = tokio::time::timeout(TEST_TIMEOUT, front.answers(&mut client, 60)).await;
     assert!(ended.unwrap().iter().all(|name| name == "b"));
 }

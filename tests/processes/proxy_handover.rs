@@ -17,7 +17,7 @@ use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Process, ask, free_ports, local, until};
 use rustix::process::Signal;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 /// Returns the command of a proxy that hands over through this file.
 fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) -> Process {
@@ -56,9 +56,9 @@ async fn keep_asking(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_processes_hand_over_under_load_and_no_request_fails() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let file = cluster.dir().join("proxy.handover");
     let ports = free_ports(3);
@@ -105,7 +105,7 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
 
     done.store(true, Relaxed);
     for caller in callers {
-        tokio::time::timeout(PATIENCE, caller).await.expect("a caller ends").unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, caller).await.expect("a caller ends").unwrap().unwrap();
     }
     // The proxy withdraws its offer, and deletes the file.
     serving.signal(Signal::TERM);
@@ -125,9 +125,9 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listen = held.local_addr().unwrap();

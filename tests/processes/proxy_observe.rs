@@ -14,7 +14,7 @@ use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 /// Waits until a log has this many lines, and returns them.
 fn lines(path: &Path, count: usize) -> Vec<String> {
@@ -53,9 +53,9 @@ struct Scene {
 impl Scene {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
+        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
         let task = cluster.start_task("kv-0").unwrap();
-        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         let ports = free_ports(2);
         let [listen, admin] = [ports[0], ports[1]].map(local);
         let config = cluster.dir().join("proxy.yaml");

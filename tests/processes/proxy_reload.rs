@@ -15,7 +15,7 @@ use mandoline_tests::harness::{
 };
 use rustix::process::Signal;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 /// Changing the zone replaces the clerk each time, and a new clerk has no assignment at first.
 const PLAIN: &str = "zone: a\nroutes:\n  - {name: kv, path: /kv/*, job: kv}\n";
@@ -180,9 +180,9 @@ struct Scene {
 impl Scene {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
+        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
         let task = cluster.start_task("kv-0").unwrap();
-        cluster.served("kv", 1, PATIENCE).await.unwrap();
+        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         let file = cluster.dir().join("proxy.yaml");
         save(&file, PLAIN);
         let flags = vec!["--config".to_owned(), file.display().to_string()];

@@ -11,7 +11,7 @@ use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, until};
 use rustix::process::Signal;
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 const KEY: &str = "/kv/a";
 const ALL: &str = "0000000000000000..ffffffffffffffff";
@@ -36,9 +36,9 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
         heartbeat: Duration::from_millis(500),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let patient = cluster.start_proxy("patient", ProxyOptions::default()).await.unwrap();
     let flags = vec!["--hold-wait".to_owned(), "1s".to_owned()];
     let hasty = ProxyOptions { flags, ..ProxyOptions::default() };
@@ -62,9 +62,9 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
 async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_moved() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     // Unlike `kv()`, this job has rounds, which carry out pins.
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
     let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let pin = |to: &str| {
         let pinned = run(&["assignment", "pin", "kv", ALL, to, "--assigners", &assigner]);

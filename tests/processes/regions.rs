@@ -16,7 +16,7 @@ use mandoline::http::route::Routing;
 use mandoline::{Clerk, Slicelet};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::harness::{
-    PATIENCE, Process, ask, free_ports, json, local, run, run_with, text, until,
+    Process, TEST_TIMEOUT, ask, free_ports, json, local, run, run_with, text, until,
 };
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -125,8 +125,8 @@ impl Seen {
 }
 
 fn fetch(address: SocketAddr, key: &str) -> Option<Seen> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    let mut stream = TcpStream::connect_timeout(&address, TEST_TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).ok()?;
     let head = format!("GET /kv/{key} HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).ok()?;
     let mut answer = vec![];

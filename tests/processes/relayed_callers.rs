@@ -12,7 +12,7 @@ use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as SessionMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_tests::harness::{
-    PATIENCE, Process, ask, free_ports, local, run, run_with, text, until,
+    Process, TEST_TIMEOUT, ask, free_ports, local, run, run_with, text, until,
 };
 use tonic::{Code, Request, Status, Streaming};
 
@@ -180,7 +180,7 @@ async fn a_relay_needs_a_request_and_gives_no_rights() {
             Some(pb::offer_reply::Reply::Taken(_))
         ) {}
     };
-    tokio::time::timeout(PATIENCE, taken).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, taken).await.unwrap();
 
     drop(replies);
     let ann = pair.dir.path().join("ann");
@@ -215,6 +215,6 @@ async fn a_relay_ends_the_session_of_a_caller_that_it_no_longer_knows() {
             }
         }
     };
-    let status = tokio::time::timeout(PATIENCE, ended).await.unwrap();
+    let status = tokio::time::timeout(TEST_TIMEOUT, ended).await.unwrap();
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::agent::{ANY, Plain, agent};
 use crate::alarms::raised;
-use crate::callers::{Callers, PATIENCE, ask, assert_none};
+use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none};
 
 /// Returns the spec of a job with two replicas of each slice, one in each zone.
 fn spread() -> pb::JobSpec {
@@ -34,7 +34,7 @@ fn flags(words: &str) -> ProxyOptions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&spread(), PATIENCE).await.unwrap();
+    cluster.apply(&spread(), TEST_TIMEOUT).await.unwrap();
     let near = Plain::start("near", ANY).await;
     let other = Plain::start("other", ANY).await;
     let far = [Plain::start("far-1", ANY).await, Plain::start("far-2", ANY).await];
@@ -43,13 +43,13 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     let list = cluster.dir().join("tasks");
     std::fs::write(&list, lines.concat()).unwrap();
     let _agent = agent(&cluster, &["--file", list.to_str().unwrap(), "--health", "/livez"]);
-    cluster.served("kv", 4, PATIENCE).await.unwrap();
+    cluster.served("kv", 4, TEST_TIMEOUT).await.unwrap();
     let spread_out = async |cluster: &Cluster| {
         let status = job(cluster)?;
         // Each zone has every key.
         (status["unserved"] == 0 && replicas(cluster)? == 2).then_some(())
     };
-    cluster.until("two replicas of every slice", PATIENCE, spread_out).await.unwrap();
+    cluster.until("two replicas of every slice", TEST_TIMEOUT, spread_out).await.unwrap();
     let proxy = cluster.start_proxy("proxy", flags("--zone a")).await.unwrap();
 
     let answers = async || {
@@ -64,12 +64,15 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
         Some(tasks)
     };
     let look = async |_: &Cluster| (answers().await? == ["near", "other"]).then_some(());
-    cluster.until("the near zone to answer", PATIENCE, look).await.unwrap();
+    cluster.until("the near zone to answer", TEST_TIMEOUT, look).await.unwrap();
 
     let callers = Callers::start(proxy.address, 60);
     near.fails.store(true, Ordering::Relaxed);
     let look = async |_: &Cluster| (!answers().await?.contains(&"near".to_owned())).then_some(());
-    cluster.until("the far zone to answer for the one that fails", PATIENCE, look).await.unwrap();
+    cluster
+        .until("the far zone to answer for the one that fails", TEST_TIMEOUT, look)
+        .await
+        .unwrap();
     // The leader gets reports of the failures, and shows them. The task keeps its slices, because
     // callers avoid it.
     let named = async |cluster: &Cluster| {
@@ -79,7 +82,7 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
         let [task] = avoided[..] else { return None };
         (task["name"] == "near" && task["slices"] != 0 && task["connected"] == true).then_some(())
     };
-    cluster.until("the leader to name it", PATIENCE, named).await.unwrap();
+    cluster.until("the leader to name it", TEST_TIMEOUT, named).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     assert!(raised(&assigner, "tasks_failing")["what"].as_str().unwrap().contains("to near fail"));
     let page = text(&run(&["status", "--assigners", &assigner]).stdout);
@@ -100,14 +103,14 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_assignment_that_may_be_too_old_is_not_gone_by_where_callers_say_so() {
     let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&spread(), PATIENCE).await.unwrap();
+    cluster.apply(&spread(), TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let strict = cluster.start_proxy("strict", flags("--max-staleness 500ms")).await.unwrap();
     let any = cluster.start_proxy("any", ProxyOptions::default()).await.unwrap();
     let status = |address| get(address, "PUT", "/kv/key", "").map(|answer| answer.status);
     let look = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
-    cluster.until("a request to be served", PATIENCE, look).await.unwrap();
+    cluster.until("a request to be served", TEST_TIMEOUT, look).await.unwrap();
 
     let callers = Callers::start(any.address, 6);
     cluster.kill_nodes();
@@ -115,14 +118,14 @@ async fn an_assignment_that_may_be_too_old_is_not_gone_by_where_callers_say_so()
         let answer = get(strict.address, "GET", "/kv/key", "")?;
         (answer.status == 503).then_some(answer.body)
     };
-    let told = cluster.until("the old assignment to be refused", PATIENCE, look).await.unwrap();
+    let told = cluster.until("the old assignment to be refused", TEST_TIMEOUT, look).await.unwrap();
     assert!(told.contains("may be older than 500ms: no source has sent updates for"), "{told}");
     // Callers without a maximum age continue as before.
     assert_none("requests failed", callers.stop().await.iter().filter(|o| !o.is_good()));
 
     cluster.start_node(0).unwrap();
     let look = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
-    cluster.until("requests to be served again", PATIENCE, look).await.unwrap();
+    cluster.until("requests to be served again", TEST_TIMEOUT, look).await.unwrap();
 }
 
 fn job(cluster: &Cluster) -> Option<Value> {

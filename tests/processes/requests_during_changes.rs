@@ -30,11 +30,11 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt};
 
-use crate::callers::PATIENCE;
+use crate::callers::TEST_TIMEOUT;
 
 const KEY: &str = "x-shard-key";
 /// Timeout of a call. A crashed task counts as lost only after some seconds.
-const DEADLINE: Duration = PATIENCE;
+const DEADLINE: Duration = TEST_TIMEOUT;
 /// Pause between two calls of a caller, which leaves a debug build on two cores idle most of the
 /// time.
 const CALL_EVERY: Duration = Duration::from_millis(10);
@@ -143,11 +143,11 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let entrance = cluster.start_echo("kv-0").unwrap();
     let mut leaves = cluster.start_echo("kv-1").unwrap();
     let mut crashes = cluster.start_echo("kv-2").unwrap();
-    cluster.served("kv", 3, PATIENCE).await.unwrap();
+    cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
     clerk.ready().await;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -175,18 +175,18 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
             let mut each = hands.iter().map(answered).zip(&before);
             each.all(|(now, before)| now >= before + 40).then_some(())
         };
-        cluster.until("every caller to be answered", PATIENCE, all).await.unwrap();
+        cluster.until("every caller to be answered", TEST_TIMEOUT, all).await.unwrap();
     };
     go_on().await;
     let _added = cluster.start_echo("kv-3").unwrap();
-    cluster.served("kv", 4, PATIENCE).await.unwrap();
+    cluster.served("kv", 4, TEST_TIMEOUT).await.unwrap();
     go_on().await;
     leaves.process.terminate().unwrap();
-    leaves.process.wait_ended(PATIENCE).await.unwrap();
-    cluster.served("kv", 3, PATIENCE).await.unwrap();
+    leaves.process.wait_ended(TEST_TIMEOUT).await.unwrap();
+    cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     go_on().await;
     crashes.process.kill();
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     go_on().await;
     hands.iter().for_each(|hand| hand.stop.cancel());
     while let Some(caller) = callers.join_next().await {

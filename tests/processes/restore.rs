@@ -11,7 +11,7 @@ use mandoline_tests::harness::{run, run_with, text};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::callers::{Callers, PATIENCE, ask, assert_none, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, kv};
 
 const KEYS: usize = 60;
 /// The hold-off of 60 s with its margin, an election, and a plan.
@@ -67,14 +67,14 @@ fn lose_and_restore(cluster: &mut Cluster, snapshot: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let locks =
         JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new("locks".parse().unwrap()) };
-    cluster.apply(&pb::JobSpec::from(&locks), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&locks), TEST_TIMEOUT).await.unwrap();
     let _tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
     let lockers = ["locks-0", "locks-1"].map(|name| lock_task(&cluster, name));
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
-    cluster.served("locks", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
+    cluster.served("locks", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     command(&cluster, &["config", "set", "greeting", "-"], "hello");
     command(&cluster, &["pause", "add", "--path", "/held", "--for", "10m"], "");
@@ -95,9 +95,9 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
     let callers = Callers::start(proxy.address, KEYS);
     lose_and_restore(&mut cluster, &snapshot);
     let lost = Instant::now();
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
     assert!(generation(&cluster) > before);
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     assert_eq!(
         command(&cluster, &["moves", "kv"], ""),
         moves,
@@ -126,7 +126,7 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
     assert!(waited >= 60, "{waited} s");
     // A change reaches the callers, so they follow the restored cluster.
     let third = cluster.start_task("kv-2").unwrap();
-    cluster.served("kv", 3, PATIENCE).await.unwrap();
+    cluster.served("kv", 3, TEST_TIMEOUT).await.unwrap();
     drop(third);
     let outcomes = callers.stop().await;
     println!(

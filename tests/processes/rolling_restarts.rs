@@ -9,7 +9,7 @@ use mandoline_proto::pb;
 use mandoline_tests::harness::program;
 use serde_json::Value;
 
-use crate::callers::{Callers, PATIENCE, assert_none};
+use crate::callers::{Callers, TEST_TIMEOUT, assert_none};
 use crate::harness;
 
 const TASKS: usize = 6;
@@ -43,25 +43,25 @@ fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
 /// Restarts every task once.
 async fn check(spec: &JobSpec) {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&pb::JobSpec::from(spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(spec), TEST_TIMEOUT).await.unwrap();
     let mut tasks: Vec<TaskProcess> =
         (0..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()).collect();
-    cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+    cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let callers = Callers::start(proxy.address, KEYS);
     until_all_carry(&cluster, "all to carry something").await;
     for (index, task) in tasks.iter_mut().enumerate() {
         let name = task.name.clone();
         let look = async |cluster: &Cluster| (gate(cluster, &name).0 == 200).then_some(());
-        cluster.until("the gate to let the next one go", PATIENCE, look).await.unwrap();
+        cluster.until("the gate to let the next one go", TEST_TIMEOUT, look).await.unwrap();
         if index == 0 {
             at_the_gate(&cluster);
         }
         task.process.terminate().unwrap();
-        let ended = task.process.wait_ended(PATIENCE).await.unwrap();
+        let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         assert!(ended.success(), "{ended}: {}", task.process.log_tail());
         *task = cluster.start_task(&name).unwrap();
-        cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+        cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
     }
     until_all_carry(&cluster, "the last one to be filled").await;
     let outcomes = callers.stop().await;
@@ -90,24 +90,24 @@ fn at_the_gate(cluster: &Cluster) {
 /// noisy, and balancing is slow.
 async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
     let look = async |cluster: &Cluster| {
-        let job = cluster.served("kv", TASKS, PATIENCE).await.ok()?;
+        let job = cluster.served("kv", TASKS, TEST_TIMEOUT).await.ok()?;
         let all: u64 = job.tasks.iter().map(|task| task.load).sum();
         let carries = |task: &pb::TaskStatus| task.load * TASKS as u64 * 8 > all;
         (all > 0 && job.tasks.iter().all(carries)).then_some(job)
     };
-    cluster.until(what, PATIENCE, look).await.unwrap()
+    cluster.until(what, TEST_TIMEOUT, look).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_task_does_not_wait_for_nobody() {
     let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&pb::JobSpec::from(&job()), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&job()), TEST_TIMEOUT).await.unwrap();
     // A task that waited for another to take over its slices would not end during this test.
     cluster.access.task_flags.push("--grace=1h".to_owned());
     let mut task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     task.process.terminate().unwrap();
-    let ended = task.process.wait_ended(PATIENCE).await.unwrap();
+    let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
     let said = task.process.log_tail();
     assert!(said.contains("slices that no other task took over"), "{said}");

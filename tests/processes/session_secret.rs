@@ -11,7 +11,7 @@ use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::task_secret::TaskSecret;
-use mandoline_tests::harness::{PATIENCE, Process, free_ports, local, run_with, text};
+use mandoline_tests::harness::{Process, TEST_TIMEOUT, free_ports, local, run_with, text};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -58,7 +58,7 @@ impl Caller {
         let said = [first, Request::Leave(pb::Leave::default())];
         let said = said.map(|request| pb::SessionRequest { request: Some(request) });
         let replies = client.session(tokio_stream::iter(said)).await.unwrap();
-        let reply = timeout(PATIENCE, replies.into_inner().message()).await.unwrap();
+        let reply = timeout(TEST_TIMEOUT, replies.into_inner().message()).await.unwrap();
         reply.unwrap().unwrap().reply.unwrap()
     }
 }
@@ -71,7 +71,7 @@ fn start_node(ports: &[u16], data: &str, token: &str) -> Process {
 }
 
 async fn attached(task: &Slicelet) -> u64 {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while tokio::time::Instant::now() < deadline {
         if let State::Attached { session, .. } = task.state() {
             return session.0;

@@ -7,7 +7,7 @@ use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_tests::harness::program;
 use mandoline_tests::harness::{Process, ask, free_ports, local, until};
 
-use crate::callers::{PATIENCE, kv};
+use crate::callers::{TEST_TIMEOUT, kv};
 
 /// The requests that a key may have in an hour.
 const LIMIT: usize = 6;
@@ -15,9 +15,9 @@ const LIMIT: usize = 6;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limit_holds_over_proxies_also_when_one_is_killed() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), PATIENCE).await.unwrap();
+    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, PATIENCE).await.unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let file = cluster.dir().join("shield.yaml");
     let rule = format!("{{name: each-key, rate: {LIMIT}/h, by: key}}");
     fs::write(&file, format!("{{routes: [{{job: kv}}], shield: {{rules: [{rule}]}}}}")).unwrap();
@@ -29,7 +29,7 @@ async fn a_limit_holds_over_proxies_also_when_one_is_killed() {
     }
     let mut keys = 0..;
     while proxies.len() > 1 {
-        cluster.served(LIMITS_JOB, proxies.len(), PATIENCE).await.unwrap();
+        cluster.served(LIMITS_JOB, proxies.len(), TEST_TIMEOUT).await.unwrap();
         // Proxies count for themselves until they know each other. Ten keys have several owners.
         until("the proxies to share the limit", || {
             keys.by_ref().take(10).all(|key| share_the_limit(&proxies, key)).then_some(())

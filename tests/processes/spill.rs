@@ -11,7 +11,7 @@ use mandoline_proto::pb;
 use mandoline_tests::harness::program;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, Outcome, PATIENCE, assert_none, at_rest};
+use crate::callers::{Callers, Outcome, TEST_TIMEOUT, assert_none, at_rest};
 
 /// Four seconds of requests: enough for the callers of all workers to learn the load.
 const REQUESTS: usize = 1_200;
@@ -25,17 +25,17 @@ async fn hot_key(spill: Option<Spill>) -> Vec<usize> {
         spill,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
     let names = ["kv-0", "kv-1", "kv-2"];
     let _tasks = names.map(|name| cluster.start_task(name).unwrap());
-    cluster.served("kv", names.len(), PATIENCE).await.unwrap();
+    cluster.served("kv", names.len(), TEST_TIMEOUT).await.unwrap();
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
     at_rest(&clerk, names.len()).await;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let callers = Callers::start(proxy.address, 1);
     let began = Instant::now();
     let look = async |_: &Cluster| (callers.since(began).len() >= REQUESTS).then_some(());
-    cluster.until("enough requests", PATIENCE, look).await.unwrap();
+    cluster.until("enough requests", TEST_TIMEOUT, look).await.unwrap();
     let outcomes = callers.stop().await;
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
     let by_task = by_task(&outcomes);

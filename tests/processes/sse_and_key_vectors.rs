@@ -10,7 +10,7 @@ use std::path::Path;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
 use mandoline_core::key_source::RequestParts;
-use mandoline_tests::harness::{PATIENCE, ask, local, run_with, text, until};
+use mandoline_tests::harness::{TEST_TIMEOUT, ask, local, run_with, text, until};
 use mandoline_tests::nodes::Nodes;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ impl Events {
     /// Requests by HTTP/1.0, so that the answer has no chunks around the stream.
     pub(crate) fn open(port: u16, target: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(local(port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         write!(stream, "GET {target} HTTP/1.0\r\nhost: kv\r\n{headers}\r\n").unwrap();
         let mut events = Self { lines: BufReader::new(stream), comments: 0 };
         let status = events.line().unwrap();
@@ -199,7 +199,7 @@ fn whoever_reads_server_sent_events_knows_what_everybody_knows() {
 /// Returns the status and the error of a refused watch.
 fn refusal(port: u16, target: &str, headers: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(local(port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     write!(stream, "GET {target} HTTP/1.0\r\nhost: kv\r\n{headers}\r\n").unwrap();
     let answer = std::io::read_to_string(stream).unwrap();
     let (head, page) = answer.split_once("\r\n\r\n").unwrap();

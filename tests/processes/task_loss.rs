@@ -6,7 +6,7 @@ use mandoline_tests::harness::program;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, PATIENCE, assert_none, at_rest, bytes_of, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, assert_none, at_rest, bytes_of, kv};
 
 /// Number of keys: each caller requests all of them within a second.
 const KEYS: usize = 240;
@@ -23,7 +23,7 @@ struct Town {
 impl Town {
     async fn start() -> Self {
         let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&kv(), PATIENCE).await.unwrap();
+        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
         // A task that joins during hand-offs gets its full share only in the next round, and this
         // job has none.
@@ -37,7 +37,7 @@ impl Town {
         let all: Vec<usize> = (0..KEYS).collect();
         let began = Instant::now();
         let look = async |_: &Cluster| callers.answered(&all, began).then_some(());
-        cluster.until("every key to be answered", PATIENCE, look).await.unwrap();
+        cluster.until("every key to be answered", TEST_TIMEOUT, look).await.unwrap();
         assert_none("requests failed before anything happened", bad(&callers.since(began)));
         Self { callers, clerk, _proxy: proxy, tasks, cluster }
     }
@@ -64,11 +64,11 @@ async fn no_request_fails_when_a_task_is_killed_or_hangs() {
         assert!((20..KEYS / 2).contains(&keys.len()), "kv-1 has {} of {KEYS} keys", keys.len());
 
         victim.process.signal(signal).unwrap();
-        town.cluster.served("kv", TASKS - 1, PATIENCE).await.unwrap();
+        town.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
         let lost = Instant::now();
         let look = async |_: &Cluster| town.callers.answered(&keys, lost).then_some(());
         let what = "the lost task's keys to be answered by others";
-        town.cluster.until(what, PATIENCE, look).await.unwrap();
+        town.cluster.until(what, TEST_TIMEOUT, look).await.unwrap();
 
         let outcomes = town.callers.stop().await;
         let slowest = outcomes.iter().map(|outcome| outcome.took).max().unwrap();
@@ -88,11 +88,11 @@ async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() 
         let mut old = town.tasks.remove(1);
         let keys = town.keys_of("kv-1");
         old.process.signal(Signal::KILL).unwrap();
-        old.process.wait_ended(PATIENCE).await.unwrap();
+        old.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         let back = Instant::now();
         town.tasks.insert(1, town.cluster.start_task_at("kv-1", old.address, old.watch).unwrap());
         let look = async |_: &Cluster| town.callers.answered(&keys, back).then_some(());
-        town.cluster.until("its keys to be answered", PATIENCE, look).await.unwrap();
+        town.cluster.until("its keys to be answered", TEST_TIMEOUT, look).await.unwrap();
     }
     assert_none("requests failed", bad(&town.callers.stop().await));
 }
@@ -106,12 +106,12 @@ async fn a_task_that_is_told_to_stop_is_drained_and_nothing_fails() {
 
     let told = Instant::now();
     leaver.process.terminate().unwrap();
-    let status = leaver.process.wait_ended(PATIENCE).await.unwrap();
+    let status = leaver.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     let ended = Instant::now();
     assert!(status.success(), "{status}: {}", leaver.process.log_tail());
     let look = async |_: &Cluster| town.callers.answered(&keys, ended).then_some(());
-    town.cluster.until("the drained task's keys to be answered", PATIENCE, look).await.unwrap();
-    town.cluster.served("kv", TASKS - 1, PATIENCE).await.unwrap();
+    town.cluster.until("the drained task's keys to be answered", TEST_TIMEOUT, look).await.unwrap();
+    town.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
 
     let outcomes = town.callers.stop().await;
     println!(

@@ -10,12 +10,12 @@ use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::{Callers, PATIENCE, kv};
+use crate::callers::{Callers, TEST_TIMEOUT, kv};
 
 /// Returns the first data that a page gets from a node.
 pub(crate) fn page_data(node: SocketAddr, job: &str) -> Option<Value> {
     let mut stream = TcpStream::connect(node).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).ok()?;
     let head = format!("GET /ui/api/events?job={job} HTTP/1.1\r\nhost: {node}\r\n\r\n");
     stream.write_all(head.as_bytes()).ok()?;
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
@@ -45,12 +45,12 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     let dark = Browser::start(BrowserKind::DarkChromium);
     let mut cluster = Cluster::start(program(), 3).await.unwrap();
     // The leader knows the busiest task only after a round.
-    cluster.apply(&pb::JobSpec { balance_every_ms: 2_000, ..kv() }, PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec { balance_every_ms: 2_000, ..kv() }, TEST_TIMEOUT).await.unwrap();
     let _tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
-    cluster.served("kv", 2, PATIENCE).await.unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let _callers = Callers::start(proxy.address, 60);
-    let leader = cluster.settled(PATIENCE).await.unwrap().index;
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     // A follower passes on what the leader knows.
     let follower = (leader + 1) % 3;
     let node = cluster.nodes[follower].client;
@@ -134,7 +134,7 @@ async fn a_job_is_found_among_many_and_is_no_problem_before_its_first_task() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     for number in 1..=11 {
         let spec = pb::JobSpec { name: format!("job-{number}"), ..kv() };
-        cluster.apply(&spec, PATIENCE).await.unwrap();
+        cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
     }
     browser.open(&format!("http://{}/ui/", cluster.nodes[0].client));
     until_shown(&browser, "job-11");

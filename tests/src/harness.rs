@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// After this time something hangs. Nothing here takes that long, even if all tests share two slow
 /// cores.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A failed test shows this much of each process's log.
 const LAST_LINES: usize = 25;
@@ -140,7 +140,7 @@ impl Process {
     }
 
     fn wait_for<T>(&mut self, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let ended = self.child.try_wait().expect("the child is ours");
             let all = format!("{}\n{}", self.stdout(), self.stderr());
@@ -202,12 +202,12 @@ fn read(from: impl Read + Send + 'static, into: Arc<Mutex<String>>) -> std::thre
 
 /// Waits until `look` returns something.
 pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited {PATIENCE:?} for {what}");
+        assert!(Instant::now() < deadline, "waited {TEST_TIMEOUT:?} for {what}");
         pause();
     }
 }
@@ -245,8 +245,8 @@ pub fn try_ask(
 ) -> Result<Answer, String> {
     let failed = |what| move |error: std::io::Error| format!("{what}: {error}");
     let mut stream =
-        TcpStream::connect_timeout(&address, PATIENCE).map_err(failed("connecting"))?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(failed("a time-out"))?;
+        TcpStream::connect_timeout(&address, TEST_TIMEOUT).map_err(failed("connecting"))?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).map_err(failed("a time-out"))?;
     let length = body.len();
     let head = format!(
         "{method} {target} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n"

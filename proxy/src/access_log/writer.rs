@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     /// Far longer than anything here takes.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
     fn a_file_that_was_moved_away_is_opened_anew() {
@@ -246,12 +246,12 @@ mod tests {
         let old = folder.path().join("access.log.1");
         let writer = LogWriter::open(path.to_str().unwrap().parse().unwrap()).unwrap();
         writer.write("one".to_owned());
-        writer.flush(PATIENCE);
+        writer.flush(TEST_TIMEOUT);
         std::fs::rename(&path, &old).unwrap();
         writer.write("two".to_owned());
         writer.reopen();
         writer.write("three".to_owned());
-        writer.flush(PATIENCE);
+        writer.flush(TEST_TIMEOUT);
         assert_eq!(std::fs::read_to_string(&old).unwrap(), "one\ntwo\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "three\n");
         assert_eq!(writer.stats(), OutputStats { written: 3, dropped: 0, failed: 0 });
@@ -283,7 +283,7 @@ mod tests {
         // The lines of one write have left the queue.
         assert!(dropped > 0 && dropped <= lines - LINES_MAX as u64, "{dropped}");
         drop(stuck);
-        writer.flush(PATIENCE);
+        writer.flush(TEST_TIMEOUT);
         let OutputStats { written, dropped, failed } = writer.stats();
         assert_eq!((written + dropped, failed), (lines, 0));
         // With long lines, the byte limit applies first.
@@ -292,7 +292,7 @@ mod tests {
         (0..40).for_each(|_| writer.write(long.clone()));
         assert!(writer.stats().dropped >= dropped + 20, "{:?}", writer.stats());
         drop(stuck);
-        writer.flush(PATIENCE);
+        writer.flush(TEST_TIMEOUT);
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
 
         let writer = LogWriter::over(None, Box::new(Broken)).unwrap();
         writer.write("one".to_owned());
-        writer.flush(PATIENCE);
+        writer.flush(TEST_TIMEOUT);
         assert_eq!(writer.stats(), OutputStats { written: 0, dropped: 0, failed: 1 });
     }
 

@@ -180,7 +180,7 @@ mod tests {
     use crate::proxy::Proxy;
     use crate::trace::TraceConfig;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// A collector: tells of each export.
     struct Collector(mpsc::UnboundedSender<ExportTraceServiceRequest>);
@@ -197,7 +197,9 @@ mod tests {
     }
 
     async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-        tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("waited for {what}"))
+        tokio::time::timeout(TEST_TIMEOUT, future)
+            .await
+            .unwrap_or_else(|_| panic!("waited for {what}"))
     }
 
     #[tokio::test]

@@ -16,12 +16,12 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
 /// A test that takes longer is hung.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, wait).await {
+    match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(it) => it,
-        Err(_) => panic!("waited {PATIENCE:?} in vain for {what}"),
+        Err(_) => panic!("waited {TEST_TIMEOUT:?} in vain for {what}"),
     }
 }
 
@@ -167,7 +167,7 @@ async fn a_clerk_follows_what_changes() {
     assert_eq!(router.route(b"x").unwrap().generation(), generation(1));
     for number in 2..=5 {
         advance(&hub);
-        clerk.wait_for(generation(number), PATIENCE).await.unwrap();
+        clerk.wait_for(generation(number), TEST_TIMEOUT).await.unwrap();
         assert_eq!(owner(&clerk), format!("t{number}"));
         assert_eq!(router.route(b"x").unwrap().generation(), generation(number));
     }
@@ -215,7 +215,7 @@ async fn with_every_source_gone_a_clerk_goes_on_and_comes_back() {
     assert_eq!(owner(&clerk), "t1");
     advance(&hub);
     let _again = Node::serve_again(&address, &hub).await;
-    clerk.wait_for(generation(2), PATIENCE).await.unwrap();
+    clerk.wait_for(generation(2), TEST_TIMEOUT).await.unwrap();
     assert_eq!(owner(&clerk), "t2");
     becomes(&clerk, "a live state", |state| matches!(state, State::Live { .. })).await;
 }
@@ -281,7 +281,7 @@ async fn a_new_clerk_starts_from_its_file_with_everyone_gone() {
     let clerk = clerk.start().unwrap();
     soon("an assignment", clerk.ready()).await;
     advance(&hub);
-    clerk.wait_for(generation(8), PATIENCE).await.unwrap();
+    clerk.wait_for(generation(8), TEST_TIMEOUT).await.unwrap();
     drop(node);
     // At its end it saves the newest assignment.
     let mut inner = Arc::into_inner(clerk.inner).unwrap();
@@ -311,7 +311,7 @@ async fn what_is_known_is_too_old_once_nobody_has_told_for_so_long() {
     drop(node);
     becomes(&clerk, "a stale state", |state| matches!(state, State::Stale { .. })).await;
     let old = clerk.check_age(Duration::ZERO).unwrap_err();
-    assert!(old.heard.is_some_and(|ago| ago < PATIENCE), "{old}");
+    assert!(old.heard.is_some_and(|ago| ago < TEST_TIMEOUT), "{old}");
     assert_eq!(old.generation, generation(7));
     assert!(old.to_string().contains("older than 0ns: no source has sent updates for 0."), "{old}");
     assert!(matches!(clerk.route_within(b"x", Duration::ZERO), Err(RouteWithinError::TooOld(_))));
@@ -364,7 +364,7 @@ async fn what_was_seen_elsewhere_sends_a_clerk_to_another_source() {
     assert_eq!(owner(&clerk), "t1");
     clerk.refresh(generation(5));
     clerk.refresh(generation(3));
-    clerk.wait_for(generation(5), PATIENCE).await.unwrap();
+    clerk.wait_for(generation(5), TEST_TIMEOUT).await.unwrap();
     assert_eq!(owner(&clerk), "t5");
 }
 
@@ -376,7 +376,7 @@ async fn a_clerk_follows_a_hub_of_its_own_process() {
     hub.publish(assignment(1), None);
     soon("an assignment", clerk.ready()).await;
     advance(&hub);
-    clerk.wait_for(generation(2), PATIENCE).await.unwrap();
+    clerk.wait_for(generation(2), TEST_TIMEOUT).await.unwrap();
     assert_eq!(owner(&clerk), "t2");
     assert!(matches!(clerk.state(), State::Live { .. }));
 }
@@ -433,10 +433,10 @@ async fn a_clerk_waits_until_a_slice_has_moved() {
     let assigned = released.get(key).1.clone();
     let mut in_transit = released;
     in_transit.slices.set(Slice::FULL, SliceAssignment { transit, ..assigned });
-    let wait = clerk.wait_moved(key, generation(2), PATIENCE);
+    let wait = clerk.wait_moved(key, generation(2), TEST_TIMEOUT);
     let moves = async {
         hub.publish(Arc::new(in_transit), None);
-        clerk.wait_for(generation(3), PATIENCE).await.unwrap();
+        clerk.wait_for(generation(3), TEST_TIMEOUT).await.unwrap();
         let short = Duration::from_millis(20);
         let error = clerk.wait_moved(key, generation(2), short).await.unwrap_err();
         let WaitMovedError::TimedOut { told, waited, .. } = &error else { panic!("{error}") };
@@ -449,7 +449,7 @@ async fn a_clerk_waits_until_a_slice_has_moved() {
     assert_eq!(target.unwrap().name().as_str(), "t4");
     // Without a new task, the call ends with an error and does not wait.
     hub.publish(Arc::new(Assignment::new(job(), generation(5))), None);
-    let error = clerk.wait_moved(key, generation(4), PATIENCE).await.unwrap_err();
+    let error = clerk.wait_moved(key, generation(4), TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, WaitMovedError::NoTask(_)), "{error}");
 }
 
@@ -460,7 +460,7 @@ async fn a_target_keeps_its_snapshot_and_may_be_sent_elsewhere() {
     soon("an assignment", clerk.ready()).await;
     let target = clerk.route(b"x").unwrap();
     advance(&hub);
-    clerk.wait_for(generation(2), PATIENCE).await.unwrap();
+    clerk.wait_for(generation(2), TEST_TIMEOUT).await.unwrap();
     let told = tokio::spawn(async move { format!("{target:?}") }).await.unwrap();
     assert_eq!(told, format!("t1 at 127.0.0.1:1 for {} as of 1.1", Slice::FULL));
 }

@@ -212,7 +212,7 @@ mod tests {
     use crate::session::installer::{InstallTask, Installer};
     use crate::transfer::{HandOff, Pass, Sink, Source, State};
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
     const SOON: Duration = Duration::from_millis(50);
 
     #[tokio::test]
@@ -241,14 +241,14 @@ mod tests {
 
         let mut steps = HandOffSteps::new(calls, None);
         steps.release(&owned, going);
-        assert_eq!(timeout(PATIENCE, noted.recv()).await.unwrap(), Some("releases"));
+        assert_eq!(timeout(TEST_TIMEOUT, noted.recv()).await.unwrap(), Some("releases"));
         steps.resume(id, Slice::FULL);
         assert!(timeout(SOON, noted.recv()).await.is_err(), "it has not returned");
         go.send(()).unwrap();
         for expected in ["has released", "resumes"] {
-            assert_eq!(timeout(PATIENCE, noted.recv()).await.unwrap(), Some(expected));
+            assert_eq!(timeout(TEST_TIMEOUT, noted.recv()).await.unwrap(), Some(expected));
         }
-        let done = timeout(PATIENCE, steps.next()).await.unwrap();
+        let done = timeout(TEST_TIMEOUT, steps.next()).await.unwrap();
         assert!(matches!(done, SessionEvent::Released(own) if own == id), "{done:?}");
     }
 
@@ -368,7 +368,7 @@ mod tests {
         old.install.done().await;
         (0..SLICES - 1).for_each(|n| new.steps.prepare(NEW, coming(n), &leaving));
         for _ in 0..SLICES - 1 {
-            let done = timeout(PATIENCE, new.steps.next()).await.unwrap();
+            let done = timeout(TEST_TIMEOUT, new.steps.next()).await.unwrap();
             assert!(matches!(done, SessionEvent::Prepared(_)), "{done:?}");
         }
         let moved = with_last(assignment(address, true), OLD, 8);
@@ -384,7 +384,14 @@ mod tests {
 
     fn driver(state: &Arc<dyn State>) -> TransferDriver {
         let key = TaskSecret::random().pull_key_pair();
-        TransferDriver::new(&"kv".parse().unwrap(), 1, state, Connector::default(), key, PATIENCE)
+        TransferDriver::new(
+            &"kv".parse().unwrap(),
+            1,
+            state,
+            Connector::default(),
+            key,
+            TEST_TIMEOUT,
+        )
     }
 
     #[tokio::test]
@@ -443,7 +450,7 @@ mod tests {
         let mut old = TestTask::with(OLD, source, move |added| {
             if added.contains(&back) {
                 let sent = sent.lock().unwrap();
-                let first = sent.recv_timeout(PATIENCE).unwrap();
+                let first = sent.recv_timeout(TEST_TIMEOUT).unwrap();
                 seen.lock().unwrap().extend(std::iter::once(first).chain(sent.try_iter()));
             }
         });

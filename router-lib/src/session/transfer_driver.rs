@@ -334,7 +334,7 @@ mod tests {
     use super::*;
     use crate::transfer::{Sink, Source};
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
 
@@ -402,7 +402,7 @@ mod tests {
             let moving = moving();
             let prepared = moving.prepare(B, &coming, None, true, pending());
             what(&moving, id());
-            timeout(PATIENCE, prepared).await.expect("nothing is pulled any more");
+            timeout(TEST_TIMEOUT, prepared).await.expect("nothing is pulled any more");
         }
     }
 

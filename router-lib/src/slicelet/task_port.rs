@@ -266,7 +266,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn file(name: &str) -> Vec<u8> {
         let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
@@ -293,7 +293,7 @@ mod tests {
         let channel = client.connect(&port.parse().unwrap()).await.unwrap();
         let mut client = AssignmentsClient::with_interceptor(channel, client.authorize());
         let asked = pb::WatchRequest { job: "kv".to_owned(), ..pb::WatchRequest::default() };
-        let watching = timeout(PATIENCE, client.watch(asked)).await.expect("an answer");
+        let watching = timeout(TEST_TIMEOUT, client.watch(asked)).await.expect("an answer");
         watching.map(tonic::Response::into_inner)
     }
 
@@ -356,7 +356,7 @@ mod tests {
         let callers = vec![caller("ann", "ann's", &["spiffe://example.org/ann"]), ended];
         let told = pb::JobCallers { are_named: true, callers };
         guard.set_callers(job_callers(told.clone(), &job));
-        let last = timeout(PATIENCE, async { while let Ok(Some(_)) = open.message().await {} });
+        let last = timeout(TEST_TIMEOUT, async { while let Ok(Some(_)) = open.message().await {} });
         last.await.expect("callers have to prove themselves again");
         let by_name = [
             ("other", None, "only callers with the right to call this job"),
@@ -376,7 +376,7 @@ mod tests {
         // The same callers again, as after a change of leaders, end no watch.
         let mut open = watch(&port, &client("ann's", None)).await.unwrap();
         guard.set_callers(job_callers(told, &job));
-        assert!(timeout(PATIENCE, open.message()).await.unwrap().unwrap().is_some());
+        assert!(timeout(TEST_TIMEOUT, open.message()).await.unwrap().unwrap().is_some());
         let next = timeout(Duration::from_millis(50), open.message());
         assert!(next.await.is_err(), "it goes on");
         // The access file ends the task's own token.

@@ -101,12 +101,12 @@ impl SimulatedAssigner {
     }
 
     /// Starts the node, for the first time or again.
-    pub(crate) fn start(&mut self, ground: &mut Environment) {
-        let now = ground.clock();
-        ground.check(&Observation::Started(ground.place));
+    pub(crate) fn start(&mut self, env: &mut Environment) {
+        let now = env.clock();
+        env.check(&Observation::Started(env.place));
         self.applied.restart();
-        if ground.machines[ground.place].life > 0 {
-            self.log.restart(now, self.applied.count, &mut ground.prng);
+        if env.machines[env.place].life > 0 {
+            self.log.restart(now, self.applied.count, &mut env.prng);
         }
         self.syncing = false;
         self.leading = None;
@@ -114,7 +114,7 @@ impl SimulatedAssigner {
         self.hub = SimulatedHub::default();
         self.relay = SimulatedRelay::default();
         self.proposals.clear();
-        self.settle(ground);
+        self.settle(env);
     }
 
     /// Returns the applied state.
@@ -142,15 +142,15 @@ impl SimulatedAssigner {
     }
 
     /// Handles an event, a datagram or a stream message.
-    pub(crate) fn handle(&mut self, ground: &mut Environment, heard: ProcessInput) {
-        let now = ground.clock();
+    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
+        let now = env.clock();
         match heard {
             ProcessInput::Datagram(from, Datagram::Log { cluster, packet })
-                if cluster == ground.cluster =>
+                if cluster == env.cluster =>
             {
-                self.log.handle(now, from, packet, &mut ground.prng);
+                self.log.handle(now, from, packet, &mut env.prng);
             }
-            ProcessInput::Event(ProcessEvent::Wake) => self.log.tick(now, &mut ground.prng),
+            ProcessInput::Event(ProcessEvent::Wake) => self.log.tick(now, &mut env.prng),
             ProcessInput::Event(ProcessEvent::DiskSynced) => {
                 self.syncing = false;
                 self.log.synced();
@@ -159,75 +159,75 @@ impl SimulatedAssigner {
                 if self.leading.as_ref().is_some_and(|leading| leading.term == term) {
                     let job = self.job();
                     let plan = *plan;
-                    self.tell_leader(ground, LeaderEvent::Planned { job, plan });
+                    self.tell_leader(env, LeaderEvent::Planned { job, plan });
                 }
             }
             ProcessInput::Event(ProcessEvent::Proposed { term, command }) => {
-                self.proposed(ground, term, command);
+                self.proposed(env, term, command);
             }
             ProcessInput::Event(ProcessEvent::ProposalTimedOut { term, at }) => {
                 // The outcome is unknown: the proposal may still be committed.
                 if let Some((_, ProposalOrigin::Leader(command))) =
                     self.proposals.remove(&at).filter(|(of, _)| *of == term)
                 {
-                    self.tell_leader(ground, LeaderEvent::ProposalFailed(Command::clone(&command)));
+                    self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
                 }
             }
             ProcessInput::Message(stream, say) => {
-                if let Some(say) = self.relay.pass(ground, stream, say) {
-                    self.handle_message(ground, stream, say);
+                if let Some(say) = self.relay.pass(env, stream, say) {
+                    self.handle_message(env, stream, say);
                 }
             }
             ProcessInput::StreamClosed(stream) => {
-                self.relay.stream_closed(ground, stream);
-                self.stream_ended(ground, stream, true);
+                self.relay.stream_closed(env, stream);
+                self.stream_ended(env, stream, true);
             }
             ProcessInput::Datagram(..) | ProcessInput::Event(_) => {}
         }
-        self.settle(ground);
+        self.settle(env);
     }
 
     /// Follows the log: takes on its role, applies committed commands, sends and writes.
-    fn settle(&mut self, ground: &mut Environment) {
-        self.follow_role(ground);
-        self.apply_agreed(ground);
-        self.confirmed(ground);
-        self.relay.follow(ground, self.log.leader());
-        self.hub.send_watchers_away(ground, self.is_leaderless(ground));
+    fn settle(&mut self, env: &mut Environment) {
+        self.follow_role(env);
+        self.apply_agreed(env);
+        self.confirmed(env);
+        self.relay.follow(env, self.log.leader());
+        self.hub.send_watchers_away(env, self.is_leaderless(env));
         if self.leading.is_some() {
-            self.lead(ground, |leader, now, state, out| leader.tick(now, state, out));
+            self.lead(env, |leader, now, state, out| leader.tick(now, state, out));
         }
         if self.log.is_dirty() && !self.syncing {
             self.syncing = true;
-            let takes = jitter(&mut ground.prng, ground.machines[ground.place].disk);
-            ground.schedule_in_process(takes, ProcessEvent::DiskSynced);
+            let takes = jitter(&mut env.prng, env.machines[env.place].disk);
+            env.schedule_in_process(takes, ProcessEvent::DiskSynced);
         }
         for (to, packet) in self.log.outgoing() {
-            let cluster = ground.cluster;
-            ground.send_datagram(to, Datagram::Log { cluster, packet });
+            let cluster = env.cluster;
+            env.send_datagram(to, Datagram::Log { cluster, packet });
         }
         let deadline = self.leading.as_ref().and_then(|leading| leading.leader.deadline());
-        ground.wake_at(self.log.deadline());
+        env.wake_at(self.log.deadline());
         if let Some(deadline) = deadline {
-            ground.wake_at(deadline);
+            env.wake_at(deadline);
         }
     }
 
-    fn follow_role(&mut self, ground: &mut Environment) {
+    fn follow_role(&mut self, env: &mut Environment) {
         let term = self.log.leading_term();
         if term == self.leading.as_ref().map(|leading| leading.term) {
             return;
         }
         if self.leading.take().is_some() {
-            ground.record(None, || "stops leading".to_owned());
+            env.record(None, || "stops leading".to_owned());
             self.proposals.clear();
-            self.redirect_all(ground);
+            self.redirect_all(env);
         }
         if let Some(term) = term {
-            ground.tally.count(CountedEvent::LeaderChanges);
-            ground.record(None, || format!("leads in term {term}"));
-            let now = ground.clock();
-            let leader = match ground.flaw {
+            env.tally.count(CountedEvent::LeaderChanges);
+            env.record(None, || format!("leads in term {term}"));
+            let now = env.clock();
+            let leader = match env.flaw {
                 Some(Flaw::NoMargin) => Leader::with_margin(now, self.state(), Margin::NONE),
                 Some(Flaw::LeaderDoesNotWait) => Leader::new(Time::ZERO, self.state()),
                 _ => Leader::new(now, self.state()),
@@ -236,7 +236,7 @@ impl SimulatedAssigner {
         }
     }
 
-    fn apply_agreed(&mut self, ground: &mut Environment) {
+    fn apply_agreed(&mut self, env: &mut Environment) {
         while self.applied.count < self.log.agreed() {
             let at = self.applied.count;
             let entry = self.log.entry(at).clone();
@@ -246,58 +246,58 @@ impl SimulatedAssigner {
                 continue;
             };
             let before = self.assignment().map(|now| now.generation);
-            let applied = self.applied.apply(ground.flaw, &command);
+            let applied = self.applied.apply(env.flaw, &command);
             if let Err(why) = &applied {
-                ground.record(None, || format!("refuses {at}: {command}: {why}"));
+                env.record(None, || format!("refuses {at}: {command}: {why}"));
             }
             if self.assignment().map(|now| now.generation) != before {
                 let assignment = Arc::clone(self.assignment().expect("it has just changed"));
-                ground.record(None, || {
+                env.record(None, || {
                     format!("applies {at}: {command} -> {}", assignment.generation)
                 });
-                ground.check(&Observation::Holds { who: ground.place, assignment: &assignment });
+                env.check(&Observation::Holds { who: env.place, assignment: &assignment });
                 let delta = applied.as_ref().ok().and_then(|applied| applied.delta.clone());
-                self.hub.publish(ground, &assignment, delta);
-                self.close_streams_of_ended_sessions(ground);
+                self.hub.publish(env, &assignment, delta);
+                self.close_streams_of_ended_sessions(env);
             }
             if self.leading.is_some() {
                 let job = self.job();
-                self.tell_leader(ground, LeaderEvent::Applied { job });
+                self.tell_leader(env, LeaderEvent::Applied { job });
             }
             if let Some((_, waiter)) = waiter {
-                self.answer(ground, waiter, applied);
+                self.answer(env, waiter, applied);
             }
         }
     }
 
     fn answer(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         waiter: ProposalOrigin,
         applied: Result<ApplyResult, CommandError>,
     ) {
         match (waiter, applied) {
             (ProposalOrigin::Leader(command), Err(_)) => {
-                self.tell_leader(ground, LeaderEvent::ProposalFailed(Command::clone(&command)));
+                self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
             }
             (ProposalOrigin::Register(stream), applied) => {
-                self.registered(ground, stream, applied.map(|applied| applied.reply));
+                self.registered(env, stream, applied.map(|applied| applied.reply));
             }
             (ProposalOrigin::Drain(stream), Ok(_)) => {
-                self.drive_session(ground, stream, AttachedSession::refresh);
+                self.drive_session(env, stream, AttachedSession::refresh);
             }
             (ProposalOrigin::Leader(_), Ok(_))
             | (ProposalOrigin::Drain(_) | ProposalOrigin::Nobody, _) => {}
         }
     }
 
-    fn confirmed(&mut self, ground: &mut Environment) {
-        let alone = ground.flaw == Some(Flaw::ConfirmsAlone);
+    fn confirmed(&mut self, env: &mut Environment) {
+        let alone = env.flaw == Some(Flaw::ConfirmsAlone);
         for question in self.log.take_confirmed(self.applied.count, alone) {
             match question {
-                LeadershipQuestion::Admission(stream) => self.admit(ground, stream),
+                LeadershipQuestion::Admission(stream) => self.admit(env, stream),
                 LeadershipQuestion::Leader => {
-                    self.tell_leader(ground, LeaderEvent::LeadershipConfirmed(true));
+                    self.tell_leader(env, LeaderEvent::LeadershipConfirmed(true));
                 }
             }
         }
@@ -305,17 +305,17 @@ impl SimulatedAssigner {
 
     // --- The leader.
 
-    fn tell_leader(&mut self, ground: &mut Environment, event: LeaderEvent) {
-        self.lead(ground, |leader, now, state, out| leader.handle(now, state, event, out));
+    fn tell_leader(&mut self, env: &mut Environment, event: LeaderEvent) {
+        self.lead(env, |leader, now, state, out| leader.handle(now, state, event, out));
     }
 
     fn lead(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         ask: impl FnOnce(&mut Leader, Time, &ClusterState, &mut Vec<LeaderAction>),
     ) {
         let Some(leading) = &mut self.leading else { return };
-        let now = ground.clock();
+        let now = env.clock();
         let term = leading.term;
         let mut out = Vec::new();
         ask(&mut leading.leader, now, &self.applied.state, &mut out);
@@ -324,27 +324,27 @@ impl SimulatedAssigner {
                 LeaderAction::Propose(command) => {
                     // The proposal waits for its turn. Meanwhile this node may be deposed and
                     // elected again.
-                    let most = if ground.prng.random_range(0..20_u64) == 0 {
+                    let most = if env.prng.random_range(0..20_u64) == 0 {
                         QUEUE_MICROS
                     } else {
                         TURN_MICROS
                     };
-                    let turn = Duration::from_micros(ground.prng.random_range(0..most));
+                    let turn = Duration::from_micros(env.prng.random_range(0..most));
                     let command = Arc::new(command);
-                    ground.schedule_in_process(turn, ProcessEvent::Proposed { term, command });
+                    env.schedule_in_process(turn, ProcessEvent::Proposed { term, command });
                 }
                 LeaderAction::ConfirmLeadership => {
                     self.log.confirm_leadership(now, LeadershipQuestion::Leader);
                 }
                 LeaderAction::Grant { session, request, generation, .. } => {
                     if let Some(stream) = self.sessions.of(session) {
-                        Self::grant(ground, stream, request, Some(generation));
+                        Self::grant(env, stream, request, Some(generation));
                     }
                 }
-                LeaderAction::Plan(round) => ground.start_planning(term, &round),
+                LeaderAction::Plan(round) => env.start_planning(term, &round),
                 LeaderAction::Drained { session, .. } => {
                     if let Some(stream) = self.sessions.of(session) {
-                        self.drive_session(ground, stream, AttachedSession::refresh);
+                        self.drive_session(env, stream, AttachedSession::refresh);
                     }
                 }
             }
@@ -353,20 +353,20 @@ impl SimulatedAssigner {
 
     /// Writes a proposal of the leader to the log. The end of a lost session is written only in the
     /// term of its decision.
-    fn proposed(&mut self, ground: &mut Environment, term: u64, command: Arc<Command>) {
+    fn proposed(&mut self, env: &mut Environment, term: u64, command: Arc<Command>) {
         let lost = matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
         if self.log.leading_term().is_none_or(|now| lost && now != term) {
-            return self.tell_leader(ground, LeaderEvent::ProposalFailed(Command::clone(&command)));
+            return self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
         }
         let waiter = ProposalOrigin::Leader(Arc::clone(&command));
-        self.propose(ground, command, waiter);
+        self.propose(env, command, waiter);
     }
 
-    fn propose(&mut self, ground: &mut Environment, command: Arc<Command>, waiter: ProposalOrigin) {
-        let now = ground.clock();
+    fn propose(&mut self, env: &mut Environment, command: Arc<Command>, waiter: ProposalOrigin) {
+        let now = env.clock();
         if let (Some(term), Some(at)) = (self.log.leading_term(), self.log.propose(now, command)) {
             if matches!(waiter, ProposalOrigin::Leader(_)) {
-                ground.schedule_in_process(
+                env.schedule_in_process(
                     PROPOSAL_PATIENCE,
                     ProcessEvent::ProposalTimedOut { term, at },
                 );
@@ -379,45 +379,43 @@ impl SimulatedAssigner {
 
     fn handle_message(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         message: StreamMessage,
     ) {
         match message {
             StreamMessage::Watch(known) => {
-                self.hub.accept_watch(ground, id, self.is_leaderless(ground));
-                self.hub.subscribe(ground, id, known, self.applied.assignment());
+                self.hub.accept_watch(env, id, self.is_leaderless(env));
+                self.hub.subscribe(env, id, known, self.applied.assignment());
             }
-            StreamMessage::Unreached(leader, opening) if self.relays_to(ground, leader) => {
-                if self.log.hears_leader(ground.clock()) {
-                    ground.tally.count(CountedEvent::Relays);
-                    self.relay.open(ground, id, leader.0 as usize, opening);
+            StreamMessage::Unreached(leader, opening) if self.relays_to(env, leader) => {
+                if self.log.hears_leader(env.clock()) {
+                    env.tally.count(CountedEvent::Relays);
+                    self.relay.open(env, id, leader.0 as usize, opening);
                 } else {
-                    ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(None)));
-                    ground.close(id, HERE);
+                    env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(None)));
+                    env.close(id, HERE);
                 }
             }
             StreamMessage::Opening(opening) | StreamMessage::Unreached(_, opening) => {
-                self.open_session(ground, id, *opening, None);
+                self.open_session(env, id, *opening, None);
             }
             StreamMessage::Relayed(relay, opening) => {
-                self.open_session(ground, id, *opening, Some(relay));
+                self.open_session(env, id, *opening, Some(relay));
             }
-            StreamMessage::Task(message) => self.receive(ground, id, message),
+            StreamMessage::Task(message) => self.receive(env, id, message),
             // The rest of a stream that this node has stopped relaying.
             _ => {}
         }
     }
 
-    fn relays_to(&self, ground: &Environment, NodeId(leader): NodeId) -> bool {
+    fn relays_to(&self, env: &Environment, NodeId(leader): NodeId) -> bool {
         let leader = leader as usize;
-        self.log.leader() == Some(leader)
-            && leader != ground.place
-            && ground.flaw != Some(Flaw::NoRelay)
+        self.log.leader() == Some(leader) && leader != env.place && env.flaw != Some(Flaw::NoRelay)
     }
 
-    fn is_leaderless(&self, ground: &Environment) -> bool {
-        ground.clock().since(self.log.leader_heard()) >= LEADERLESS_AFTER
-            && ground.flaw != Some(Flaw::KeepsWatchers)
+    fn is_leaderless(&self, env: &Environment) -> bool {
+        env.clock().since(self.log.leader_heard()) >= LEADERLESS_AFTER
+            && env.flaw != Some(Flaw::KeepsWatchers)
     }
 }

@@ -11,13 +11,9 @@ use crate::cluster::fault_scenario::ClusterSetup;
 pub(crate) type BrokenLink = (u32, u32);
 
 /// Draws the broken links. `leader` is the node that leads at the moment.
-pub(crate) fn draw(
-    setup: &ClusterSetup,
-    leader: usize,
-    ground: &mut Environment,
-) -> Vec<BrokenLink> {
-    let machines = ground.store();
-    let prng = &mut ground.prng;
+pub(crate) fn draw(setup: &ClusterSetup, leader: usize, env: &mut Environment) -> Vec<BrokenLink> {
+    let machines = env.store();
+    let prng = &mut env.prng;
     let nodes = (1_u32 << setup.assigners) - 1;
     let tasks = ((1 << (setup.tasks + setup.twins)) - 1) << setup.assigners;
     let leader = 1 << leader;

@@ -41,13 +41,13 @@ impl SimulatedClerk {
     }
 
     /// Starts the clerk without an assignment.
-    pub(crate) fn start(&mut self, ground: &mut Environment) {
-        ground.check(&Observation::Started(ground.place));
-        let seed = ground.prng.next_u64();
-        self.watcher = watcher(&self.job, self.sources, ground.clock(), seed);
+    pub(crate) fn start(&mut self, env: &mut Environment) {
+        env.check(&Observation::Started(env.place));
+        let seed = env.prng.next_u64();
+        self.watcher = watcher(&self.job, self.sources, env.clock(), seed);
         self.stream = None;
-        ground.schedule_in_process(REQUEST_EVERY, ProcessEvent::Request);
-        self.settle(ground, Vec::new());
+        env.schedule_in_process(REQUEST_EVERY, ProcessEvent::Request);
+        self.settle(env, Vec::new());
     }
 
     /// Returns the assignment that it holds.
@@ -56,8 +56,8 @@ impl SimulatedClerk {
     }
 
     /// Handles an event, a datagram or a stream message.
-    pub(crate) fn handle(&mut self, ground: &mut Environment, heard: ProcessInput) {
-        let now = ground.clock();
+    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
+        let now = env.clock();
         let mut out = Vec::new();
         match heard {
             ProcessInput::Message(id, say) => {
@@ -75,14 +75,14 @@ impl SimulatedClerk {
                 self.watcher.handle(now, WatchEvent::Seen(generation), &mut out);
             }
             ProcessInput::Event(ProcessEvent::Request) => {
-                let again = REQUEST_EVERY.mul_f64(0.5 + ground.prng.random::<f64>());
-                ground.schedule_in_process(again, ProcessEvent::Request);
-                self.request(ground);
-                self.ping(ground, &mut out);
+                let again = REQUEST_EVERY.mul_f64(0.5 + env.prng.random::<f64>());
+                env.schedule_in_process(again, ProcessEvent::Request);
+                self.request(env);
+                self.ping(env, &mut out);
             }
             ProcessInput::Event(_) | ProcessInput::Datagram(..) => {}
         }
-        self.settle(ground, out);
+        self.settle(env, out);
     }
 
     fn event(&self, id: SimulatedStreamId, say: StreamMessage) -> Option<WatchEvent> {
@@ -97,54 +97,53 @@ impl SimulatedClerk {
     }
 
     /// Ticks the watcher and carries out its actions.
-    fn settle(&mut self, ground: &mut Environment, mut out: Vec<WatchAction>) {
-        let now = ground.clock();
+    fn settle(&mut self, env: &mut Environment, mut out: Vec<WatchAction>) {
+        let now = env.clock();
         self.watcher.tick(now, &mut out);
         for action in out {
             match action {
                 WatchAction::Ask { stream: ask, source, known } => {
-                    self.hang_up(ground);
-                    let id = ground.open(source);
+                    self.hang_up(env);
+                    let id = env.open(source);
                     self.stream = Some((ask, id));
                     self.pinged = now;
-                    ground.send(id, 0, StreamMessage::Watch(known));
+                    env.send(id, 0, StreamMessage::Watch(known));
                 }
-                WatchAction::Close => self.hang_up(ground),
+                WatchAction::Close => self.hang_up(env),
                 WatchAction::Install { assignment, .. } => {
-                    ground.tally.count(CountedEvent::Installs);
-                    ground
-                        .check(&Observation::Holds { who: ground.place, assignment: &assignment });
+                    env.tally.count(CountedEvent::Installs);
+                    env.check(&Observation::Holds { who: env.place, assignment: &assignment });
                 }
             }
         }
         if let Some(deadline) = self.watcher.deadline() {
-            ground.wake_at(deadline);
+            env.wake_at(deadline);
         }
     }
 
     /// Fails a stream whose source has not answered pings for a while.
-    fn ping(&mut self, ground: &Environment, out: &mut Vec<WatchAction>) {
-        let (Some((ask, id)), now) = (self.stream, ground.clock()) else { return };
-        if ground.network.place(id, 1).is_some_and(|source| ground.connects(source)) {
+    fn ping(&mut self, env: &Environment, out: &mut Vec<WatchAction>) {
+        let (Some((ask, id)), now) = (self.stream, env.clock()) else { return };
+        if env.network.place(id, 1).is_some_and(|source| env.connects(source)) {
             self.pinged = now;
         } else if now.since(self.pinged) >= PING_TIMEOUT {
             self.watcher.handle(now, WatchEvent::Failed(ask, "no ping was answered".into()), out);
         }
     }
 
-    fn hang_up(&mut self, ground: &mut Environment) {
+    fn hang_up(&mut self, env: &mut Environment) {
         if let Some((_, id)) = self.stream.take() {
-            ground.close(id, 0);
+            env.close(id, 0);
         }
     }
 
-    fn request(&self, ground: &mut Environment) {
+    fn request(&self, env: &mut Environment) {
         let Some(known) = self.known() else { return };
-        let key = key_counters::key(&mut ground.prng);
+        let key = key_counters::key(&mut env.prng);
         let Some(replica) = known.get(key).1.replicas.as_slice().first() else { return };
         let address = &known.tasks[&replica.session].info.address;
         let to = place_of(address);
-        ground.send_datagram(to, Datagram::Request(key));
+        env.send_datagram(to, Datagram::Request(key));
     }
 }
 

@@ -404,12 +404,12 @@ mod tests {
     fn what_happens_at_one_time_happens_in_the_order_in_which_it_was_put_in() {
         let network = SimulatedNetwork::new(0, NetworkConditions::FAIR);
         let prng = SplitMix64::seed_from_u64(1);
-        let mut ground =
+        let mut env =
             Environment::new(vec![], network, prng, Trace::new(false), None, Checks::default());
         for (millis, place) in [(2, 3), (1, 1), (2, 4), (1, 2), (0, 0)] {
-            ground.schedule(Duration::from_millis(millis), ClusterEvent::Resume { place, life: 0 });
+            env.schedule(Duration::from_millis(millis), ClusterEvent::Resume { place, life: 0 });
         }
-        let events = std::iter::from_fn(|| ground.next_event());
+        let events = std::iter::from_fn(|| env.next_event());
         let places: Vec<usize> = events
             .filter_map(|event| match event {
                 ClusterEvent::Resume { place, .. } => Some(place),

@@ -28,128 +28,127 @@ pub(crate) struct FaultSchedule {
 
 impl FaultSchedule {
     /// Draws the first fault of each kind. All faults end by `until`.
-    pub(crate) fn new(setup: ClusterSetup, until: Time, ground: &mut Environment) -> Self {
+    pub(crate) fn new(setup: ClusterSetup, until: Time, env: &mut Environment) -> Self {
         for (kind, every) in &setup.every {
-            let first = spread(*every, &mut ground.prng);
-            ground.schedule(first, ClusterEvent::Fault(*kind));
+            let first = spread(*every, &mut env.prng);
+            env.schedule(first, ClusterEvent::Fault(*kind));
         }
         Self { setup, until, spells: [0; FaultKind::ALL.len()], flapping: None }
     }
 
     /// Returns true if this fault still happens, and draws the next one of its kind.
-    pub(crate) fn strikes(&self, kind: FaultKind, ground: &mut Environment) -> bool {
+    pub(crate) fn strikes(&self, kind: FaultKind, env: &mut Environment) -> bool {
         // A restored cluster first waits out its hold-off: the calm period begins after that.
-        let over = if kind == FaultKind::Restore { ground.now + HOLD_OFF } else { ground.now };
+        let over = if kind == FaultKind::Restore { env.now + HOLD_OFF } else { env.now };
         if over >= self.until {
             return false;
         }
         let every = self.setup.every.iter().find(|(other, _)| *other == kind);
         if let Some((_, every)) = every {
-            let next = spread(*every, &mut ground.prng);
-            ground.schedule(next, ClusterEvent::Fault(kind));
+            let next = spread(*every, &mut env.prng);
+            env.schedule(next, ClusterEvent::Fault(kind));
         }
-        ground.tally.fault(kind);
+        env.tally.fault(kind);
         true
     }
 
     /// Draws the length of a fault: mostly around `usual`, sometimes up to ten times as long, never
     /// past the end.
-    pub(crate) fn lasts(&self, usual: Duration, ground: &mut Environment) -> Duration {
-        let scale = if ground.prng.random_range(0..6_u64) == 0 { 10.0 } else { 1.0 };
-        let length = usual.mul_f64(scale * (0.02 + ground.prng.random::<f64>()));
-        length.min(self.until.since(ground.now))
+    pub(crate) fn lasts(&self, usual: Duration, env: &mut Environment) -> Duration {
+        let scale = if env.prng.random_range(0..6_u64) == 0 { 10.0 } else { 1.0 };
+        let length = usual.mul_f64(scale * (0.02 + env.prng.random::<f64>()));
+        length.min(self.until.since(env.now))
     }
 
     /// Draws the length of a pause: mostly short, sometimes longer than any lease, rarely ten
     /// minutes.
-    pub(crate) fn pause(&self, ground: &mut Environment) -> Duration {
-        let most = match ground.prng.random_range(0..20_u64) {
+    pub(crate) fn pause(&self, env: &mut Environment) -> Duration {
+        let most = match env.prng.random_range(0..20_u64) {
             0 => 600_000,
             1..=5 => 30_000,
             _ => 4_000,
         };
-        let length = Duration::from_millis(10 + ground.prng.random_range(0..most));
-        length.min(self.until.since(ground.now))
+        let length = Duration::from_millis(10 + env.prng.random_range(0..most));
+        length.min(self.until.since(env.now))
     }
 
     /// Lets the assigners stand still for four fifths of a while, as on a crowded machine.
-    pub(crate) fn stall_assigners(&self, ground: &mut Environment) {
-        let lasts = self.lasts(Duration::from_secs(15), ground);
+    pub(crate) fn stall_assigners(&self, env: &mut Environment) {
+        let lasts = self.lasts(Duration::from_secs(15), env);
         for place in 0..self.setup.assigners {
             let mut at = Duration::ZERO;
             while at < lasts {
-                let length =
-                    Duration::from_millis(ground.prng.random_range(1..800)).min(lasts - at);
-                ground.schedule(at, ClusterEvent::Pause { place, length });
-                at += length + Duration::from_millis(ground.prng.random_range(1..200));
+                let length = Duration::from_millis(env.prng.random_range(1..800)).min(lasts - at);
+                env.schedule(at, ClusterEvent::Pause { place, length });
+                at += length + Duration::from_millis(env.prng.random_range(1..200));
             }
         }
     }
 
     /// Begins a fault of the network, the disk or a clock.
-    pub(crate) fn begin(&mut self, kind: FaultKind, ground: &mut Environment) {
+    pub(crate) fn begin(&mut self, kind: FaultKind, env: &mut Environment) {
         let usual = match kind {
             FaultKind::Partition | FaultKind::OneWay => {
-                let all = (1_u32 << ground.machines.len()) - 1;
-                let assigner = 1_u32 << ground.prng.random_range(0..self.setup.assigners as u64);
-                let some = match ground.prng.random_range(0..5_u64) {
-                    0 => 1 << ground.prng.random_range(0..ground.machines.len() as u64),
+                let all = (1_u32 << env.machines.len()) - 1;
+                let assigner = 1_u32 << env.prng.random_range(0..self.setup.assigners as u64);
+                let some = match env.prng.random_range(0..5_u64) {
+                    0 => 1 << env.prng.random_range(0..env.machines.len() as u64),
                     1 => assigner,
-                    2 => ground.prng.next_u64() as u32 & all,
+                    2 => env.prng.next_u64() as u32 & all,
                     // One assigner, perhaps the leader, together with some tasks and clerks that
                     // still believe in it.
                     _ => {
                         assigner
-                            | (ground.prng.next_u64() as u32 & all) >> self.setup.assigners
+                            | (env.prng.next_u64() as u32 & all) >> self.setup.assigners
                                 << self.setup.assigners
                     }
                 };
-                ground.record_at(0, None, || format!("{} cuts {some:b}", kind.as_str()));
-                ground.network.cut(some, all & !some);
+                env.record_at(0, None, || format!("{} cuts {some:b}", kind.as_str()));
+                env.network.cut(some, all & !some);
                 if kind == FaultKind::Partition {
-                    ground.network.cut(all & !some, some);
+                    env.network.cut(all & !some, some);
                 }
                 Duration::from_secs(6)
             }
             FaultKind::Stall => {
-                let slow = 1 + ground.prng.random_range(0..(1_u64 << self.setup.assigners) - 1);
-                let disk = Duration::from_millis(100 + ground.prng.random_range(0..1_400));
-                ground.record_at(0, None, || format!("disks {slow:b} take {disk:?} for a write"));
+                let slow = 1 + env.prng.random_range(0..(1_u64 << self.setup.assigners) - 1);
+                let disk = Duration::from_millis(100 + env.prng.random_range(0..1_400));
+                env.record_at(0, None, || format!("disks {slow:b} take {disk:?} for a write"));
                 for place in (0..self.setup.assigners).filter(|place| slow >> place & 1 == 1) {
-                    ground.machines[place].disk = disk;
+                    env.machines[place].disk = disk;
                 }
                 Duration::from_secs(5)
             }
             _ => Duration::from_secs(10),
         };
         self.spells[kind as usize] += 1;
-        self.weather(ground);
-        let lasts = self.lasts(usual, ground);
-        ground.schedule(lasts, ClusterEvent::FaultEnds(kind));
+        self.weather(env);
+        let lasts = self.lasts(usual, env);
+        env.schedule(lasts, ClusterEvent::FaultEnds(kind));
     }
 
     /// Breaks other links in place of those before, until the next change. Now and then they flap.
-    pub(crate) fn change_links(&mut self, leader: usize, ground: &mut Environment) {
-        let links = broken_links::draw(&self.setup, leader, ground);
-        let flaps = ground.prng.random_range(0..8_u64) == 0;
-        ground.record_at(0, None, || {
+    pub(crate) fn change_links(&mut self, leader: usize, env: &mut Environment) {
+        let links = broken_links::draw(&self.setup, leader, env);
+        let flaps = env.prng.random_range(0..8_u64) == 0;
+        env.record_at(0, None, || {
             let links = links.iter().map(|(these, those)| format!(" {these:b}-{those:b}"));
             format!("links {}:{}", if flaps { "flap" } else { "break" }, links.collect::<String>())
         });
-        ground.network.heal();
-        links.iter().for_each(|(these, those)| ground.network.separate(*these, *those));
+        env.network.heal();
+        links.iter().for_each(|(these, those)| env.network.separate(*these, *those));
         self.flapping = flaps.then_some((links, false));
         self.spells[FaultKind::Links as usize] += 1;
-        ground.schedule(self.until.since(ground.now), ClusterEvent::FaultEnds(FaultKind::Links));
+        env.schedule(self.until.since(env.now), ClusterEvent::FaultEnds(FaultKind::Links));
     }
 
     /// Mends the flapping links, or breaks them again.
-    pub(crate) fn flap(&mut self, ground: &mut Environment) {
+    pub(crate) fn flap(&mut self, env: &mut Environment) {
         let Some((links, work)) = &mut self.flapping else { return };
         *work = !*work;
-        ground.network.heal();
+        env.network.heal();
         for (these, those) in links.iter().filter(|_| !*work) {
-            ground.network.separate(*these, *those);
+            env.network.separate(*these, *those);
         }
     }
 
@@ -166,19 +165,19 @@ impl FaultSchedule {
     }
 
     /// Ends a fault.
-    pub(crate) fn end(&mut self, kind: FaultKind, ground: &mut Environment) {
+    pub(crate) fn end(&mut self, kind: FaultKind, env: &mut Environment) {
         self.spells[kind as usize] -= 1;
         if !self.has_broken_links() {
             self.flapping = None;
-            ground.network.heal();
+            env.network.heal();
         }
         if self.spells[FaultKind::Stall as usize] == 0 {
-            ground.machines.iter_mut().for_each(|machine| machine.disk = DISK);
+            env.machines.iter_mut().for_each(|machine| machine.disk = DISK);
         }
-        self.weather(ground);
+        self.weather(env);
     }
 
-    fn weather(&self, ground: &mut Environment) {
+    fn weather(&self, env: &mut Environment) {
         let mut weather = NetworkConditions::FAIR;
         if self.setup.every.len() > 2 {
             weather.lost = 2;
@@ -193,7 +192,7 @@ impl FaultSchedule {
             weather.delay = Duration::from_millis(60);
             weather.late = 50;
         }
-        ground.network.set_conditions(weather);
+        env.network.set_conditions(weather);
     }
 
     /// Draws a clock rate, mostly the slowest or fastest that the scenario allows.
@@ -210,10 +209,10 @@ impl FaultSchedule {
     pub(crate) fn pick(
         &self,
         places: std::ops::Range<usize>,
-        ground: &mut Environment,
+        env: &mut Environment,
     ) -> Option<usize> {
-        let place = places.start + ground.prng.random_range(0..places.len() as u64) as usize;
-        (ground.machines[place].health == ProcessHealth::Up).then_some(place)
+        let place = places.start + env.prng.random_range(0..places.len() as u64) as usize;
+        (env.machines[place].health == ProcessHealth::Up).then_some(place)
     }
 }
 

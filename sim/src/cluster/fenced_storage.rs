@@ -26,25 +26,25 @@ impl Default for FencedStorage {
 
 impl FencedStorage {
     /// Handles a datagram.
-    pub(crate) fn handle(&mut self, ground: &mut Environment, heard: ProcessInput) {
+    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
         let ProcessInput::Datagram(from, letter) = heard else { return };
         match letter {
             Datagram::Advance { slice, token } => {
                 // With the flaw `NoAdvance`, the new owner reads without advancing the fence.
-                if ground.flaw != Some(Flaw::NoAdvance) {
+                if env.flaw != Some(Flaw::NoAdvance) {
                     if self.0.touching(slice).any(|(_, known)| *known > token) {
-                        ground.tally.count(CountedEvent::RefusedAdvances);
+                        env.tally.count(CountedEvent::RefusedAdvances);
                         return;
                     }
                     self.0.set(slice, token);
                 }
-                ground.check(&Observation::Read { slice, token });
-                ground.send_datagram(from, Datagram::Advanced { slice, token });
+                env.check(&Observation::Read { slice, token });
+                env.send_datagram(from, Datagram::Advanced { slice, token });
             }
             Datagram::Write { key, token } => {
                 let (slice, known) = self.0.get(key);
                 if *known > token {
-                    ground.tally.count(CountedEvent::RefusedWrites);
+                    env.tally.count(CountedEvent::RefusedWrites);
                     return;
                 }
                 // A write with a token above the known one raises the fence for its own key only.
@@ -52,8 +52,8 @@ impl FencedStorage {
                     if *known < token { (key, key) } else { (slice.first(), slice.last()) };
                 let slice = Slice::new(first, last).expect("a key is a slice");
                 self.0.set(slice, token);
-                ground.tally.count(CountedEvent::Writes);
-                ground.check(&Observation::Wrote { key, token });
+                env.tally.count(CountedEvent::Writes);
+                env.check(&Observation::Wrote { key, token });
             }
             _ => {}
         }

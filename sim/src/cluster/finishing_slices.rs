@@ -60,26 +60,26 @@ impl FinishingSlices {
     /// Seals the keys without a request, and returns the news for the session.
     pub(crate) fn tick(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         guards: &mut RequestGuards,
         is_draining: bool,
     ) -> Vec<SessionEvent> {
         let mut news = Vec::new();
         for FinishingSlice { began, left, until } in &mut self.open {
-            let is_late = *until <= ground.clock();
+            let is_late = *until <= env.clock();
             if is_late && is_draining {
-                (0..guards.cut(left)).for_each(|_| ground.tally.count(CountedEvent::GuardsLost));
+                (0..guards.cut(left)).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
             }
             let quiet = difference(left, &guards.busy_keys());
             if !quiet.is_empty() {
                 *left = difference(left, &quiet);
-                if ground.flaw != Some(Flaw::SealOpens) {
+                if env.flaw != Some(Flaw::SealOpens) {
                     self.sealed = union(self.sealed.iter().chain(&quiet).copied());
                 }
                 news.push(SessionEvent::Sealed(*began, quiet));
             }
             for key in left.extract_if(.., |_| is_late) {
-                ground.tally.count(CountedEvent::KeysDeclined);
+                env.tally.count(CountedEvent::KeysDeclined);
                 news.push(SessionEvent::Declined(*began, key));
             }
         }

@@ -30,21 +30,21 @@ impl SimulatedHub {
     /// Accepts the watch of a clerk. The caller subscribes it.
     pub(crate) fn accept_watch(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         is_leaderless: bool,
     ) {
-        self.watches.insert(id, is_leaderless.then(|| ground.clock() + LEADERLESS_STAY));
+        self.watches.insert(id, is_leaderless.then(|| env.clock() + LEADERLESS_STAY));
         if is_leaderless {
-            ground.send(id, HERE, StreamMessage::Leaderless);
+            env.send(id, HERE, StreamMessage::Leaderless);
         }
-        ground.send(id, HERE, StreamMessage::Opened);
+        env.send(id, HERE, StreamMessage::Opened);
     }
 
     /// Sends a stream the full assignment unless it has the newest, and all changes from there.
     pub(crate) fn subscribe(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         mut known: Option<Generation>,
         newest: Option<&Arc<Assignment>>,
@@ -52,7 +52,7 @@ impl SimulatedHub {
         if let Some(newest) = newest
             && known.replace(newest.generation) != Some(newest.generation)
         {
-            ground.send(id, HERE, StreamMessage::Full(Arc::clone(newest)));
+            env.send(id, HERE, StreamMessage::Full(Arc::clone(newest)));
         }
         self.subscribers.insert(id, known);
     }
@@ -66,13 +66,13 @@ impl SimulatedHub {
     /// Sends a new assignment to all subscribers.
     pub(crate) fn publish(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         newest: &Arc<Assignment>,
         delta: Option<Delta>,
     ) {
         let delta = delta.map(Arc::new);
         // The flaw `DeltaOverGap`: leave a change out here, and make the next delta fit.
-        if ground.flaw == Some(Flaw::DeltaOverGap) && newest.generation.number % 50 == 20 {
+        if env.flaw == Some(Flaw::DeltaOverGap) && newest.generation.number % 50 == 20 {
             return;
         }
         for (id, known) in &mut self.subscribers {
@@ -80,23 +80,23 @@ impl SimulatedHub {
                 (Some(delta), Some(from)) if from == delta.from => {
                     StreamMessage::Delta(Arc::clone(delta))
                 }
-                (Some(delta), Some(from)) if ground.flaw == Some(Flaw::DeltaOverGap) => {
+                (Some(delta), Some(from)) if env.flaw == Some(Flaw::DeltaOverGap) => {
                     StreamMessage::Delta(Arc::new(Delta { from, ..Delta::clone(delta) }))
                 }
                 _ => StreamMessage::Full(Arc::clone(newest)),
             };
-            ground.send(*id, HERE, message);
+            env.send(*id, HERE, message);
         }
     }
 
     /// Ends the watches that have to look for a node with a leader.
-    pub(crate) fn send_watchers_away(&mut self, ground: &mut Environment, is_leaderless: bool) {
-        let now = ground.clock();
+    pub(crate) fn send_watchers_away(&mut self, env: &mut Environment, is_leaderless: bool) {
+        let now = env.clock();
         let is_due = |_: &_, end: &mut Option<Time>| end.map_or(is_leaderless, |end| end <= now);
         for (id, _) in self.watches.extract_if(.., is_due) {
             self.subscribers.remove(&id);
-            ground.send(id, HERE, StreamMessage::Leaderless);
-            ground.close(id, HERE);
+            env.send(id, HERE, StreamMessage::Leaderless);
+            env.close(id, HERE);
         }
     }
 }

@@ -26,53 +26,49 @@ impl SimulatedRelay {
     /// Begins to relay a task's stream.
     pub(crate) fn open(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         task: SimulatedStreamId,
         leader: usize,
         opening: Box<Opening>,
     ) {
-        self.follow(ground, Some(leader));
-        let onward = ground.open(leader);
-        ground.send(
-            onward,
-            TO_LEADER,
-            StreamMessage::Relayed(NodeId(ground.place as u64), opening),
-        );
+        self.follow(env, Some(leader));
+        let onward = env.open(leader);
+        env.send(onward, TO_LEADER, StreamMessage::Relayed(NodeId(env.place as u64), opening));
         self.pairs.insert(task, onward);
     }
 
     /// Passes a message on. Returns it if its stream is not relayed.
     pub(crate) fn pass(
         &self,
-        ground: &mut Environment,
+        env: &mut Environment,
         stream: SimulatedStreamId,
         say: StreamMessage,
     ) -> Option<StreamMessage> {
         match self.pair_of(stream) {
-            Some((task, onward)) if task == stream => ground.send(onward, TO_LEADER, say),
-            Some((task, _)) => ground.send(task, TO_TASK, say),
+            Some((task, onward)) if task == stream => env.send(onward, TO_LEADER, say),
+            Some((task, _)) => env.send(task, TO_TASK, say),
             None => return Some(say),
         }
         None
     }
 
     /// Passes the end of a stream on, if it is relayed.
-    pub(crate) fn stream_closed(&mut self, ground: &mut Environment, stream: SimulatedStreamId) {
+    pub(crate) fn stream_closed(&mut self, env: &mut Environment, stream: SimulatedStreamId) {
         let Some((task, onward)) = self.pair_of(stream) else { return };
         self.pairs.remove(&task);
-        ground.send(onward, TO_LEADER, StreamMessage::Task(TaskMessage::Disconnected));
-        ground.close(onward, TO_LEADER);
-        ground.close(task, TO_TASK);
+        env.send(onward, TO_LEADER, StreamMessage::Task(TaskMessage::Disconnected));
+        env.close(onward, TO_LEADER);
+        env.close(task, TO_TASK);
     }
 
     /// Ends all sessions, unless they go to this leader.
-    pub(crate) fn follow(&mut self, ground: &mut Environment, leader: Option<usize>) {
+    pub(crate) fn follow(&mut self, env: &mut Environment, leader: Option<usize>) {
         if std::mem::replace(&mut self.leader, leader) == leader {
             return;
         }
         for (task, onward) in std::mem::take(&mut self.pairs) {
-            ground.close(task, TO_TASK);
-            ground.close(onward, TO_LEADER);
+            env.close(task, TO_TASK);
+            env.close(onward, TO_LEADER);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::cluster::task::SimulatedTask;
 /// All processes of a cluster. Their machines are numbered in this order.
 pub(crate) struct Processes<'a> {
     pub(crate) job: JobName,
-    pub(crate) ground: &'a Environment,
+    pub(crate) env: &'a Environment,
     pub(crate) assigners: &'a [SimulatedAssigner],
     pub(crate) tasks: &'a [SimulatedTask],
     pub(crate) clerks: &'a [SimulatedClerk],
@@ -96,7 +96,7 @@ impl Processes<'_> {
         let of_task = assignment.tasks.values().filter_map(|named| {
             let place = Some(place_of(&named.info.address)).filter(|it| self.is_up(*it))?;
             let task = &self.tasks[place - self.assigners.len()];
-            let accepted = union(task.served_slices(self.ground.local_time(place)));
+            let accepted = union(task.served_slices(self.env.local_time(place)));
             let sent = assignment.of(named.session).map(|(slice, _)| slice);
             Some(
                 sent.filter(move |sent| accepted.iter().any(|it| it.overlap(*sent) == Some(*sent))),
@@ -112,11 +112,11 @@ impl Processes<'_> {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        self.is_up(from) && self.is_up(to) && self.ground.network.are_linked(from, to)
+        self.is_up(from) && self.is_up(to) && self.env.network.are_linked(from, to)
     }
 
     fn is_up(&self, place: usize) -> bool {
-        self.ground.machines[place].health == ProcessHealth::Up
+        self.env.machines[place].health == ProcessHealth::Up
     }
 
     const fn nodes(&self) -> std::ops::Range<usize> {

@@ -109,13 +109,13 @@ impl SimulatedCluster {
             .collect();
         let network = SimulatedNetwork::new(machines.len(), NetworkConditions::FAIR);
         let checks = Checks::new(scenario == FaultScenario::Drift);
-        let mut ground = Environment::new(machines, network, prng, trace, flaw, checks);
+        let mut env = Environment::new(machines, network, prng, trace, flaw, checks);
         let end = Time::ZERO + setup.length;
         let until = Time::ZERO + (setup.length - setup.calm);
-        let faults = FaultSchedule::new(setup, until, &mut ground);
-        for place in 0..ground.machines.len() {
-            let drift = faults.drift(&mut ground.prng);
-            ground.machines[place].clock.set_drift(Time::ZERO, drift);
+        let faults = FaultSchedule::new(setup, until, &mut env);
+        for place in 0..env.machines.len() {
+            let drift = faults.drift(&mut env.prng);
+            env.machines[place].clock.set_drift(Time::ZERO, drift);
         }
         let founding = founding(&job, lease, flaw);
         let node = |place| SimulatedAssigner::new(place, assigners, job.clone(), &founding);
@@ -126,13 +126,13 @@ impl SimulatedCluster {
         };
         let clerk = |_| SimulatedClerk::new(job.clone(), assigners);
         Self {
-            load: LoadProfile::draw(&mut ground.prng),
+            load: LoadProfile::draw(&mut env.prng),
             assigners: (0..assigners).map(node).collect(),
             tasks: (0..tasks + twins).map(task).collect(),
             clerks: (0..clerks).map(clerk).collect(),
             store: FencedStorage::default(),
             backup: None,
-            environment: ground,
+            environment: env,
             faults,
             end,
         }
@@ -156,12 +156,12 @@ impl SimulatedCluster {
     fn start(&mut self, place: usize) {
         let tasks = self.first_task();
         let clerks = self.first_clerk();
-        let ground = &mut self.environment;
-        ground.place = place;
+        let env = &mut self.environment;
+        env.place = place;
         match place {
-            _ if place < tasks => self.assigners[place].start(ground),
-            _ if place < clerks => self.tasks[place - tasks].start(ground),
-            _ if place < ground.store() => self.clerks[place - clerks].start(ground),
+            _ if place < tasks => self.assigners[place].start(env),
+            _ if place < clerks => self.tasks[place - tasks].start(env),
+            _ if place < env.store() => self.clerks[place - clerks].start(env),
             // Storage never stops.
             _ => {}
         }
@@ -170,13 +170,13 @@ impl SimulatedCluster {
     fn handle(&mut self, place: usize, heard: ProcessInput) {
         let tasks = self.first_task();
         let clerks = self.first_clerk();
-        let ground = &mut self.environment;
-        ground.place = place;
+        let env = &mut self.environment;
+        env.place = place;
         match place {
-            _ if place < tasks => self.assigners[place].handle(ground, heard),
+            _ if place < tasks => self.assigners[place].handle(env, heard),
             _ if place < clerks => {
                 let task = &mut self.tasks[place - tasks];
-                task.handle(ground, &self.load, heard);
+                task.handle(env, &self.load, heard);
                 let gained = task.take_gained();
                 let gone = task.is_gone();
                 if gained {
@@ -186,8 +186,8 @@ impl SimulatedCluster {
                     self.replace_task(place);
                 }
             }
-            _ if place < ground.store() => self.clerks[place - clerks].handle(ground, heard),
-            _ => self.store.handle(ground, heard),
+            _ if place < env.store() => self.clerks[place - clerks].handle(env, heard),
+            _ => self.store.handle(env, heard),
         }
     }
 
@@ -291,52 +291,52 @@ impl SimulatedCluster {
             self.environment.check(&Observation::Disturbed);
         }
         let leader = self.processes().leader().map_or(0, |(leader, _)| leader);
-        let Self { environment: ground, faults, .. } = self;
+        let Self { environment: env, faults, .. } = self;
         match kind {
-            FaultKind::Links => faults.change_links(leader, ground),
+            FaultKind::Links => faults.change_links(leader, env),
             FaultKind::TaskCrash | FaultKind::AssignerCrash => {
                 let places = if kind == FaultKind::TaskCrash { tasks } else { assigners };
-                if let Some(place) = faults.pick(places, ground) {
+                if let Some(place) = faults.pick(places, env) {
                     self.crash(place);
                 }
             }
             FaultKind::Pause => {
-                if let Some(place) = faults.pick(0..ground.machines.len(), ground) {
-                    let length = faults.pause(ground);
+                if let Some(place) = faults.pick(0..env.machines.len(), env) {
+                    let length = faults.pause(env);
                     self.pause_process(place, length);
                 }
             }
-            FaultKind::ShortStalls => faults.stall_assigners(ground),
+            FaultKind::ShortStalls => faults.stall_assigners(env),
             FaultKind::Break => {
-                let place = ground.prng.random_range(0..ground.machines.len() as u64) as usize;
-                let streams = ground.network.streams_of(place);
+                let place = env.prng.random_range(0..env.machines.len() as u64) as usize;
+                let streams = env.network.streams_of(place);
                 if !streams.is_empty() {
                     let (id, side) =
-                        streams[ground.prng.random_range(0..streams.len() as u64) as usize];
-                    ground.schedule(Duration::ZERO, ClusterEvent::StreamBreaks(id, side));
-                    let later = Duration::from_millis(ground.prng.random_range(0..5_000));
-                    ground.schedule(later, ClusterEvent::StreamBreaks(id, 1 - side));
+                        streams[env.prng.random_range(0..streams.len() as u64) as usize];
+                    env.schedule(Duration::ZERO, ClusterEvent::StreamBreaks(id, side));
+                    let later = Duration::from_millis(env.prng.random_range(0..5_000));
+                    env.schedule(later, ClusterEvent::StreamBreaks(id, 1 - side));
                 }
             }
             FaultKind::Rate => {
-                let place = ground.prng.random_range(0..ground.machines.len() as u64) as usize;
-                let drift = faults.drift(&mut ground.prng);
-                let now = ground.now;
-                ground.machines[place].clock.set_drift(now, drift);
+                let place = env.prng.random_range(0..env.machines.len() as u64) as usize;
+                let drift = faults.drift(&mut env.prng);
+                let now = env.now;
+                env.machines[place].clock.set_drift(now, drift);
             }
             FaultKind::Drain => {
-                if let Some(place) = faults.pick(tasks, ground) {
-                    ground.record_at(place, None, || "begins to drain".to_owned());
+                if let Some(place) = faults.pick(tasks, env) {
+                    env.record_at(place, None, || "begins to drain".to_owned());
                     self.step(self.environment.in_process(place, ProcessEvent::Drain));
                 }
             }
-            FaultKind::Shift => self.load.shift(&mut ground.prng),
+            FaultKind::Shift => self.load.shift(&mut env.prng),
             FaultKind::Partition
             | FaultKind::OneWay
             | FaultKind::Loss
             | FaultKind::Slow
             | FaultKind::Stall => {
-                faults.begin(kind, ground);
+                faults.begin(kind, env);
             }
             FaultKind::Restore => self.restore(),
         }
@@ -351,16 +351,16 @@ impl SimulatedCluster {
             .max_by_key(|state| state.last_session);
         let now = known.cloned();
         let Some(backup) = std::mem::replace(&mut self.backup, now) else { return };
-        let ground = &mut self.environment;
-        ground.cluster += 1;
-        let id = ClusterId(u128::from(ground.cluster));
+        let env = &mut self.environment;
+        env.cluster += 1;
+        let id = ClusterId(u128::from(env.cluster));
         // Milliseconds of a wall clock, as in the real assigner.
-        let wall = 1_000_000 * ground.cluster + (ground.now.as_nanos() / 1_000_000);
+        let wall = 1_000_000 * env.cluster + (env.now.as_nanos() / 1_000_000);
         let mut state = backup.restored(id, wall);
-        ground.record_at(0, None, || {
+        env.record_at(0, None, || {
             format!("the cluster is lost and restored as incarnation {wall}")
         });
-        if ground.flaw == Some(Flaw::NoHoldOff) {
+        if env.flaw == Some(Flaw::NoHoldOff) {
             state.hold_off = false;
         }
         let nodes = self.assigners.len();
@@ -376,31 +376,31 @@ impl SimulatedCluster {
 
     /// Ends a process and starts another one in its place after a while.
     fn crash(&mut self, place: usize) {
-        let Self { environment: ground, faults, .. } = self;
-        let silently = ground.prng.random_range(0..3_u64) == 0;
-        ground.record_at(place, None, || {
+        let Self { environment: env, faults, .. } = self;
+        let silently = env.prng.random_range(0..3_u64) == 0;
+        env.record_at(place, None, || {
             if silently { "vanishes with its machine" } else { "crashes" }.to_owned()
         });
-        ground.reset_streams(place, silently);
-        ground.machines[place].kill();
-        let later = faults.lasts(faults.setup.downtime, ground);
-        ground.resume_after(later, place);
+        env.reset_streams(place, silently);
+        env.machines[place].kill();
+        let later = faults.lasts(faults.setup.downtime, env);
+        env.resume_after(later, place);
     }
 
     /// Starts the successor of a task that drained and stopped.
     fn replace_task(&mut self, place: usize) {
-        let ground = &mut self.environment;
-        ground.machines[place].kill();
-        let later = Duration::from_millis(100 + ground.prng.random_range(0..3_000));
-        ground.resume_after(later, place);
+        let env = &mut self.environment;
+        env.machines[place].kill();
+        let later = Duration::from_millis(100 + env.prng.random_range(0..3_000));
+        env.resume_after(later, place);
     }
 
     fn pause_process(&mut self, place: usize, length: Duration) {
-        let ground = &mut self.environment;
-        if ground.machines[place].health == ProcessHealth::Up {
-            ground.record_at(place, None, || format!("pauses for {length:?}"));
-            ground.machines[place].health = ProcessHealth::Paused;
-            ground.resume_after(length, place);
+        let env = &mut self.environment;
+        if env.machines[place].health == ProcessHealth::Up {
+            env.record_at(place, None, || format!("pauses for {length:?}"));
+            env.machines[place].health = ProcessHealth::Paused;
+            env.resume_after(length, place);
         }
     }
 
@@ -429,8 +429,8 @@ impl SimulatedCluster {
     }
 
     fn processes(&self) -> Processes<'_> {
-        let Self { environment: ground, assigners, tasks, clerks, .. } = self;
-        Processes { job: self.faults.setup.job(), ground, assigners, tasks, clerks }
+        let Self { environment: env, assigners, tasks, clerks, .. } = self;
+        Processes { job: self.faults.setup.job(), env, assigners, tasks, clerks }
     }
 
     /// Shows the checks what clerks are owed and get, unless a fault is in progress that is no

@@ -119,8 +119,8 @@ impl SliceImports {
 
     /// Asks for the bulk state where that is due. Returns the hand-offs for which the task is
     /// ready.
-    pub(crate) fn tick(&mut self, ground: &mut Environment) -> Vec<HandOffId> {
-        let now = ground.clock();
+    pub(crate) fn tick(&mut self, env: &mut Environment) -> Vec<HandOffId> {
+        let now = env.clock();
         let mut ready = Vec::new();
         let untold =
             |(_, import): &(&HandOffId, &mut SliceImport)| import.state != ImportStage::Told;
@@ -134,7 +134,7 @@ impl SliceImports {
             };
             if import.again <= now {
                 import.again = now + RESEND_AFTER;
-                ground.send_datagram(from, Datagram::Pull(*id));
+                env.send_datagram(from, Datagram::Pull(*id));
             }
         }
         ready

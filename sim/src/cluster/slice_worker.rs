@@ -79,11 +79,11 @@ impl SliceWorker {
     /// Serves a request under a guard. Returns false if the task may not serve the key.
     pub(crate) fn request(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         holder: &LeaseHolder,
         key: SliceKey,
     ) -> bool {
-        let now = ground.clock();
+        let now = env.clock();
         let Some(held) = holder.held(now, key) else { return false };
         if !(holder.accepts(now, key) || self.guards.ignores_release)
             || self.opening.iter().any(|opening| opening.slice.contains(key))
@@ -92,27 +92,27 @@ impl SliceWorker {
             return false;
         }
         let guard = self.guards.open(key, held);
-        ground.tally.count(CountedEvent::Guards);
+        env.tally.count(CountedEvent::Guards);
         // Most requests are short; a few last longer than a lease.
-        let most = match ground.prng.random_range(0..50_u64) {
+        let most = match env.prng.random_range(0..50_u64) {
             0 => 15_000,
             1..=9 => 2_000,
             _ => 30,
         };
-        let takes = Duration::from_millis(1 + ground.prng.random_range(0..most));
-        ground.schedule_in_process(takes, ProcessEvent::GuardDone(guard));
+        let takes = Duration::from_millis(1 + env.prng.random_range(0..most));
+        env.schedule_in_process(takes, ProcessEvent::GuardDone(guard));
         true
     }
 
     /// Finishes the request of a guard. It writes to storage if the guard is still valid.
-    pub(crate) fn done(&mut self, ground: &mut Environment, holder: &LeaseHolder, guard: u64) {
-        let now = ground.clock();
+    pub(crate) fn done(&mut self, env: &mut Environment, holder: &LeaseHolder, guard: u64) {
+        let now = env.clock();
         let Some(guard) = self.guards.close(guard) else { return };
         if self.guards.is_valid(&guard, holder, now) {
             self.data.count(guard.key);
-            ground.send_write(Datagram::Write { key: guard.key, token: guard.token });
+            env.send_write(Datagram::Write { key: guard.key, token: guard.token });
         } else {
-            ground.tally.count(CountedEvent::GuardsLost);
+            env.tally.count(CountedEvent::GuardsLost);
         }
     }
 
@@ -121,13 +121,13 @@ impl SliceWorker {
     /// Replaces the slices that the task holds.
     pub(crate) fn hold(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         session: SessionId,
         assignment: &Assignment,
         held: Vec<HeldSlice>,
     ) {
-        let now = ground.clock();
-        if ground.flaw != Some(Flaw::MemoryKept) {
+        let now = env.clock();
+        if env.flaw != Some(Flaw::MemoryKept) {
             let lost = self.retained.reclaim(session, assignment, &held);
             lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
@@ -136,7 +136,7 @@ impl SliceWorker {
         for HeldSlice { slice, since, token, .. } in &held {
             // A piece may have merged with one that came before it.
             for slice in difference(&[*slice], &held_since(&before, *slice, *since)) {
-                self.open(ground, slice, *since);
+                self.open(env, slice, *since);
                 self.opening.push(SliceOpening { slice, token: *token, again: now });
             }
         }
@@ -151,7 +151,7 @@ impl SliceWorker {
             around(&held, opening.slice).is_some_and(|now| now.token == opening.token)
         });
         let lost = self.guards.retain_held(&held);
-        (0..lost).for_each(|_| ground.tally.count(CountedEvent::GuardsLost));
+        (0..lost).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
         self.going.retain(|id, leave| {
             let release = around(&held, leave.slice).and_then(|now| now.release);
             release.is_some_and(|(release, _)| release == *id)
@@ -160,34 +160,34 @@ impl SliceWorker {
 
     /// Begins to serve: the lease is valid. This includes slices that came back with their old
     /// state, unless the task is releasing them.
-    pub(crate) fn serve(&mut self, ground: &mut Environment) {
+    pub(crate) fn serve(&mut self, env: &mut Environment) {
         let held = &self.held;
         let accepts = |slice| around(held, slice).is_some_and(|now| now.release.is_none());
         for (slice, _) in self.kept_on.extract_if(.., |(slice, _)| accepts(*slice)) {
-            ground.check(&Observation::Remembered { who: ground.place, slice });
+            env.check(&Observation::Remembered { who: env.place, slice });
         }
     }
 
     /// Opens a new slice, with its state if that has arrived.
-    fn open(&mut self, ground: &mut Environment, slice: Slice, since: Generation) {
+    fn open(&mut self, env: &mut Environment, slice: Slice, since: Generation) {
         if self.retained.take(slice) {
-            ground.tally.count(CountedEvent::Resumed);
+            env.tally.count(CountedEvent::Resumed);
             self.kept_on.push((slice, since));
             return;
         }
         let id = HandOffId { began: since, first: slice.first() };
-        let came = self.imports.take(id, ground.flaw);
+        let came = self.imports.take(id, env.flaw);
         let by = came.as_ref().map(|(id, data)| (*id, data.checksum()));
         let count = if came.is_some() { CountedEvent::Imports } else { CountedEvent::EmptyStarts };
-        ground.tally.count(count);
-        ground.check(&Observation::Opened { who: ground.place, slice, since, import: by });
+        env.tally.count(count);
+        env.check(&Observation::Opened { who: env.place, slice, since, import: by });
         self.data.replace(slice, came.map(|(_, data)| data).unwrap_or_default());
     }
 
     /// Stops serving because the session has ended.
-    pub(crate) fn end(&mut self, ground: &mut Environment, after: AfterSession) {
+    pub(crate) fn end(&mut self, env: &mut Environment, after: AfterSession) {
         let lost = self.guards.clear();
-        (0..lost).for_each(|_| ground.tally.count(CountedEvent::GuardsLost));
+        (0..lost).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
         for HeldSlice { slice, since, .. } in self.held.drain(..) {
             match after {
                 AfterSession::Retain => self.retained.insert(slice, since),
@@ -210,14 +210,14 @@ impl SliceWorker {
     }
 
     /// Keeps a slice because its hand-off was aborted.
-    pub(crate) fn resume(&mut self, ground: &mut Environment, id: HandOffId) {
+    pub(crate) fn resume(&mut self, env: &mut Environment, id: HandOffId) {
         self.going.remove(&id);
-        ground.check(&Observation::Resumed(id));
+        env.check(&Observation::Resumed(id));
     }
 
     /// Notes that a grant came.
-    pub(crate) fn granted(&mut self, ground: &Environment) {
-        self.guards.ignores_release = ground.flaw == Some(Flaw::GrantGivesBack);
+    pub(crate) fn granted(&mut self, env: &Environment) {
+        self.guards.ignores_release = env.flaw == Some(Flaw::GrantGivesBack);
     }
 
     // --- Datagrams from others.
@@ -225,7 +225,7 @@ impl SliceWorker {
     /// Handles a datagram; ignores those that are for others.
     pub(crate) fn handle_datagram(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         session: Option<SessionId>,
         from: usize,
         letter: Datagram,
@@ -235,14 +235,14 @@ impl SliceWorker {
                 // A request that comes before this task knows of the hand-off is repeated later.
                 let is_known = self.held.iter().any(|held| held.slice.contains(id.first));
                 if let Some(by) = session.filter(|_| is_known) {
-                    ground.send_datagram(from, Datagram::Bulk { id, by });
+                    env.send_datagram(from, Datagram::Bulk { id, by });
                 }
             }
             Datagram::Bulk { id, by } => self.imports.bulk_came(id, by),
             Datagram::Last { id, by, data, length, checksum } => {
                 let is_whole = data.len() == length && data.checksum() == checksum;
                 if is_whole && self.imports.last_came(id, by, data) {
-                    ground.send_datagram(from, Datagram::Got(id));
+                    env.send_datagram(from, Datagram::Got(id));
                 }
             }
             Datagram::Got(id) => {
@@ -260,24 +260,20 @@ impl SliceWorker {
     }
 
     /// Does the work that is due, and returns the progress of hand-offs for the session.
-    pub(crate) fn tick(
-        &mut self,
-        ground: &mut Environment,
-        is_draining: bool,
-    ) -> Vec<SessionEvent> {
-        let now = ground.clock();
-        let prepared = self.imports.tick(ground).into_iter();
+    pub(crate) fn tick(&mut self, env: &mut Environment, is_draining: bool) -> Vec<SessionEvent> {
+        let now = env.clock();
+        let prepared = self.imports.tick(env).into_iter();
         let mut news: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
-        news.extend(self.finishing.tick(ground, &mut self.guards, is_draining));
+        news.extend(self.finishing.tick(env, &mut self.guards, is_draining));
         for (id, leave) in &mut self.going {
             if leave.state == ExportStage::Draining {
-                let early = ground.flaw == Some(Flaw::AcknowledgesEarly);
+                let early = env.flaw == Some(Flaw::AcknowledgesEarly);
                 if !early && self.guards.any_in(leave.slice) {
                     continue;
                 }
                 // The state is final from here on, even before others know of the release.
                 let checksum = self.data.of(leave.slice).checksum();
-                ground.check(&Observation::LetGo { id: *id, checksum });
+                env.check(&Observation::LetGo { id: *id, checksum });
                 leave.state = ExportStage::Sending { since: now, again: now, came: false };
             }
             let ExportStage::Sending { since, again, came } = &mut leave.state else { continue };
@@ -291,18 +287,18 @@ impl SliceWorker {
                 let mut data = self.data.of(leave.slice);
                 let length = data.len();
                 let checksum = data.checksum();
-                if ground.prng.random_range(0..50_u64) == 0 {
+                if env.prng.random_range(0..50_u64) == 0 {
                     data.truncate();
                 }
                 let last = Datagram::Last { id: *id, by: leave.by, data, length, checksum };
-                ground.send_datagram(leave.to, last);
+                env.send_datagram(leave.to, last);
             }
         }
         for SliceOpening { slice, token, again } in &mut self.opening {
             if *again <= now {
                 *again = now + RESEND_AFTER;
                 let advance = Datagram::Advance { slice: *slice, token: *token };
-                ground.send_datagram(ground.store(), advance);
+                env.send_datagram(env.store(), advance);
             }
         }
         news
@@ -365,7 +361,7 @@ mod tests {
         let prng = SplitMix64::seed_from_u64(1);
         let machines = (0..2).map(machine).collect();
         let checks = Checks::new(false);
-        let mut ground = Environment::new(machines, network, prng, Trace::new(false), None, checks);
+        let mut env = Environment::new(machines, network, prng, Trace::new(false), None, checks);
         let since = generation(2);
         let slice = Slice::FULL;
         let id = HandOffId { began: generation(5), first: SliceKey::MIN };
@@ -375,19 +371,19 @@ mod tests {
         let info = TaskInfo::new("task-0".parse().unwrap(), 0, address_of(0));
         known.tasks.insert(session, Arc::new(Task::new(session, info)));
         let mut task = SliceWorker::default();
-        task.hold(&mut ground, session, &known, vec![held]);
-        task.end(&mut ground, AfterSession::Retain);
-        task.hold(&mut ground, session, &known, vec![held]);
+        task.hold(&mut env, session, &known, vec![held]);
+        task.end(&mut env, AfterSession::Retain);
+        task.hold(&mut env, session, &known, vec![held]);
         // The task releases the slice, and another one gets it, before a grant arrives.
         let releasing = HeldSlice { release: Some((id, Time::ZERO)), ..held };
-        task.hold(&mut ground, session, &known, vec![releasing]);
+        task.hold(&mut env, session, &known, vec![releasing]);
         let opened = Observation::Opened { who: 1, slice, since: generation(5), import: None };
-        ground.check(&opened);
-        task.serve(&mut ground);
-        assert_eq!(ground.violation, None);
+        env.check(&opened);
+        task.serve(&mut env);
+        assert_eq!(env.violation, None);
         // A task that serves it is found out.
-        task.hold(&mut ground, session, &known, vec![held]);
-        task.serve(&mut ground);
-        assert_eq!(ground.violation.as_ref().map(|found| found.check), Some("memory"));
+        task.hold(&mut env, session, &known, vec![held]);
+        task.serve(&mut env);
+        assert_eq!(env.violation.as_ref().map(|found| found.check), Some("memory"));
     }
 }

@@ -91,15 +91,15 @@ impl SimulatedTask {
     }
 
     /// Starts a new process, without any state of the one before.
-    pub(crate) fn start(&mut self, ground: &mut Environment) {
+    pub(crate) fn start(&mut self, env: &mut Environment) {
         let mut config = self.config.clone();
-        config.info.incarnation = ground.prng.next_u64();
-        if ground.flaw == Some(Flaw::NoMargin) {
+        config.info.incarnation = env.prng.next_u64();
+        if env.flaw == Some(Flaw::NoMargin) {
             config.margin = Margin::NONE;
         }
-        *self = Self { next_report: ground.clock() + REPORT_EVERY, ..Self::with_config(config) };
-        ground.check(&Observation::Started(ground.place));
-        self.wake(ground);
+        *self = Self { next_report: env.clock() + REPORT_EVERY, ..Self::with_config(config) };
+        env.check(&Observation::Started(env.place));
+        self.wake(env);
     }
 
     /// Returns the assignment that it holds.
@@ -152,12 +152,12 @@ impl SimulatedTask {
     /// Handles an event, a datagram or a stream message.
     pub(crate) fn handle(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         field: &LoadProfile,
         input: ProcessInput,
     ) {
         // First notice a lease that has ended, before the application does any work.
-        self.drive(ground, TaskSession::tick);
+        self.drive(env, TaskSession::tick);
         let event = match input {
             ProcessInput::Message(stream, message) => self.streams.receive(stream, Some(message)),
             ProcessInput::StreamClosed(stream) => self.streams.receive(stream, None),
@@ -165,91 +165,91 @@ impl SimulatedTask {
                 Some(SessionEvent::Drain { hurry: false, has_slices: !self.work.held.is_empty() })
             }
             ProcessInput::Event(ProcessEvent::Wake) => {
-                self.report(ground, field);
-                self.streams.timed_out(ground.clock())
+                self.report(env, field);
+                self.streams.timed_out(env.clock())
             }
             ProcessInput::Event(ProcessEvent::GuardDone(guard)) => {
-                self.work.done(ground, self.session.holder(), guard);
+                self.work.done(env, self.session.holder(), guard);
                 None
             }
             ProcessInput::Datagram(from, datagram) => {
-                self.handle_datagram(ground, from, datagram);
+                self.handle_datagram(env, from, datagram);
                 None
             }
             ProcessInput::Event(_) => None,
         };
-        event.into_iter().for_each(|event| self.tell_session(ground, event));
-        for event in self.work.tick(ground, self.is_draining()) {
-            self.tell_session(ground, event);
+        event.into_iter().for_each(|event| self.tell_session(env, event));
+        for event in self.work.tick(env, self.is_draining()) {
+            self.tell_session(env, event);
         }
         match self.session.drain_stage() {
-            DrainStage::Done if self.work.held.is_empty() => self.leave(ground),
-            DrainStage::NoTaker => self.leave(ground),
-            _ => self.wake(ground),
+            DrainStage::Done if self.work.held.is_empty() => self.leave(env),
+            DrainStage::NoTaker => self.leave(env),
+            _ => self.wake(env),
         }
     }
 
-    fn handle_datagram(&mut self, ground: &mut Environment, from: usize, datagram: Datagram) {
+    fn handle_datagram(&mut self, env: &mut Environment, from: usize, datagram: Datagram) {
         let Datagram::Request(key) = datagram else {
-            return self.work.handle_datagram(ground, self.session.id(), from, datagram);
+            return self.work.handle_datagram(env, self.session.id(), from, datagram);
         };
-        ground.tally.count(CountedEvent::Requests);
-        if !self.work.request(ground, self.session.holder(), key) {
-            ground.send_datagram(from, Datagram::Misdirected(self.known().generation));
+        env.tally.count(CountedEvent::Requests);
+        if !self.work.request(env, self.session.holder(), key) {
+            env.send_datagram(from, Datagram::Misdirected(self.known().generation));
         }
-        self.gained |= ground.flaw == Some(Flaw::GrantGivesBack);
+        self.gained |= env.flaw == Some(Flaw::GrantGivesBack);
     }
 
-    fn tell_session(&mut self, ground: &mut Environment, event: SessionEvent) {
+    fn tell_session(&mut self, env: &mut Environment, event: SessionEvent) {
         if let SessionEvent::Stream(_, _, StreamEvent::Message(LeaderMessage::Grant { .. })) = event
         {
-            self.work.granted(ground);
+            self.work.granted(env);
         }
-        self.drive(ground, |session, now, out| session.handle(now, event, out));
+        self.drive(env, |session, now, out| session.handle(now, event, out));
     }
 
     /// Calls the session, and carries out its actions.
     fn drive(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         call: impl FnOnce(&mut TaskSession, Time, &mut Vec<SessionAction>),
     ) {
-        let now = ground.clock();
+        let now = env.clock();
         let mut actions = Vec::new();
         call(&mut self.session, now, &mut actions);
-        actions.into_iter().for_each(|action| self.perform(ground, action));
+        actions.into_iter().for_each(|action| self.perform(env, action));
         if self.session.holder().deadline().is_some_and(|until| now < until) {
-            self.work.serve(ground);
+            self.work.serve(env);
         }
     }
 
-    fn perform(&mut self, ground: &mut Environment, action: SessionAction) {
+    fn perform(&mut self, env: &mut Environment, action: SessionAction) {
         match action {
-            SessionAction::Open(new) => self.streams.open(ground, new),
-            SessionAction::Send(message) => self.send(ground, message),
-            SessionAction::Close(stream) => self.streams.close(ground, |open| open == stream),
+            SessionAction::Open(new) => self.streams.open(env, new),
+            SessionAction::Send(message) => self.send(env, message),
+            SessionAction::Close(stream) => self.streams.close(env, |open| open == stream),
             SessionAction::Attached(_, settings) => {
-                ground.record(None, || format!("is attached as {}", settings.session));
+                env.record(None, || format!("is attached as {}", settings.session));
                 self.streams.attached();
             }
             SessionAction::Detached(SessionProblem::Lapsed(session)) => {
-                ground.record(None, || format!("sees that its lease for {session} has ended"));
-                ground.tally.count(CountedEvent::Expiries);
+                env.record(None, || format!("sees that its lease for {session} has ended"));
+                env.tally.count(CountedEvent::Expiries);
             }
             SessionAction::Detached(SessionProblem::Ended(_)) => {
-                ground.record(None, || "learns that its session has ended".to_owned());
+                env.record(None, || "learns that its session has ended".to_owned());
             }
             SessionAction::Publish(assignment, _) => {
-                ground.tally.count(CountedEvent::Installs);
-                ground.check(&Observation::Holds { who: ground.place, assignment: &assignment });
+                env.tally.count(CountedEvent::Installs);
+                env.check(&Observation::Holds { who: env.place, assignment: &assignment });
             }
-            SessionAction::Lease(action) => self.perform_on_slices(ground, action),
+            SessionAction::Lease(action) => self.perform_on_slices(env, action),
             SessionAction::Finish(began, slice) => {
-                ground.record(Some(slice), || format!("begins to finish {slice}"));
-                self.work.finishing.begin(ground.clock(), began, slice);
+                env.record(Some(slice), || format!("begins to finish {slice}"));
+                self.work.finishing.begin(env.clock(), began, slice);
             }
             SessionAction::Unseal(keys) => self.work.finishing.unseal(keys),
-            SessionAction::DropSlices(_, after) => self.work.end(ground, after),
+            SessionAction::DropSlices(_, after) => self.work.end(env, after),
             // The application never hangs, and takes its slices from `Hold` in both kinds of job.
             // The task has no cache, and watches only the leader.
             SessionAction::ProbeApplication
@@ -263,44 +263,44 @@ impl SimulatedTask {
         }
     }
 
-    fn perform_on_slices(&mut self, ground: &mut Environment, action: LeaseAction) {
+    fn perform_on_slices(&mut self, env: &mut Environment, action: LeaseAction) {
         match (action, self.session.id()) {
             (LeaseAction::Extend(_), _) => self.gained = true,
             (LeaseAction::Hold(held), Some(session)) => {
                 self.gained = true;
-                self.work.hold(ground, session, self.session.known(), held);
+                self.work.hold(env, session, self.session.known(), held);
             }
             (LeaseAction::Prepare(coming), _) => {
                 let from = coming.from.and_then(|from| self.machine_of(from));
-                self.work.imports.begin(ground.clock(), coming, from);
+                self.work.imports.begin(env.clock(), coming, from);
             }
             (LeaseAction::Release(going), Some(session)) => {
-                ground.record(Some(going.slice), || format!("begins to release {}", going.id));
-                self.check_consent(ground, going.slice);
-                let to = self.machine_of(going.to).unwrap_or(ground.place);
+                env.record(Some(going.slice), || format!("begins to release {}", going.id));
+                self.check_consent(env, going.slice);
+                let to = self.machine_of(going.to).unwrap_or(env.place);
                 self.work.release(going, to, session);
             }
-            (LeaseAction::Resume(id), _) => self.work.resume(ground, id),
+            (LeaseAction::Resume(id), _) => self.work.resume(env, id),
             (LeaseAction::Arrived(id), _) => self.work.imports.arrive(id),
-            (LeaseAction::Discard(id), _) => self.work.imports.discard(id, ground.flaw),
+            (LeaseAction::Discard(id), _) => self.work.imports.discard(id, env.flaw),
             // The old owner sends its state unasked, so `Fetch` needs no work.
             _ => {}
         }
     }
 
     /// Shows the checks a release, if it needed this task's consent.
-    fn check_consent(&self, ground: &mut Environment, slice: Slice) {
+    fn check_consent(&self, env: &mut Environment, slice: Slice) {
         let transit = self.known().get(slice.first()).1.transit.as_deref();
         if transit.is_some_and(|transit| consent_within(self.known(), transit).is_some()) {
-            ground.tally.count(CountedEvent::Consents);
+            env.tally.count(CountedEvent::Consents);
             let is_busy = self.work.guards.any_in(slice);
-            ground.check(&Observation::ReleasesByConsent { who: ground.place, slice, is_busy });
+            env.check(&Observation::ReleasesByConsent { who: env.place, slice, is_busy });
         }
     }
 
-    fn send(&mut self, ground: &mut Environment, mut message: TaskMessage) {
+    fn send(&mut self, env: &mut Environment, mut message: TaskMessage) {
         if let TaskMessage::Answer(_, answer) = &mut message
-            && ground.flaw == Some(Flaw::ClearsBusyKeys)
+            && env.flaw == Some(Flaw::ClearsBusyKeys)
         {
             *answer = OwnerAnswer::Clear;
         }
@@ -308,53 +308,53 @@ impl SimulatedTask {
         if let TaskMessage::Acknowledge(id) = message
             && self.acknowledged.insert(id)
         {
-            ground.record(None, || format!("has released {id}"));
+            env.record(None, || format!("has released {id}"));
         }
-        self.streams.send(ground, message);
+        self.streams.send(env, message);
         if is_heartbeat {
-            self.resend_old_message(ground);
+            self.resend_old_message(env);
         }
     }
 
     /// Sends an old acknowledgement again, as a very late datagram would arrive. The leader must
     /// ignore it.
-    fn resend_old_message(&mut self, ground: &mut Environment) {
+    fn resend_old_message(&mut self, env: &mut Environment) {
         if self.acknowledged.len() > OLD_WORDS {
             self.acknowledged.pop_first();
         }
-        if ground.prng.random_range(0..4_u64) == 0
+        if env.prng.random_range(0..4_u64) == 0
             && let Some(id) = self.acknowledged.last().copied()
         {
-            self.streams.send(ground, TaskMessage::Ready(id));
-            self.streams.send(ground, TaskMessage::Acknowledge(id));
+            self.streams.send(env, TaskMessage::Ready(id));
+            self.streams.send(env, TaskMessage::Acknowledge(id));
         }
     }
 
     /// Sends a load report, if one is due.
-    fn report(&mut self, ground: &mut Environment, field: &LoadProfile) {
-        if ground.clock() < self.next_report {
+    fn report(&mut self, env: &mut Environment, field: &LoadProfile) {
+        if env.clock() < self.next_report {
             return;
         }
-        self.next_report = ground.clock() + REPORT_EVERY;
+        self.next_report = env.clock() + REPORT_EVERY;
         let Some(session) = self.session.id() else { return };
         let held = self.work.held.iter();
         let loads: Vec<_> = held.map(|held| (held.slice, field.of(held.slice))).collect();
         let report = Report::new(session, self.known().generation, REPORT_EVERY, loads);
         let report = report.try_into().expect("the slices are in order");
-        self.streams.send(ground, TaskMessage::Report(Box::new(report)));
+        self.streams.send(env, TaskMessage::Report(Box::new(report)));
     }
 
-    fn leave(&mut self, ground: &mut Environment) {
-        ground.record(None, || "leaves".to_owned());
-        self.drive(ground, |session, _, out| session.stop(out));
-        self.streams.send(ground, TaskMessage::Leave { crashed: false });
-        self.streams.close(ground, |_| true);
+    fn leave(&mut self, env: &mut Environment) {
+        env.record(None, || "leaves".to_owned());
+        self.drive(env, |session, _, out| session.stop(out));
+        self.streams.send(env, TaskMessage::Leave { crashed: false });
+        self.streams.close(env, |_| true);
         self.has_left = true;
     }
 
-    fn wake(&self, ground: &mut Environment) {
+    fn wake(&self, env: &mut Environment) {
         let others = [self.streams.deadline(), self.work.deadline(), Some(self.next_report)];
-        ground.wake_at(others.into_iter().flatten().fold(self.session.deadline(), Time::min));
+        env.wake_at(others.into_iter().flatten().fold(self.session.deadline(), Time::min));
     }
 
     fn machine_of(&self, session: SessionId) -> Option<usize> {

@@ -25,18 +25,18 @@ pub(crate) struct TaskStreams {
 
 impl TaskStreams {
     /// Opens a stream to the first assigner that accepts a connection.
-    pub(crate) fn open(&mut self, ground: &mut Environment, new: NewStream) {
+    pub(crate) fn open(&mut self, env: &mut Environment, new: NewStream) {
         let NewStream { stream, attempt, opening, timeout } = new;
         let assigners = &attempt.assigners;
-        let to = assigners.iter().find(|to| ground.connects(place_of(to))).unwrap_or(&assigners[0]);
+        let to = assigners.iter().find(|to| env.connects(place_of(to))).unwrap_or(&assigners[0]);
         let first = match attempt.unreached_leader {
             Some(leader) => StreamMessage::Unreached(leader, Box::new(opening)),
             None => StreamMessage::Opening(Box::new(opening)),
         };
-        let id = ground.open(place_of(to));
-        ground.send(id, HERE, first);
+        let id = env.open(place_of(to));
+        env.send(id, HERE, first);
         self.open.insert(id, (stream, to.clone()));
-        self.attempt = Some((id, ground.clock() + timeout));
+        self.attempt = Some((id, env.clock() + timeout));
     }
 
     /// Makes the attempt the connection.
@@ -45,18 +45,18 @@ impl TaskStreams {
     }
 
     /// Sends a message, if the session is attached.
-    pub(crate) fn send(&self, ground: &mut Environment, message: TaskMessage) {
+    pub(crate) fn send(&self, env: &mut Environment, message: TaskMessage) {
         if let Some(id) = self.connection {
-            ground.send(id, HERE, StreamMessage::Task(message));
+            env.send(id, HERE, StreamMessage::Task(message));
         }
     }
 
     /// Closes the streams that `is_it` selects.
-    pub(crate) fn close(&mut self, ground: &mut Environment, is_it: impl Fn(StreamId) -> bool) {
+    pub(crate) fn close(&mut self, env: &mut Environment, is_it: impl Fn(StreamId) -> bool) {
         for (id, _) in self.open.extract_if(.., |_, (stream, _)| is_it(*stream)) {
             self.connection.take_if(|connection| *connection == id);
             self.attempt.take_if(|(attempt, _)| *attempt == id);
-            ground.close(id, HERE);
+            env.close(id, HERE);
         }
     }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, PipeWriter, Write as _, pipe};
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, channel};
 
-use mandoline_tests::harness::{PATIENCE, until};
+use mandoline_tests::harness::{TEST_TIMEOUT, until};
 
 use crate::clients::rust_driver;
 
@@ -57,7 +57,7 @@ impl Driver {
     }
 
     pub(super) fn answer(&self) -> String {
-        self.answers.recv_timeout(PATIENCE).expect("the driver answers")
+        self.answers.recv_timeout(TEST_TIMEOUT).expect("the driver answers")
     }
 
     pub(super) fn ask(&mut self, command: &str) -> String {

@@ -9,7 +9,7 @@ use mandoline::Clerk;
 use mandoline::http::key::{Key, KeyFrom};
 use mandoline::http::route::{RouteLayer, Routing};
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::harness::{PATIENCE, text};
+use mandoline_tests::harness::{TEST_TIMEOUT, text};
 use tower::{Layer as _, ServiceExt as _};
 
 /// Answers commands until the input or the output ends.
@@ -38,7 +38,7 @@ pub(super) fn run(sources: &str, input: PipeReader, mut output: PipeWriter) {
 }
 
 async fn send(clerk: &Clerk, method: &str, key: &str) -> String {
-    let routing = Routing::with_timeout(clerk.clone(), KeyFrom::typed(), PATIENCE);
+    let routing = Routing::with_timeout(clerk.clone(), KeyFrom::typed(), TEST_TIMEOUT);
     let client = Client::builder(TokioExecutor::new()).build_http();
     let request = http::Request::builder().method(method).uri(format!("/{key}"));
     let request = request.extension(Key::of(&bytes(key))).body(Body::empty()).unwrap();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use axum::response::Response;
-use mandoline_tests::harness::{PATIENCE, until};
+use mandoline_tests::harness::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -103,7 +103,7 @@ impl Player {
     }
 
     fn expect_watch(&mut self, expected: &str) {
-        let watch = self.watches.recv_timeout(PATIENCE).expect("the client opens a watch");
+        let watch = self.watches.recv_timeout(TEST_TIMEOUT).expect("the client opens a watch");
         let known = expected.trim_end_matches(" elsewhere");
         assert_eq!(watch.known.map_or_else(|| "none".to_owned(), |it| it.to_string()), known);
         let is_same_source = self.last_source == Some(watch.source);

@@ -22,7 +22,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use crate::callers::{PATIENCE, number};
+use crate::callers::{TEST_TIMEOUT, number};
 use crate::large_cluster::cpu_time;
 use crate::session::scripted_task::{Raw, info, register};
 
@@ -111,7 +111,7 @@ async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
         balance_every: 60 * rare,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), PATIENCE).await.unwrap();
+    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
 
     let node = &cluster.nodes[0];
     let address = node.client.to_string();
@@ -149,7 +149,7 @@ async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
         });
     }
     let all = async |_: &Cluster| (registered.load(Ordering::Relaxed) == TASKS).then_some(());
-    cluster.until("the tasks to register", PATIENCE, all).await.unwrap();
+    cluster.until("the tasks to register", TEST_TIMEOUT, all).await.unwrap();
     let client = AssignmentsClient::connect(format!("http://{address}")).await.unwrap();
     BusyLeader { process, client, headers, events: beats, is_quiet, tasks, _cluster: cluster }
 }

@@ -17,7 +17,7 @@ use hyper_util::server::conn::auto;
 use mandoline::http::backhaul::BackhaulLayer;
 use mandoline::http::key::KeyFrom;
 use mandoline::{Assignment, Clerk, Generation, SessionId, Slicelet};
-use mandoline_tests::harness::{PATIENCE, ask, free_ports, local, text, until};
+use mandoline_tests::harness::{TEST_TIMEOUT, ask, free_ports, local, text, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -187,7 +187,7 @@ async fn describe(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, h
 
 fn open(to: SocketAddr, start: &str, fields: &str) -> TcpStream {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let head = format!("{start} HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n{fields}\r\n");
     stream.write_all(head.as_bytes()).unwrap();
     stream

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use mandoline_tests::harness::{
-    Answer, PATIENCE, Process, ask, free_ports, local, mandoline, run_with, text, until,
+    Answer, Process, TEST_TIMEOUT, ask, free_ports, local, mandoline, run_with, text, until,
 };
 
 use crate::gate::server::{HOOK, HookMode, Server};
@@ -137,7 +137,7 @@ impl Caller {
 
     fn send_head(address: SocketAddr, start: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let request = format!("{start} HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         Self(BufReader::new(stream))

@@ -12,7 +12,7 @@ use http::StatusCode;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, Process, free_port};
 use mandoline_tests::harness::program;
-use mandoline_tests::harness::{PATIENCE, ask, json, until};
+use mandoline_tests::harness::{TEST_TIMEOUT, ask, json, until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -105,7 +105,7 @@ async fn the_released_server_gets_its_headers_and_each_reason_of_the_hook() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec =
         JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new("rooms".parse().unwrap()) };
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.nodes[0].client.to_string();
     let start = async |name, more| {
         let flags = &format!("--job rooms --assigners {assigner} {more}");
@@ -115,7 +115,7 @@ async fn the_released_server_gets_its_headers_and_each_reason_of_the_hook() {
     let (_agent_a, a) = start("a", "").await;
     let (agent_b, b) = start("b", "").await;
     let (_agent_c, c) = start("c", "--idle-after 200ms").await;
-    cluster.served("rooms", 3, PATIENCE).await.unwrap();
+    cluster.served("rooms", 3, TEST_TIMEOUT).await.unwrap();
     let move_to = |name, server: &Server| {
         let pin = ["assignment", "pin", "rooms", "key:notes", name, "--json"];
         json(&[&pin[..], &["--assigners", &assigner]].concat());

@@ -23,7 +23,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use mandoline_tests::harness::{Answer, PATIENCE, text};
+use mandoline_tests::harness::{Answer, TEST_TIMEOUT, text};
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
 const VERSIONS: [(&str, &str); 4] =
@@ -82,7 +82,7 @@ fn send(address: SocketAddr, request: &str, headers: &[&str], body: &str) -> Ans
     lines.extend(headers.iter().copied().map(str::to_owned));
     let message = format!("{}\r\nconnection: close\r\n\r\n{body}", lines.join("\r\n"));
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.write_all(message.as_bytes()).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::agents::{AgentOptions, Server};
 use super::released;
 use crate::alarms::raised;
-use crate::callers::{Callers, PATIENCE, assert_none};
+use crate::callers::{Callers, TEST_TIMEOUT, assert_none};
 
 const TASKS: usize = 4;
 /// Number of keys.
@@ -62,20 +62,20 @@ async fn start_task(cluster: &mut Cluster, name: &str, kind: TaskKind, program: 
 async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
     let mut process = cluster.nodes[index].process.take().expect("it runs");
     process.terminate().unwrap();
-    let ended = process.wait_ended(PATIENCE).await.unwrap();
+    let ended = process.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert!(ended.success(), "{ended}: {}", process.log_tail());
     program.clone_into(&mut cluster.program);
     cluster.start_node(index).unwrap();
-    cluster.settled(PATIENCE).await.unwrap();
+    cluster.settled(TEST_TIMEOUT).await.unwrap();
 }
 
 /// Does the same with a task, and waits until all keys are served.
 async fn restart_task(cluster: &mut Cluster, task: &mut Task, program: &Path) {
     task.process.terminate().unwrap();
-    let ended = task.process.wait_ended(PATIENCE).await.unwrap();
+    let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
     *task = start_task(cluster, &task.name, task.kind, program).await;
-    cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+    cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
 }
 
 /// Lets one server after another fail its health checks until it has no keys, and then recover.
@@ -91,7 +91,7 @@ async fn fail_health_checks(cluster: &Cluster, tasks: &[Task]) {
                 let has_keys = owners.filter_map(|it| it.task?.info).any(|it| it.name == *name);
                 (has_keys == is_healthy).then_some(())
             };
-            cluster.until(&format!("{name} to {what} keys"), PATIENCE, look).await.unwrap();
+            cluster.until(&format!("{name} to {what} keys"), TEST_TIMEOUT, look).await.unwrap();
         }
     }
 }
@@ -207,7 +207,7 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         share_token(&mut cluster);
     }
     let mut cluster = cluster.start_nodes().await.unwrap();
-    cluster.apply(&(&spec).into(), PATIENCE).await.unwrap();
+    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
 
     // Tasks of both versions begin with assigners of the old version.
     let mut tasks = vec![];
@@ -215,7 +215,7 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         let version = [old, new][index % 2];
         tasks.push(start_task(&mut cluster, &format!("kv-{index}"), kind, version).await);
     }
-    cluster.served("kv", TASKS, PATIENCE).await.unwrap();
+    cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
     let mut proxies = vec![];
     for (name, program) in [("old-proxy", old), ("new-proxy", new)] {
         program.clone_into(&mut cluster.program);
@@ -236,7 +236,7 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
 
     // The leader comes last. One node returns to the old version meanwhile, as in a cancelled
     // update. The leader first restarts as it is, so that an old node follows a new one.
-    let leader = cluster.settled(PATIENCE).await.unwrap().index;
+    let leader = cluster.settled(TEST_TIMEOUT).await.unwrap().index;
     let first = (leader + 1) % 3;
     let second = (leader + 2) % 3;
     let steps =

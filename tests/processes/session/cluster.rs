@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use mandoline_tests::harness::PATIENCE;
+pub(crate) use mandoline_tests::harness::TEST_TIMEOUT;
 
 pub(crate) fn kv() -> JobName {
     "kv".parse().unwrap()
@@ -77,7 +77,7 @@ impl Node {
             assigner.finished().await.unwrap();
             over.send(()).unwrap();
         });
-        let (address, consensus) = assigner.recv_timeout(PATIENCE).expect("the node starts");
+        let (address, consensus) = assigner.recv_timeout(TEST_TIMEOUT).expect("the node starts");
         let finished = Some(finished);
         let runtime = Some(runtime);
         Self { address, consensus, stop, finished, runtime, _data: data }
@@ -95,7 +95,7 @@ impl Node {
     /// Shuts the node down.
     pub(crate) async fn stop(mut self) {
         self.stop.cancel();
-        let finished = tokio::time::timeout(PATIENCE, self.finished.take().unwrap()).await;
+        let finished = tokio::time::timeout(TEST_TIMEOUT, self.finished.take().unwrap()).await;
         finished.expect("the node stops").unwrap();
     }
 }
@@ -168,7 +168,7 @@ impl Cluster {
                 assert!(matches!(error, ProposeError::NotLeader { .. }), "{error}");
             }
         };
-        tokio::time::timeout(PATIENCE, applied).await.expect("a leader stays for long enough");
+        tokio::time::timeout(TEST_TIMEOUT, applied).await.expect("a leader stays for long enough");
     }
 
     /// Returns the leader's assignment of the job.
@@ -187,5 +187,7 @@ pub(crate) async fn eventually<T>(what: &str, answer: impl Fn() -> Option<T>) ->
             mandoline_tests::harness::next_poll().await;
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("there never was {what}"))
+    tokio::time::timeout(TEST_TIMEOUT, found)
+        .await
+        .unwrap_or_else(|_| panic!("there never was {what}"))
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::session::cluster::{Cluster, PATIENCE, default_heartbeat, kv};
+use crate::session::cluster::{Cluster, TEST_TIMEOUT, default_heartbeat, kv};
 use crate::session::scripted_task::{Raw, info, register};
 use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};
 
@@ -28,7 +28,7 @@ const EVERYTHING: pb::Slice = pb::Slice { first: 0, last: u64::MAX };
 /// Repeats a step every 20 ms until it returns something.
 async fn driven<T>(what: &str, mut step: impl AsyncFnMut() -> Option<T>) -> T {
     let mut tick = interval(Duration::from_millis(20));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         tick.tick().await;
         if let Some(found) = step().await {

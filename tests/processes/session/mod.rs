@@ -9,7 +9,7 @@ mod slow_tasks;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::cluster::{Cluster, PATIENCE, default_heartbeat, eventually, kv, quick};
+use self::cluster::{Cluster, TEST_TIMEOUT, default_heartbeat, eventually, kv, quick};
 use self::scripted_task::{Raw, attach, info, register};
 use mandoline::slicelet::{Builder, NotReady, SessionProblem, Shutdown, Slicelet, State};
 use mandoline_core::command::Command;
@@ -211,7 +211,7 @@ fn task(cluster: &Cluster, number: u16) -> Builder {
 }
 
 async fn ready(slicelet: &Slicelet) -> SessionId {
-    let ready = timeout(PATIENCE, slicelet.ready()).await;
+    let ready = timeout(TEST_TIMEOUT, slicelet.ready()).await;
     ready.unwrap_or_else(|_| panic!("never ready: {slicelet:?}")).unwrap();
     // On a busy machine, the task may already be looking for the leader again.
     eventually("a session", || match slicelet.state() {
@@ -338,7 +338,7 @@ async fn a_second_process_under_a_living_name_waits_for_its_end() {
     let first = task(&cluster, 1).start().unwrap();
     let session = ready(&first).await;
     let second = task(&cluster, 1).start().unwrap();
-    let refused = timeout(PATIENCE, second.ready()).await.expect("an answer");
+    let refused = timeout(TEST_TIMEOUT, second.ready()).await.expect("an answer");
     assert!(matches!(refused, Err(NotReady::Refused(SessionProblem::NameTaken(_)))), "{refused:?}");
     drop(first);
     comes_to(&second, "registered", |task| matches!(task.state(), State::Attached { .. })).await;

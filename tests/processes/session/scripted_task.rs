@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status, Streaming};
 
-use crate::session::cluster::PATIENCE;
+use crate::session::cluster::TEST_TIMEOUT;
 
 pub(crate) struct Raw {
     requests: mpsc::Sender<pb::SessionRequest>,
@@ -68,7 +68,8 @@ impl Raw {
 
     /// Returns the next reply, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Reply>, Status> {
-        let reply = timeout(PATIENCE, self.replies.message()).await.expect("a reply in time")?;
+        let reply =
+            timeout(TEST_TIMEOUT, self.replies.message()).await.expect("a reply in time")?;
         Ok(reply.map(|reply| reply.reply.unwrap()))
     }
 

@@ -21,7 +21,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
-use mandoline_tests::harness::PATIENCE;
+use mandoline_tests::harness::TEST_TIMEOUT;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -127,7 +127,7 @@ impl Leader {
                 }
             }
         };
-        let listener = tokio::time::timeout(PATIENCE, bound).await;
+        let listener = tokio::time::timeout(TEST_TIMEOUT, bound).await;
         self.serve(listener.expect("the port is free again"));
     }
 
@@ -253,7 +253,7 @@ impl Leader {
                 heard.changed().await.unwrap();
             }
         };
-        tokio::time::timeout(PATIENCE, found)
+        tokio::time::timeout(TEST_TIMEOUT, found)
             .await
             .unwrap_or_else(|_| panic!("the leader never heard {what}"))
     }

@@ -18,7 +18,7 @@ use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_proto::pb::session_request::Request as Asked;
-use mandoline_tests::harness::PATIENCE;
+use mandoline_tests::harness::TEST_TIMEOUT;
 use tokio::time::timeout;
 
 use self::fake_leader::{Leader, kv, quick};
@@ -45,7 +45,7 @@ fn noting(assigners: &[&Leader]) -> (Slicelet, Heard) {
 }
 
 async fn ready(slicelet: &Slicelet) -> SessionId {
-    let ready = timeout(PATIENCE, slicelet.ready()).await;
+    let ready = timeout(TEST_TIMEOUT, slicelet.ready()).await;
     ready.unwrap_or_else(|_| panic!("never ready: {:?}", slicelet.state())).unwrap();
     let State::Attached { session, .. } = slicelet.state() else { panic!("just attached") };
     session
@@ -58,7 +58,7 @@ async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> boo
             mandoline_tests::harness::next_poll().await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
+    timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
 }
 
 fn is_alone(slicelet: &Slicelet) -> bool {
@@ -246,7 +246,7 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
     leader.restart().await;
     assert_eq!(ready(&slicelet).await, session);
     assert_eq!(heard.lock().unwrap().len(), 1, "it came once");
-    let left = timeout(PATIENCE, async {
+    let left = timeout(TEST_TIMEOUT, async {
         while follower.watchers() > 0 {
             mandoline_tests::harness::next_poll().await;
         }
@@ -392,7 +392,7 @@ async fn a_drained_task_leaves_with_nothing_left() {
         .hears("the session again", |asked| matches!(asked, Asked::Attach(_)).then_some(()))
         .await;
     leader.give(Slice::FULL, other);
-    let outcome = timeout(PATIENCE, shutdown).await.expect("the shutdown ends");
+    let outcome = timeout(TEST_TIMEOUT, shutdown).await.expect("the shutdown ends");
     assert_eq!(outcome.unwrap(), Shutdown::Drained);
     leader.hears("a goodbye", |asked| matches!(asked, Asked::Leave(_)).then_some(())).await;
     assert_eq!((leader.sessions(), slicelet.state()), (vec![other], State::Stopped));
@@ -406,7 +406,7 @@ async fn a_task_whose_slices_nobody_takes_leaves_after_its_grace() {
     let session = ready(&slicelet).await;
     leader.give(Slice::FULL, session);
     comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
-    let outcome = timeout(PATIENCE, slicelet.shutdown()).await.expect("it ends");
+    let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await.expect("it ends");
     assert_eq!(outcome, Shutdown::GraceOver { slices: 1 });
     assert!(!slicelet.owns(b"x"));
     assert_eq!(leader.sessions(), []);
@@ -431,11 +431,11 @@ async fn a_callback_that_blocks_does_not_hold_a_shutdown() {
         let session = ready(&slicelet).await;
         leader.give(Slice::FULL, session);
         if blocks_on_added {
-            timeout(PATIENCE, is_entered.recv()).await.expect("it is called");
+            timeout(TEST_TIMEOUT, is_entered.recv()).await.expect("it is called");
         } else {
             comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
         }
-        let outcome = timeout(PATIENCE, slicelet.shutdown()).await;
+        let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await;
         let expected =
             if blocks_on_added { Shutdown::Drained } else { Shutdown::GraceOver { slices: 1 } };
         assert_eq!(outcome.expect("the shutdown ends"), expected);
@@ -458,16 +458,16 @@ async fn the_last_task_has_its_grace_period_for_its_last_callback() {
         entered.blocking_send(()).unwrap();
         held.lock().unwrap().recv().unwrap_err();
     };
-    let slicelet = task(&[&leader]).grace(PATIENCE * 10).on_removed(store).start().unwrap();
+    let slicelet = task(&[&leader]).grace(TEST_TIMEOUT * 10).on_removed(store).start().unwrap();
     leader.give(Slice::FULL, ready(&slicelet).await);
     comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
     let mut shutdown = tokio::spawn(async move { slicelet.shutdown().await });
-    timeout(PATIENCE, is_entered.recv()).await.expect("it is called");
+    timeout(TEST_TIMEOUT, is_entered.recv()).await.expect("it is called");
     tokio::time::pause();
     timeout(Duration::from_secs(10), &mut shutdown).await.expect_err("it waits for the callback");
     tokio::time::resume();
     drop(release);
-    let outcome = timeout(PATIENCE, shutdown).await.expect("the shutdown ends");
+    let outcome = timeout(TEST_TIMEOUT, shutdown).await.expect("the shutdown ends");
     assert_eq!(outcome.unwrap(), Shutdown::GraceOver { slices: 1 });
 }
 
@@ -475,8 +475,8 @@ async fn the_last_task_has_its_grace_period_for_its_last_callback() {
 async fn a_task_that_never_found_a_leader_leaves_at_once() {
     let leader = Leader::start().await;
     leader.stop();
-    let slicelet = task(&[&leader]).grace(PATIENCE * 10).start().unwrap();
-    let outcome = timeout(PATIENCE, slicelet.shutdown()).await.expect("it does not wait");
+    let slicelet = task(&[&leader]).grace(TEST_TIMEOUT * 10).start().unwrap();
+    let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await.expect("it does not wait");
     assert_eq!(outcome, Shutdown::Drained);
 }
 
@@ -495,12 +495,12 @@ async fn a_name_or_address_that_is_taken_is_said_and_asked_for_again() {
     let first = task(&[&leader]).start().unwrap();
     let session = ready(&first).await;
     let second = task(&[&leader]).start().unwrap();
-    let refused = timeout(PATIENCE, second.ready()).await.expect("an answer");
+    let refused = timeout(TEST_TIMEOUT, second.ready()).await.expect("an answer");
     assert!(matches!(refused, Err(NotReady::Refused(SessionProblem::NameTaken(_)))), "{refused:?}");
     let third =
         Slicelet::builder("kv", "t3", "127.0.0.1:9000").assigners([&leader.address]).start();
     let third = third.unwrap();
-    let refused = timeout(PATIENCE, third.ready()).await.expect("an answer");
+    let refused = timeout(TEST_TIMEOUT, third.ready()).await.expect("an answer");
     assert!(
         matches!(refused, Err(NotReady::Refused(SessionProblem::AddressTaken(_)))),
         "{refused:?}"
@@ -563,7 +563,7 @@ async fn peers_watch_what_a_task_knows() {
     .await
     .unwrap();
     let mut updates = client.watch(request).await.unwrap().into_inner();
-    let update = timeout(PATIENCE, updates.message()).await.expect("an update");
+    let update = timeout(TEST_TIMEOUT, updates.message()).await.expect("an update");
     let mut assembler = mandoline_proto::update::Assembler::default();
     let known = assembler.take(update.unwrap().unwrap()).unwrap();
     let expected = slicelet.assignment();

@@ -38,7 +38,7 @@ use crate::raft::types::ClusterMember;
 use crate::sessions::Sessions;
 
 /// Longer than any wait in these tests, also on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster of one node, which serves tasks.
 struct TestNode {
@@ -119,7 +119,7 @@ impl TestNode {
 
     async fn stop(self) {
         self.stop.cancel();
-        timeout(PATIENCE, self.leader_loop).await.expect("the loop never stopped").unwrap();
+        timeout(TEST_TIMEOUT, self.leader_loop).await.expect("the loop never stopped").unwrap();
         self.server.abort();
     }
 }
@@ -156,7 +156,7 @@ async fn a_task_that_does_not_read_is_cut_off() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, cut_off).await.expect("the stream was never cut off");
+    timeout(TEST_TIMEOUT, cut_off).await.expect("the stream was never cut off");
     assert_eq!(node.sessions.count(), 0);
     drop((unread, client));
     node.stop().await;
@@ -188,7 +188,7 @@ async fn open_session(
 }
 
 async fn next(replies: &mut Streaming<pb::SessionReply>) -> Reply {
-    let reply = timeout(PATIENCE, replies.message()).await.expect("a reply");
+    let reply = timeout(TEST_TIMEOUT, replies.message()).await.expect("a reply");
     reply.unwrap().unwrap().reply.unwrap()
 }
 
@@ -198,7 +198,7 @@ async fn a_task_learns_who_may_follow_its_job() {
     let read = Arc::clone(&content);
     let file = AccessFile::new(callers("ann"), move || Ok(read.lock().unwrap().clone()));
     let access = AccessConfig { callers: Some(file.clone()), ..AccessConfig::default() };
-    let node = TestNode::start(PATIENCE, &access).await;
+    let node = TestNode::start(TEST_TIMEOUT, &access).await;
     let job: JobName = "kv".parse().unwrap();
     let spec = JobSpec::new(job.clone());
     node.consensus.propose(Command::ApplyJob { spec, if_version: None }).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
-use super::kit::{Cluster, PATIENCE, apply, until};
+use super::kit::{Cluster, TEST_TIMEOUT, apply, until};
 use super::relay::Network;
 use crate::raft::config::{SnapshotSchedule, Timings};
 
@@ -58,7 +58,7 @@ async fn has_a_leader_that_stays(cluster: &Cluster, round_trip: Duration) {
             }
         }
     };
-    timeout(PATIENCE, stays).await.expect("waited for a leader that stays");
+    timeout(TEST_TIMEOUT, stays).await.expect("waited for a leader that stays");
 }
 
 #[tokio::test]
@@ -80,10 +80,10 @@ async fn nodes_300_ms_apart_have_a_leader_that_stays() {
 async fn a_command_takes_one_round_trip() {
     // No heartbeat is due and no call times out during the test.
     let timings = Timings {
-        heartbeat: 2 * PATIENCE,
-        election_min: 10 * PATIENCE,
-        election_max: 20 * PATIENCE,
-        proposal_timeout: PATIENCE,
+        heartbeat: 2 * TEST_TIMEOUT,
+        election_min: 10 * TEST_TIMEOUT,
+        election_max: 20 * TEST_TIMEOUT,
+        proposal_timeout: TEST_TIMEOUT,
     };
     let cluster = apart_with(3, Duration::ZERO, timings).await;
     cluster.propose(apply("a")).await;

@@ -26,7 +26,7 @@ use crate::raft::types::ClusterMember;
 use crate::raft::{Consensus, ProposeError, RaftRole};
 
 /// Longer than any wait in these tests, also on a busy machine. It only ends a test that hangs.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Shorter than the defaults, for fast tests.
 pub(crate) const TIMINGS: Timings = Timings {
@@ -53,7 +53,7 @@ pub(crate) async fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 /// Waits until `find` gives something, and returns that. A second look might not find it again.
 pub(crate) async fn until_found<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(found) = find() {
             return found;
@@ -155,7 +155,7 @@ pub(crate) async fn start(place: &mut Place, options: Options) -> Result<Running
         features,
         access_file: None,
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     let mut storage = storage;
     let consensus = loop {
         let config = config(storage.take().unwrap_or_else(|| Storage::Dir(place.dir.clone())));
@@ -345,7 +345,7 @@ impl Cluster {
 
     /// Proposes at the leader, and retries until the command is applied.
     pub(crate) async fn propose(&self, command: Command) -> ApplyResult {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let at = self.leader().await;
             match self.node(at).propose(command.clone()).await {

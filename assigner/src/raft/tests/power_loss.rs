@@ -15,7 +15,7 @@ use rand_xoshiro::SplitMix64;
 use tokio_util::sync::CancellationToken;
 
 use super::faulty_disk::{DiskFaults, FaultyDisk};
-use super::kit::{PATIENCE, apply, job, version};
+use super::kit::{TEST_TIMEOUT, apply, job, version};
 use crate::raft::bootstrap::RaftStartError;
 use crate::raft::config::{Bootstrap, PeerTransport, RaftConfig, SnapshotSchedule, Timings};
 use crate::raft::disk::DiskError;
@@ -96,7 +96,7 @@ async fn write(node: &Consensus, acknowledged: &Arc<Mutex<Acknowledged>>, life: 
     let first = propose(node, apply("a")).await;
     if first.is_some() {
         let writing = Box::pin(async { tokio::join!(tasks, futures_util::future::join_all(jobs)) });
-        tokio::time::timeout(PATIENCE, writing).await.expect("waited for the disk to fail");
+        tokio::time::timeout(TEST_TIMEOUT, writing).await.expect("waited for the disk to fail");
     }
 }
 
@@ -146,7 +146,7 @@ async fn leads(node: &Consensus) -> bool {
     let mut role = node.role();
     let leads = role.wait_for(|role| matches!(role, RaftRole::Leader { .. }));
     tokio::select! {
-        led = tokio::time::timeout(PATIENCE, leads) => led.expect("waited for the node to lead").is_ok(),
+        led = tokio::time::timeout(TEST_TIMEOUT, leads) => led.expect("waited for the node to lead").is_ok(),
         _ = node.failed() => false,
     }
 }
@@ -171,7 +171,7 @@ async fn after_500_power_cuts_everything_acknowledged_is_there() {
                     lives += 1;
                     write(&node, &acknowledged, cut).await;
                 }
-                let failure = tokio::time::timeout(PATIENCE, node.failed())
+                let failure = tokio::time::timeout(TEST_TIMEOUT, node.failed())
                     .await
                     .expect("waited for a failure");
                 assert!(
@@ -257,7 +257,7 @@ async fn fails(
         write(&node, acknowledged, 1).await;
     }
     let failure =
-        tokio::time::timeout(PATIENCE, node.failed()).await.expect("waited for a failure");
+        tokio::time::timeout(TEST_TIMEOUT, node.failed()).await.expect("waited for a failure");
     assert!(
         matches!(failure, NodeFailure::Disk(_) | NodeFailure::Start(_)),
         "{faults:?}: {failure}"

@@ -84,13 +84,13 @@ async fn a_member_that_is_added_with_another_address_is_looked_for_there() {
     let before = known();
 
     let nowhere = Place::new(cluster.dir.path(), "nowhere").member;
-    let added = consensus.add_member(id, nowhere.clone(), super::kit::PATIENCE).await;
+    let added = consensus.add_member(id, nowhere.clone(), super::kit::TEST_TIMEOUT).await;
     assert_eq!(added, Err(MemberError::NotThere { node: id, peer: nowhere.peer }));
     assert_eq!(known(), before);
 
     let mut member = before.clone();
     member.client = "elsewhere:7400".to_owned();
-    consensus.add_member(id, member.clone(), super::kit::PATIENCE).await.unwrap();
+    consensus.add_member(id, member.clone(), super::kit::TEST_TIMEOUT).await.unwrap();
     assert_eq!(known(), member);
     cluster.kill((leader + 2) % 3);
     cluster.propose(apply("a")).await;

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use super::kit::{
-    Options, PATIENCE, Place, Running, apply, job, start, until, until_found, version,
+    Options, Place, Running, TEST_TIMEOUT, apply, job, start, until, until_found, version,
 };
 use crate::raft::config::{Bootstrap, PeerTransport};
 use crate::raft::{ProposeError, RaftRole};
@@ -170,7 +170,7 @@ impl Net {
                 }
             }
         };
-        timeout(PATIENCE, write).await.expect("a command is accepted in time")
+        timeout(TEST_TIMEOUT, write).await.expect("a command is accepted in time")
     }
 
     /// Returns the newest term that had a leader.

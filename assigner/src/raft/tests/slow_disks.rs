@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::kit::{Cluster, PATIENCE, apply, until};
+use super::kit::{Cluster, TEST_TIMEOUT, apply, until};
 use crate::raft::config::{SnapshotSchedule, Timings};
 
 const SLOW: Duration = Duration::from_millis(300);
@@ -34,7 +34,7 @@ async fn a_node_has_the_whole_log_soon_after_its_disk_was_slow() {
     cluster.all_have("a", version).await;
     cluster.kill(other);
     // The slow node is half of the majority now.
-    timeout(PATIENCE, cluster.propose(apply("a"))).await.expect("waited for a majority");
+    timeout(TEST_TIMEOUT, cluster.propose(apply("a"))).await.expect("waited for a majority");
 }
 
 #[tokio::test]

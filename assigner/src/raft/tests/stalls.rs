@@ -7,7 +7,7 @@ use mandoline_core::command::NodeId;
 use tokio::time::timeout;
 
 use super::far_peers::apart;
-use super::kit::{Cluster, PATIENCE, apply, until, version};
+use super::kit::{Cluster, TEST_TIMEOUT, apply, until, version};
 use crate::raft::config::Timings;
 use crate::raft::pre_vote::stands_by_leader;
 
@@ -79,5 +79,5 @@ async fn voters_do_not_wait_for_a_leader_whose_process_has_ended() {
     };
     assert!(stands_by().await);
     cluster.kill(led);
-    timeout(PATIENCE, async { while stands_by().await {} }).await.unwrap();
+    timeout(TEST_TIMEOUT, async { while stands_by().await {} }).await.unwrap();
 }

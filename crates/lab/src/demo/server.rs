@@ -392,7 +392,7 @@ mod tests {
     use crate::demo::testing::Part;
 
     /// After this time something hangs, even on a busy machine.
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
     async fn serve(part: Slice) -> (DemoServer, Arc<Part>, CancellationToken) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -419,7 +419,7 @@ mod tests {
             while let Ok(1..) = stream.read_buf(&mut reply).await {}
             String::from_utf8(reply).unwrap()
         };
-        let reply = timeout(PATIENCE, exchange).await.expect("an answer in time");
+        let reply = timeout(TEST_TIMEOUT, exchange).await.expect("an answer in time");
         let lines = reply
             .lines()
             .filter(|line| !line.starts_with("date: ") && *line != "connection: close")
@@ -449,7 +449,7 @@ mod tests {
         check(&server, "DELETE /kv/a%20b\n\r\n", none).await;
         assert_eq!(part.counted(), 6.5, "four at 1 and one at 2.5");
         stop.cancel();
-        timeout(PATIENCE, server.finished()).await.expect("it stops in time");
+        timeout(TEST_TIMEOUT, server.finished()).await.expect("it stops in time");
     }
 
     #[tokio::test]

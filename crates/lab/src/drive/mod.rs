@@ -387,7 +387,7 @@ mod tests {
     use crate::demo::testing::Part;
 
     /// After this time something hangs, even on a busy machine.
-    const PATIENCE: Duration = Duration::from_secs(120);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
     async fn task(name: &str) -> (DemoServer, Arc<Part>, CancellationToken) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -416,7 +416,7 @@ mod tests {
 
     async fn finish(driver: &mut Driver) -> RunTotals {
         let (totals, error) =
-            timeout(PATIENCE, driver.finished()).await.expect("the run ends in time");
+            timeout(TEST_TIMEOUT, driver.finished()).await.expect("the run ends in time");
         assert!(error.is_none(), "{error:?}");
         totals
     }
@@ -450,7 +450,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let waited = timeout(PATIENCE, wait).await;
+        let waited = timeout(TEST_TIMEOUT, wait).await;
         waited.unwrap_or_else(|_| panic!("never {what}: {:?}", driver.totals()));
     }
 
@@ -581,7 +581,7 @@ mod tests {
         assert!(totals.errors[0].ends_with("no answer within 100ms"), "{:?}", totals.errors);
 
         // The timeout of the request would come long after the end of this test.
-        let limits = RunLimits { timeout: PATIENCE * 10, ..RunLimits::default() };
+        let limits = RunLimits { timeout: TEST_TIMEOUT * 10, ..RunLimits::default() };
         let mut driver = Driver::start(address, load, limits, &stop).await.unwrap();
         stop.cancel();
         let totals = finish(&mut driver).await;
@@ -617,7 +617,8 @@ mod tests {
         let stop = CancellationToken::new();
         let mut driver =
             Driver::start(server.address(), load, RunLimits::default(), &stop).await.unwrap();
-        let (_, error) = timeout(PATIENCE, driver.finished()).await.expect("the run ends in time");
+        let (_, error) =
+            timeout(TEST_TIMEOUT, driver.finished()).await.expect("the run ends in time");
         let error = error.expect("the trace is not in order");
         let is_unsorted = matches!(error.problem, InputProblem::Unsorted { .. });
         assert!(is_unsorted && error.line == Some(3), "{error:?}");

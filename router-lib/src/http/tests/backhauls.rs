@@ -23,7 +23,7 @@ use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt, service_fn};
 
-use super::kit::{Echo, Fleet, MIDDLE, PATIENCE, key_in};
+use super::kit::{Echo, Fleet, MIDDLE, TEST_TIMEOUT, key_in};
 use crate::http::backhaul::BackhaulLayer;
 use crate::http::connect::connector_http2;
 use crate::http::headers::{HOPS, PROXY_STATUS};
@@ -97,7 +97,7 @@ fn client() -> Client<HttpConnector, Any> {
 async fn ask(fleet: &Fleet, at: usize, path: &str, body: Any) -> Response<Incoming> {
     let uri = format!("http://{}{path}", fleet.tasks[at].address);
     let request = Request::post(uri).body(body).unwrap();
-    tokio::time::timeout(PATIENCE, client().request(request)).await.unwrap().unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, client().request(request)).await.unwrap().unwrap()
 }
 
 async fn text(answer: Response<Incoming>) -> String {
@@ -131,7 +131,7 @@ async fn whoever_is_asked_the_owner_answers() {
 #[tokio::test]
 async fn the_owner_is_told_for_which_host_a_request_by_http2_is() {
     let fleet = two_halves().await;
-    let client = Http2Connections::new(connector_http2(PATIENCE));
+    let client = Http2Connections::new(connector_http2(TEST_TIMEOUT));
     for upper in [false, true] {
         let uri = format!("http://shop.example:8080/host/{}", key_in(upper));
         let request = Request::get(uri).body(any(Empty::new())).unwrap();
@@ -192,12 +192,12 @@ async fn who_reads_slowly_slows_the_sender_down() {
         }
     };
     let (sent_on, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(first, reading) }).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(first, reading) }).await.unwrap();
     sent_on.unwrap();
     // When the client leaves, the sender notices.
     drop(answer);
     let gone = async { while send.send(Ok(Frame::data(part.clone()))).await.is_ok() {} };
-    tokio::time::timeout(PATIENCE, gone).await.expect("it is told to stop");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("it is told to stop");
 }
 
 #[tokio::test]
@@ -285,7 +285,7 @@ async fn a_client_that_came_by_tls_is_forwarded_and_its_host_goes_on() {
     // The URI as hyper's server has it from HTTP/2 behind TLS.
     let uri = format!("https://kv.example/kv/{}", key_in(true));
     let request = Request::get(uri).version(Version::HTTP_2).body(any(Empty::new())).unwrap();
-    let answer = tokio::time::timeout(PATIENCE, here.oneshot(request)).await.unwrap().unwrap();
+    let answer = tokio::time::timeout(TEST_TIMEOUT, here.oneshot(request)).await.unwrap().unwrap();
     assert_eq!(answer.status(), StatusCode::OK);
     assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "t2");
 }
@@ -321,7 +321,7 @@ async fn half_a_response_does_not_look_whole() {
                 true => fleet.tasks[1].stop(),
                 false => cut.notify_one(),
             }
-            let rest = tokio::time::timeout(PATIENCE, body.collect()).await.unwrap();
+            let rest = tokio::time::timeout(TEST_TIMEOUT, body.collect()).await.unwrap();
             match kind {
                 GRPC => assert_eq!(rest.unwrap().trailers().unwrap()["grpc-status"], "14"),
                 _ => assert!(rest.is_err(), "HTTP/2: {is_http2}, dies: {dies}"),

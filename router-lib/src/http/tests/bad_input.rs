@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 use tower::{Layer, Service, ServiceExt, service_fn};
 
-use super::kit::{Echo, Fleet, MIDDLE, PATIENCE};
+use super::kit::{Echo, Fleet, MIDDLE, TEST_TIMEOUT};
 use crate::clerk::{Clerk, State};
 use crate::http::backhaul::BackhaulLayer;
 use crate::http::channel::Channel;
@@ -216,7 +216,7 @@ async fn a_task_that_accepts_and_never_answers_costs_the_caller_s_own_time() {
     })));
     let mut soon = async |what: &str| {
         let gone = async { (was_asked.recv().await, has_left.recv().await) };
-        tokio::time::timeout(PATIENCE, gone).await.unwrap_or_else(|_| panic!("{what} hangs"));
+        tokio::time::timeout(TEST_TIMEOUT, gone).await.unwrap_or_else(|_| panic!("{what} hangs"));
     };
     // The caller has its own timeout, with and without an application in between. The owner notices
     // that it has left.
@@ -324,7 +324,7 @@ async fn an_assignment_from_an_impostor_job_is_not_routed_by() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.expect("it is told");
+    tokio::time::timeout(TEST_TIMEOUT, told).await.expect("it is told");
 
     let error = route(&clerk, &["a"]).await.unwrap_err();
     assert!(matches!(error, RouteError::GaveUp(AttemptsError::NoTask(NoTask::Unknown))), "{error}");
@@ -342,7 +342,7 @@ async fn an_assignment_from_an_impostor_job_is_not_routed_by() {
     let honest = source(WatchService::new(hub, CancellationToken::new())).await;
     let sources = [impostor, honest];
     let clerk = Clerk::builder("kv").sources(sources).start().unwrap();
-    tokio::time::timeout(PATIENCE, clerk.ready()).await.expect("the honest one is heard");
+    tokio::time::timeout(TEST_TIMEOUT, clerk.ready()).await.expect("the honest one is heard");
     assert_eq!(clerk.route(b"a").unwrap().generation().number, 1);
 }
 

@@ -35,7 +35,7 @@ use crate::http::replay::BoxError;
 use crate::slicelet::Slicelet;
 
 /// Longer than any test takes; only a hang reaches it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Tasks of one job: session n is task `t<n>`.
 pub(super) struct Fleet {
@@ -192,7 +192,7 @@ impl Fleet {
     pub(super) async fn give(&self, runs: &[(SliceKey, u64)]) {
         let made = self.give_quietly(runs);
         self.hub.publish(Arc::clone(&made), None);
-        self.clerk.wait_for(made.generation, PATIENCE).await.unwrap();
+        self.clerk.wait_for(made.generation, TEST_TIMEOUT).await.unwrap();
     }
 }
 
@@ -212,7 +212,7 @@ pub(super) async fn until(what: &str, mut so: impl FnMut() -> bool) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("waited for {what}"));
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited for {what}"));
 }
 
 type Strings = Pin<Box<dyn Stream<Item = Result<String, Status>> + Send>>;

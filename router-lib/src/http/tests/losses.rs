@@ -13,7 +13,7 @@ use mandoline_core::key_hash::SliceKey;
 use tokio::sync::Notify;
 use tower::{Layer, ServiceExt, service_fn};
 
-use super::kit::{Fleet, PATIENCE};
+use super::kit::{Fleet, TEST_TIMEOUT};
 use crate::http::key::KeyFrom;
 use crate::http::route::RouteLayer;
 
@@ -48,7 +48,7 @@ async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
             }
         };
         let both = async { tokio::join!(answer, loss).0 };
-        let answer = tokio::time::timeout(PATIENCE, both).await.expect("somebody answers");
+        let answer = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("somebody answers");
         let body = answer.unwrap().into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, wanted, "{method}");
     }
@@ -75,6 +75,6 @@ async fn a_request_fails_when_its_second_task_is_lost() {
         }
     };
     let both = async { tokio::join!(answer, losses).0 };
-    let error = tokio::time::timeout(PATIENCE, both).await.expect("it ends").unwrap_err();
+    let error = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("it ends").unwrap_err();
     assert!(error.to_string().ends_with(&fleet.tasks[1].address.to_string()), "{error}");
 }

@@ -21,7 +21,7 @@ use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt, service_fn};
 
-use super::kit::{Echo, Fleet, MIDDLE, PATIENCE, key_in, until};
+use super::kit::{Echo, Fleet, MIDDLE, TEST_TIMEOUT, key_in, until};
 use crate::clerk::Clerk;
 use crate::gateways::Gateways;
 use crate::http::backhaul::BackhaulLayer;
@@ -73,7 +73,7 @@ async fn ask(fleet: &Fleet, at: usize, path: &str, hops: Option<&str>) -> Respon
     }
     let request = request.body(Full::<Bytes>::default()).unwrap();
     let client = Client::builder(TokioExecutor::new()).build_http();
-    tokio::time::timeout(PATIENCE, client.request(request)).await.unwrap().unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, client.request(request)).await.unwrap().unwrap()
 }
 
 async fn text(answer: Response<Incoming>) -> String {
@@ -178,7 +178,7 @@ async fn a_grpc_call_to_a_lost_region_is_unavailable_and_names_it() {
         client.ready().await.unwrap();
         let codec = ProstCodec::<String, String>::default();
         let call = client.unary(request, "/t.Echo/Each".parse().unwrap(), codec);
-        let status = tokio::time::timeout(PATIENCE, call).await.unwrap().unwrap_err();
+        let status = tokio::time::timeout(TEST_TIMEOUT, call).await.unwrap().unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status}");
         assert!(status.message().contains("region us"), "{status}");
     }

@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt, service_fn};
 
-use super::kit::{Echo, Fleet, MIDDLE, PATIENCE, key_in, until};
+use super::kit::{Echo, Fleet, MIDDLE, TEST_TIMEOUT, key_in, until};
 use crate::clerk::Clerk;
 use crate::http::channel::Channel;
 use crate::http::key::{Key, KeyFrom};
@@ -190,7 +190,7 @@ async fn a_task_that_never_answers_costs_the_call_s_own_time() {
     }));
     let mut call = request("a", "a".into());
     call.set_timeout(Duration::from_millis(50));
-    let answer = tokio::time::timeout(PATIENCE, say(&channel(&fleet), call)).await;
+    let answer = tokio::time::timeout(TEST_TIMEOUT, say(&channel(&fleet), call)).await;
     let status = answer.expect("the call has a deadline").unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status}");
 }

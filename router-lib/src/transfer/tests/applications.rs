@@ -6,7 +6,7 @@ use crate::transfer::pull::PullError;
 use crate::transfer::send_window::SOON;
 use crate::transfer::serve::NotSent;
 use crate::transfer::tests::kit::{
-    App, MIB, NEW, Old, PATIENCE, Way, bulk_fails, code, hand_off, later, soon,
+    App, MIB, NEW, Old, TEST_TIMEOUT, Way, bulk_fails, code, hand_off, later, soon,
 };
 use crate::transfer::{Limits, Pass, RefusalCode};
 
@@ -18,7 +18,7 @@ async fn an_export_that_panics_fails_or_never_returns_ends_typed() {
         (Way::Hangs, RefusalCode::ExportStalled),
     ] {
         // A panic with a backtrace takes a while, too.
-        let stall = if way == Way::Hangs { SOON } else { PATIENCE };
+        let stall = if way == Way::Hangs { SOON } else { TEST_TIMEOUT };
         let limits = Limits { stall, ..Limits::default() };
         let old = Old::serve_with(App::new(2 * MIB, 0).exporting(way), limits).await;
         let puller = old.puller();

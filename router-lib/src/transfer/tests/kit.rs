@@ -26,18 +26,18 @@ use crate::transfer::{HandOff, Limits, Party, Pass, RefusalCode, Sink, Source, S
 
 pub(super) const MIB: u64 = 1 << 20;
 /// A test that takes longer is hung.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const BLOCK: usize = 64 * 1024;
 
 pub(super) async fn soon<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, wait).await {
+    match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(it) => it,
-        Err(_) => panic!("waited {PATIENCE:?} in vain for {what}"),
+        Err(_) => panic!("waited {TEST_TIMEOUT:?} in vain for {what}"),
     }
 }
 
 pub(super) fn later() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TEST_TIMEOUT
 }
 
 /// The behaviour of an application's call.

@@ -41,45 +41,45 @@ impl SimulatedAssigner {
     /// Handles the first message of a task. `relay` has brought it.
     pub(super) fn open_session(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         mut opening: Opening,
         relay: Option<NodeId>,
     ) {
         if self.leading.is_none() {
-            return self.redirect(ground, id);
+            return self.redirect(env, id);
         }
-        if ground.flaw == Some(Flaw::OwnershipByName) {
+        if env.flaw == Some(Flaw::OwnershipByName) {
             self.attach_by_name(&mut opening);
         }
-        let leader = Some(NodeId(ground.place as u64));
+        let leader = Some(NodeId(env.place as u64));
         self.sessions.admissions.insert(id, Admission::new(opening, None, leader, relay));
-        self.admit(ground, id);
+        self.admit(env, id);
     }
 
     /// Goes on with an admission, until it is decided or has to wait for the log.
-    pub(super) fn admit(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+    pub(super) fn admit(&mut self, env: &mut Environment, id: SimulatedStreamId) {
         while let Some(admission) = self.sessions.admissions.get_mut(&id) {
             match admission.next_step(&self.applied.state) {
-                AdmissionStep::Tell(event) => self.tell_leader(ground, event),
+                AdmissionStep::Tell(event) => self.tell_leader(env, event),
                 // There is only one job.
                 AdmissionStep::CheckAddress(_) => {}
                 AdmissionStep::ConfirmLeadership => {
                     let question = LeadershipQuestion::Admission(id);
-                    return self.log.confirm_leadership(ground.clock(), question);
+                    return self.log.confirm_leadership(env.clock(), question);
                 }
                 AdmissionStep::Register { info, mut stopped } => {
                     let job = self.job();
-                    self.lead(ground, |leader, now, state, out| {
+                    self.lead(env, |leader, now, state, out| {
                         stopped = leader.replaced_session(now, state, &job, &info, stopped, out);
                     });
                     let command = Arc::new(Command::Register { job, info: *info, stopped });
-                    return self.propose(ground, command, ProposalOrigin::Register(id));
+                    return self.propose(env, command, ProposalOrigin::Register(id));
                 }
-                AdmissionStep::Attach(session, known) => self.attach(ground, id, session, known),
+                AdmissionStep::Attach(session, known) => self.attach(env, id, session, known),
                 AdmissionStep::Refuse(refusal) => {
-                    ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Refused(refusal)));
-                    self.close(ground, id);
+                    env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Refused(refusal)));
+                    self.close(env, id);
                 }
             }
         }
@@ -88,66 +88,66 @@ impl SimulatedAssigner {
     /// Handles the result of a registration.
     pub(super) fn registered(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         result: Result<CommandReply, CommandError>,
     ) {
         if result.is_ok() {
-            ground.tally.count(CountedEvent::Sessions);
+            env.tally.count(CountedEvent::Sessions);
         }
         if let Some(admission) = self.sessions.admissions.get_mut(&id) {
             admission.registered(result);
-            self.admit(ground, id);
+            self.admit(env, id);
         }
     }
 
     fn attach(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         session: AttachedSession,
         known: Option<Generation>,
     ) {
         if let Some(before) = self.sessions.of(session.id()) {
-            self.close(ground, before);
+            self.close(env, before);
         }
         self.sessions.admissions.remove(&id);
         self.sessions.attached.insert(id, session);
-        self.drive_session(ground, id, AttachedSession::begin);
-        self.hub.subscribe(ground, id, known, self.applied.assignment());
+        self.drive_session(env, id, AttachedSession::begin);
+        self.hub.subscribe(env, id, known, self.applied.assignment());
     }
 
     /// Handles a message of a task.
     pub(super) fn receive(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         mut message: TaskMessage,
     ) {
         let Some(session) = self.sessions.attached.get(&id).map(AttachedSession::id) else {
             // The stream is closed already, or its relay has lost the task during the admission.
-            return self.close(ground, id);
+            return self.close(env, id);
         };
         if let TaskMessage::Acknowledge(hand_off) = &mut message {
-            *hand_off = self.believed(ground, session, *hand_off);
+            *hand_off = self.believed(env, session, *hand_off);
         }
-        self.drive_session(ground, id, |session, state, out| session.receive(state, message, out));
+        self.drive_session(env, id, |session, state, out| session.receive(state, message, out));
     }
 
     /// Sends a task the answer to a heartbeat.
     pub(super) fn grant(
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         request: u64,
         generation: Option<Generation>,
     ) {
-        ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Grant { request, generation }));
+        env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Grant { request, generation }));
     }
 
     /// Calls the session of a stream, and carries out its actions.
     pub(super) fn drive_session(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         call: impl FnOnce(&mut AttachedSession, &ClusterState, &mut Vec<AttachedAction>),
     ) {
@@ -157,73 +157,73 @@ impl SimulatedAssigner {
         for action in actions {
             match action {
                 AttachedAction::Reply(message) => {
-                    ground.send(id, HERE, StreamMessage::Leader(message));
+                    env.send(id, HERE, StreamMessage::Leader(message));
                 }
                 AttachedAction::Grant(request) => {
                     Self::grant(
-                        ground,
+                        env,
                         id,
                         request,
                         self.assignment().map(|newest| newest.generation),
                     );
                 }
                 AttachedAction::Resync => {
-                    self.hub.subscribe(ground, id, None, self.applied.assignment());
+                    self.hub.subscribe(env, id, None, self.applied.assignment());
                 }
-                AttachedAction::Tell(event) => self.tell_leader(ground, event),
+                AttachedAction::Tell(event) => self.tell_leader(env, event),
                 AttachedAction::Drain(drain) => {
-                    self.propose(ground, Arc::new(drain), ProposalOrigin::Drain(id));
+                    self.propose(env, Arc::new(drain), ProposalOrigin::Drain(id));
                 }
                 AttachedAction::Leave(leave) => {
-                    self.propose(ground, Arc::new(leave), ProposalOrigin::Nobody);
-                    self.end_stream(ground, id);
+                    self.propose(env, Arc::new(leave), ProposalOrigin::Nobody);
+                    self.end_stream(env, id);
                 }
-                AttachedAction::End => self.end_stream(ground, id),
+                AttachedAction::End => self.end_stream(env, id),
             }
         }
     }
 
     /// Ends the streams whose sessions have ended.
-    pub(super) fn close_streams_of_ended_sessions(&mut self, ground: &mut Environment) {
+    pub(super) fn close_streams_of_ended_sessions(&mut self, env: &mut Environment) {
         for id in self.sessions.attached.keys().copied().collect::<Vec<_>>() {
-            self.drive_session(ground, id, |session, state, out| session.end_if_over(state, out));
+            self.drive_session(env, id, |session, state, out| session.end_if_over(state, out));
         }
     }
 
     /// Forgets a stream that has ended, and tells the leader if it had a session.
     pub(super) fn stream_ended(
         &mut self,
-        ground: &mut Environment,
+        env: &mut Environment,
         id: SimulatedStreamId,
         has_broken: bool,
     ) {
         if let Some(session) = self.forget(id) {
-            self.tell_leader(ground, session.ended(has_broken));
+            self.tell_leader(env, session.ended(has_broken));
         }
     }
 
-    fn end_stream(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
-        ground.close(id, HERE);
-        self.stream_ended(ground, id, false);
+    fn end_stream(&mut self, env: &mut Environment, id: SimulatedStreamId) {
+        env.close(id, HERE);
+        self.stream_ended(env, id, false);
     }
 
     /// Sends all tasks to the next leader.
-    pub(super) fn redirect_all(&mut self, ground: &mut Environment) {
+    pub(super) fn redirect_all(&mut self, env: &mut Environment) {
         let SessionStreams { admissions, attached } = std::mem::take(&mut self.sessions);
         for id in admissions.into_keys().chain(attached.into_keys()) {
-            self.redirect(ground, id);
+            self.redirect(env, id);
         }
     }
 
-    fn redirect(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
+    fn redirect(&mut self, env: &mut Environment, id: SimulatedStreamId) {
         let leader = self.log.leader().map(|place| (NodeId(place as u64), address_of(place)));
-        ground.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(leader)));
-        self.close(ground, id);
+        env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(leader)));
+        self.close(env, id);
     }
 
     /// Ends a stream without a word to the leader.
-    fn close(&mut self, ground: &mut Environment, id: SimulatedStreamId) {
-        ground.close(id, HERE);
+    fn close(&mut self, env: &mut Environment, id: SimulatedStreamId) {
+        env.close(id, HERE);
         self.forget(id);
     }
 
@@ -247,15 +247,10 @@ impl SimulatedAssigner {
 
     /// Returns the hand-off for which an acknowledgement counts. Only the flaw
     /// `StaleAcknowledgement` makes it another one.
-    fn believed(
-        &mut self,
-        ground: &mut Environment,
-        session: SessionId,
-        id: HandOffId,
-    ) -> HandOffId {
+    fn believed(&mut self, env: &mut Environment, session: SessionId, id: HandOffId) -> HandOffId {
         let Some(now) = self.assignment() else { return id };
         let transit = now.get(id.first).1.transit.as_deref();
-        match (ground.flaw, transit) {
+        match (env.flaw, transit) {
             (Some(Flaw::StaleAcknowledgement), Some(other))
                 if other.step == HandOffPhase::Releasing && other.from == Some(session) =>
             {
@@ -264,7 +259,7 @@ impl SimulatedAssigner {
             (Some(Flaw::AcknowledgedAfterAbort), _) if self.applied.was_aborted(id) => {
                 let steps = vec![(id, HandOffStep::Acknowledged { by: session })];
                 let command = Command::HandOff { job: self.job(), steps };
-                self.propose(ground, Arc::new(command), ProposalOrigin::Nobody);
+                self.propose(env, Arc::new(command), ProposalOrigin::Nobody);
                 id
             }
             _ => id,
