@@ -4,22 +4,21 @@
 //! The counterpart of `assigner/src/leader_loop.rs` on the virtual clock. A follower redirects
 //! tasks to the leader, or relays them.
 
+mod leadership;
+mod proposals;
 mod sessions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::command::{Command, EndReason, NodeId};
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::lease::Margin;
+use mandoline_core::command::{Command, NodeId};
+use mandoline_core::leader::{Leader, LeaderEvent};
 use mandoline_core::name::JobName;
-use mandoline_core::session::{AttachedSession, LeaderMessage};
-use mandoline_core::state::{ApplyResult, ClusterState, CommandError};
-use mandoline_core::time::{Time, jitter};
+use mandoline_core::session::LeaderMessage;
+use mandoline_core::state::ClusterState;
+use mandoline_core::time::jitter;
 use mandoline_core::watch::LEADERLESS_AFTER;
-use rand::RngExt;
 
 use crate::check::Observation;
 use crate::cluster::applied_state::AppliedState;
@@ -32,13 +31,6 @@ use crate::cluster::messages::{Datagram, StreamMessage};
 use crate::cluster::network::SimulatedStreamId;
 use crate::cluster::relay::SimulatedRelay;
 use crate::cluster::replicated_log::SimulatedLog;
-
-/// The longest ordinary wait before a proposal enters the log.
-const TURN_MICROS: u64 = 5_000;
-/// The longest wait when other proposals are queued before it.
-const QUEUE_MICROS: u64 = 2_000_000;
-/// The time after which the leader gives a proposal up and plans again, as in the real assigner.
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A simulated assigner node.
 #[derive(Debug)]
@@ -212,170 +204,6 @@ impl SimulatedAssigner {
             env.wake_at(deadline);
         }
     }
-
-    fn follow_role(&mut self, env: &mut Environment) {
-        let term = self.log.leading_term();
-        if term == self.leading.as_ref().map(|leading| leading.term) {
-            return;
-        }
-        if self.leading.take().is_some() {
-            env.record(None, || "stops leading".to_owned());
-            self.proposals.clear();
-            self.redirect_all(env);
-        }
-        if let Some(term) = term {
-            env.tally.count(CountedEvent::LeaderChanges);
-            env.record(None, || format!("leads in term {term}"));
-            let now = env.clock();
-            let leader = match env.flaw {
-                Some(Flaw::NoMargin) => Leader::with_margin(now, self.state(), Margin::NONE),
-                Some(Flaw::LeaderDoesNotWait) => Leader::new(Time::ZERO, self.state()),
-                _ => Leader::new(now, self.state()),
-            };
-            self.leading = Some(LeaderTerm { term, leader });
-        }
-    }
-
-    fn apply_agreed(&mut self, env: &mut Environment) {
-        while self.applied.count < self.log.agreed() {
-            let at = self.applied.count;
-            let entry = self.log.entry(at).clone();
-            let waiter = self.proposals.remove(&at).filter(|(term, _)| *term == entry.term);
-            let Some(command) = entry.command else {
-                self.applied.count += 1;
-                continue;
-            };
-            let before = self.assignment().map(|now| now.generation);
-            let applied = self.applied.apply(env.flaw, &command);
-            if let Err(why) = &applied {
-                env.record(None, || format!("refuses {at}: {command}: {why}"));
-            }
-            if self.assignment().map(|now| now.generation) != before {
-                let assignment = Arc::clone(self.assignment().expect("it has just changed"));
-                env.record(None, || {
-                    format!("applies {at}: {command} -> {}", assignment.generation)
-                });
-                env.check(&Observation::Holds { who: env.place, assignment: &assignment });
-                let delta = applied.as_ref().ok().and_then(|applied| applied.delta.clone());
-                self.hub.publish(env, &assignment, delta);
-                self.close_streams_of_ended_sessions(env);
-            }
-            if self.leading.is_some() {
-                let job = self.job();
-                self.tell_leader(env, LeaderEvent::Applied { job });
-            }
-            if let Some((_, waiter)) = waiter {
-                self.answer(env, waiter, applied);
-            }
-        }
-    }
-
-    fn answer(
-        &mut self,
-        env: &mut Environment,
-        waiter: ProposalOrigin,
-        applied: Result<ApplyResult, CommandError>,
-    ) {
-        match (waiter, applied) {
-            (ProposalOrigin::Leader(command), Err(_)) => {
-                self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
-            }
-            (ProposalOrigin::Register(stream), applied) => {
-                self.registered(env, stream, applied.map(|applied| applied.reply));
-            }
-            (ProposalOrigin::Drain(stream), Ok(_)) => {
-                self.drive_session(env, stream, AttachedSession::refresh);
-            }
-            (ProposalOrigin::Leader(_), Ok(_))
-            | (ProposalOrigin::Drain(_) | ProposalOrigin::Nobody, _) => {}
-        }
-    }
-
-    fn confirmed(&mut self, env: &mut Environment) {
-        let alone = env.flaw == Some(Flaw::ConfirmsAlone);
-        for question in self.log.take_confirmed(self.applied.count, alone) {
-            match question {
-                LeadershipQuestion::Admission(stream) => self.admit(env, stream),
-                LeadershipQuestion::Leader => {
-                    self.tell_leader(env, LeaderEvent::LeadershipConfirmed(true));
-                }
-            }
-        }
-    }
-
-    // --- The leader.
-
-    fn tell_leader(&mut self, env: &mut Environment, event: LeaderEvent) {
-        self.lead(env, |leader, now, state, out| leader.handle(now, state, event, out));
-    }
-
-    fn lead(
-        &mut self,
-        env: &mut Environment,
-        ask: impl FnOnce(&mut Leader, Time, &ClusterState, &mut Vec<LeaderAction>),
-    ) {
-        let Some(leading) = &mut self.leading else { return };
-        let now = env.clock();
-        let term = leading.term;
-        let mut out = Vec::new();
-        ask(&mut leading.leader, now, &self.applied.state, &mut out);
-        for action in out {
-            match action {
-                LeaderAction::Propose(command) => {
-                    // The proposal waits for its turn. Meanwhile this node may be deposed and
-                    // elected again.
-                    let most = if env.prng.random_range(0..20_u64) == 0 {
-                        QUEUE_MICROS
-                    } else {
-                        TURN_MICROS
-                    };
-                    let turn = Duration::from_micros(env.prng.random_range(0..most));
-                    let command = Arc::new(command);
-                    env.schedule_in_process(turn, ProcessEvent::Proposed { term, command });
-                }
-                LeaderAction::ConfirmLeadership => {
-                    self.log.confirm_leadership(now, LeadershipQuestion::Leader);
-                }
-                LeaderAction::Grant { session, request, generation, .. } => {
-                    if let Some(stream) = self.sessions.of(session) {
-                        Self::grant(env, stream, request, Some(generation));
-                    }
-                }
-                LeaderAction::Plan(round) => env.start_planning(term, &round),
-                LeaderAction::Drained { session, .. } => {
-                    if let Some(stream) = self.sessions.of(session) {
-                        self.drive_session(env, stream, AttachedSession::refresh);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Writes a proposal of the leader to the log. The end of a lost session is written only in the
-    /// term of its decision.
-    fn proposed(&mut self, env: &mut Environment, term: u64, command: Arc<Command>) {
-        let lost = matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
-        if self.log.leading_term().is_none_or(|now| lost && now != term) {
-            return self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
-        }
-        let waiter = ProposalOrigin::Leader(Arc::clone(&command));
-        self.propose(env, command, waiter);
-    }
-
-    fn propose(&mut self, env: &mut Environment, command: Arc<Command>, waiter: ProposalOrigin) {
-        let now = env.clock();
-        if let (Some(term), Some(at)) = (self.log.leading_term(), self.log.propose(now, command)) {
-            if matches!(waiter, ProposalOrigin::Leader(_)) {
-                env.schedule_in_process(
-                    PROPOSAL_PATIENCE,
-                    ProcessEvent::ProposalTimedOut { term, at },
-                );
-            }
-            self.proposals.insert(at, (term, waiter));
-        }
-    }
-
-    // --- Streams.
 
     fn handle_message(
         &mut self,
