@@ -14,7 +14,6 @@ use arc_swap::{ArcSwap, Guard};
 use mandoline_core::answers::Answer;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
 use mandoline_core::replica_choice::Locality;
@@ -48,6 +47,7 @@ mod offer_report;
 mod publisher;
 mod router;
 mod builder;
+mod wait;
 #[cfg(test)]
 mod tests;
 
@@ -57,6 +57,7 @@ pub use crate::clerk::error::{
 };
 pub use crate::clerk::router::Router;
 pub use crate::clerk::state::State;
+pub use crate::clerk::wait::is_settled;
 
 /// The caller's view of a job: finds the owner of every key. Clones share one clerk, and its
 /// updates end with the last clone. All clerks of a process share one thread.
@@ -100,15 +101,6 @@ struct ClerkInner {
     /// The task that updates the rest; none for a frozen clerk. It ends by itself soon after
     /// `stop`.
     updates: Option<JoinHandle<()>>,
-}
-
-/// The pause before a caller asks again for a key that its owner is storing.
-const CLOSED_KEY_PAUSE: Duration = Duration::from_millis(20);
-
-/// Returns true if an assignment shows the slice of a key settled. It must be newer than `told`,
-/// the generation in the releasing task's answer. It must not show the slice as being released.
-pub fn is_settled(assignment: &Assignment, key: SliceKey, told: Generation) -> bool {
-    assignment.generation > told && !assignment.get(key).1.is_releasing()
 }
 
 impl Clerk {
@@ -340,61 +332,6 @@ impl Clerk {
         self.inner.current.clone()
     }
 
-    /// Waits until an assignment is known, however old.
-    pub async fn ready(&self) -> Arc<Assignment> {
-        self.wait_until(|_| true).await
-    }
-
-    /// Waits until an assignment is known, with a timeout. The error names the last problem; the
-    /// clerk keeps trying. Needs a tokio runtime with time.
-    pub async fn ready_within(&self, limit: Duration) -> Result<Arc<Assignment>, NotReady> {
-        let ready = tokio::time::timeout(limit, self.ready()).await;
-        ready.map_err(|_| NotReady { job: self.inner.job.clone(), limit, state: self.state() })
-    }
-
-    /// Waits until a generation or a later one is known. Needs a tokio runtime with time.
-    pub async fn wait_for(
-        &self,
-        wanted: Generation,
-        patience: Duration,
-    ) -> Result<Arc<Assignment>, WaitTimeout> {
-        self.refresh(wanted);
-        let reached = self.wait_until(|newest| newest.generation >= wanted);
-        let reached = tokio::time::timeout(patience, reached).await;
-        reached.map_err(|_| WaitTimeout { wanted, waited: patience, state: self.state() })
-    }
-
-    /// Waits for the end of a slice's hand-off and returns the new owner. Call it after a task
-    /// answered that it is releasing the key's slice.
-    ///
-    /// `told` is the generation in that answer: `mandoline-generation`, beside `mandoline-transit`,
-    /// in an HTTP 503. The request had no effect, so any request may be sent again to the new
-    /// owner. Needs a tokio runtime with time. [`crate::retry::Attempts`] does this and all other
-    /// retries of a request.
-    pub async fn wait_moved(
-        &self,
-        key: SliceKey,
-        told: Generation,
-        patience: Duration,
-    ) -> Result<Target<SnapshotGuard>, WaitMovedError> {
-        self.refresh(told);
-        let settled = async {
-            let newest = self.wait_until(|newest| is_settled(newest, key, told)).await;
-            let transit = newest.get(key).1.transit.as_deref();
-            // The owner has closed the key for a moment, and may open it without a new assignment.
-            if transit.is_some_and(|it| it.step == HandOffPhase::Finishing && told < it.id.began) {
-                tokio::time::sleep(CLOSED_KEY_PAUSE).await;
-            }
-        };
-        match tokio::time::timeout(patience, settled).await {
-            Ok(()) => Ok(self.route_at(key)?),
-            Err(_) => {
-                let state = self.state();
-                Err(WaitMovedError::TimedOut { key, told, waited: patience, state })
-            }
-        }
-    }
-
     /// Tells the clerk about a generation seen elsewhere, such as in a task's refusal. If its
     /// source does not send that generation soon, the clerk asks another source.
     pub fn refresh(&self, seen: Generation) {
@@ -409,16 +346,6 @@ impl Clerk {
     /// Returns how up to date the clerk is.
     pub fn state(&self) -> State {
         State::of(&self.inner.state.borrow(), self.inner.clock.now())
-    }
-
-    /// Waits for an assignment with some property.
-    async fn wait_until(&self, so: impl Fn(&Assignment) -> bool) -> Arc<Assignment> {
-        let mut current = self.inner.current.clone();
-        let so = |current: &Option<Arc<Assignment>>| current.as_deref().is_some_and(&so);
-        match current.wait_for(so).await.ok().and_then(|newest| newest.clone()) {
-            Some(newest) => newest,
-            None => std::future::pending().await, // no more changes
-        }
     }
 }
 

@@ -19,7 +19,7 @@ use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
 
 use crate::counters::CostError;
-use crate::gate::{CloseReason, Gate};
+use crate::guard_count::{CloseReason, Gate};
 use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::{OwnershipView, before};
 use crate::sync::lock;

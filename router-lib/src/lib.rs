@@ -61,7 +61,7 @@
 mod error_text;
 mod boot_clock;
 mod sync;
-mod gate;
+mod guard_count;
 pub mod fence;
 pub mod replica_choice;
 /// The former name of [`replica_choice`].

@@ -52,7 +52,7 @@ mod background;
 mod builder;
 mod health;
 mod work;
-mod gate;
+mod agent_hooks;
 mod shutdown;
 
 pub use mandoline_core::work_report::{StayReason, StayingKey};

@@ -1,4 +1,4 @@
-//! Locks, and the atomics for `gate`: `tests/gate.rs` replaces this module, and so the atomics,
+//! Locks, and the atomics for `guard_count`: `tests/guard_count.rs` replaces this module, and so the atomics,
 //! with loom's.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,8 @@
 //! Connections to servers: one place for TLS, the join token and keep-alive.
 
+mod token;
+mod pages;
+
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fmt;
@@ -9,20 +12,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Limited};
 use mandoline_access::join_token::{JoinToken, read_token_file};
 use mandoline_core::task::Address;
 use mandoline_core::watch::{PING_AFTER, PING_TIMEOUT};
-use mandoline_proto::metadata::{CLUSTER, NODE_PROOF};
+use mandoline_proto::metadata::CLUSTER;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Error};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 use tower::ServiceExt as _;
 use tracing::warn;
+
+pub use crate::connect::pages::{BoxedError, check_responds, read_page};
+pub use crate::connect::token::{TokenInjector, TokenVerifier};
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -292,26 +296,6 @@ fn warn_of_plain_text(address: &Address) {
     });
 }
 
-/// Checks whether a server responds at all; any answer will do. The kernel accepts connections even
-/// for a process that hangs. After a change was sent to such a process, its result would be
-/// unknown.
-pub async fn check_responds(channel: &Channel) -> Result<(), Error> {
-    let question = http::Request::get("/livez").body(Body::empty());
-    let question = question.expect("the request is valid");
-    channel.clone().oneshot(question).await.map(drop)
-}
-
-/// Returns a page of a server, such as `/metrics`. `max` limits its size in bytes.
-pub async fn read_page(channel: &Channel, path: &str, max: usize) -> Result<String, BoxedError> {
-    let request = http::Request::get(path).body(Body::empty())?;
-    let body = channel.clone().oneshot(request).await?.into_body();
-    let bytes = Limited::new(body, max).collect().await?.to_bytes();
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// Any error on the way to a page.
-pub type BoxedError = Box<dyn std::error::Error + Send + Sync>;
-
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let tls = self.tls.is_some();
@@ -320,52 +304,11 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// Adds the join token to each call, if there is one.
-#[derive(Clone, Debug)]
-pub struct TokenInjector {
-    token: Option<JoinToken>,
-    node: Option<JoinToken>,
-}
-
-impl Interceptor for TokenInjector {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        // A forwarded call has the token of its caller.
-        if let Some(token) = &self.token
-            && !request.metadata().contains_key("authorization")
-        {
-            request.metadata_mut().insert("authorization", token.header());
-        }
-        if let Some(node) = &self.node {
-            request.metadata_mut().insert(NODE_PROOF, node.proof());
-        }
-        Ok(request)
-    }
-}
-
-/// Rejects calls without the token, if there is one.
-#[derive(Clone, Debug, Default)]
-pub struct TokenVerifier {
-    token: Option<JoinToken>,
-}
-
-impl TokenVerifier {
-    /// Returns true if there is a token, and a call shows it in the header `authorization`.
-    pub fn is_shown(&self, authorization: Option<&[u8]>) -> bool {
-        let token = self.token.as_ref().zip(authorization);
-        token.is_some_and(|(token, shown)| token.is_shown(shown))
-    }
-
-    /// Rejects a call that does not show the token.
-    pub fn check(&self, authorization: Option<&[u8]>) -> Result<(), Status> {
-        if self.token.is_none() || self.is_shown(authorization) {
-            return Ok(());
-        }
-        Err(Status::unauthenticated("this task requires its cluster's token"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tonic::Request;
+    use tonic::service::Interceptor;
+
     use super::*;
 
     #[test]

@@ -5,16 +5,17 @@
 //! or everything if they are gone. `publish` never waits for a watcher. It is called from the task
 //! that applies commands.
 
+mod frame;
 pub mod documents;
 pub mod leader_contact;
 pub mod shared_text;
 pub mod watcher_list;
+mod topic;
+mod subscription;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use bytes::{BufMut, Bytes, BytesMut};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
 use mandoline_core::documents::{DocumentRevisions, Documents};
@@ -22,15 +23,19 @@ use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::pause_flags::Flags;
 use mandoline_proto::flags::encode_flags;
-use mandoline_proto::update::{encode_delta, encode_full, encode_unknown};
 use tokio::sync::{OnceCell, watch};
-use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::hub::documents::{DocumentsSubscription, PublishedDocuments};
+pub use crate::hub::frame::Frame;
 use crate::hub::leader_contact::LeaderContact;
 use crate::hub::shared_text::SharedText;
-use crate::hub::watcher_list::{LaggingWatcher, WatcherList};
+pub use crate::hub::subscription::{Subscription, SubscriptionUpdate};
+use crate::hub::topic::{
+    DeltaLog, EncodedAssignment, EncodedDelta, Topic, Topics, get_or_insert_topic, remove_if_idle,
+};
+use crate::hub::watcher_list::LaggingWatcher;
+use crate::lock::lock;
 
 /// The most watchers of one node, by any protocol and with the sessions of tasks. With a connection
 /// each they take 500 MiB, and a push to all takes half a second of one core.
@@ -41,9 +46,6 @@ pub const DELTAS_MAX: usize = 64;
 /// The most slices of a stored delta. Beyond it, a full assignment costs little more, and travels
 /// in parts.
 pub const DELTA_SLICES_MAX: usize = 4_096;
-/// The most slices that are encoded inline, in some 2 ms. Larger assignments are encoded on a
-/// blocking thread, because an assigner's heartbeats run beside this.
-const INLINE_SLICES_MAX: usize = 20_000;
 
 /// The hub has reached its limit of watchers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,34 +60,6 @@ impl From<TooManyWatchers> for Status {
         Self::resource_exhausted(error.to_string())
     }
 }
-
-/// An encoded `pb::Update`, shared by all its receivers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame(Bytes);
-
-impl Frame {
-    fn new(message: &[u8]) -> Self {
-        let len = u32::try_from(message.len()).expect("a message is at most a few MiB");
-        let mut frame = BytesMut::with_capacity(FRAME_HEAD_BYTES + message.len());
-        frame.put_u8(0);
-        frame.put_u32(len);
-        frame.put_slice(message);
-        Self(frame.freeze())
-    }
-
-    /// Returns the message alone.
-    pub fn message(&self) -> Bytes {
-        self.0.slice(FRAME_HEAD_BYTES..)
-    }
-
-    /// Returns the message in its gRPC frame: not compressed, its length, then the message.
-    pub fn framed(&self) -> Bytes {
-        self.0.clone()
-    }
-}
-
-/// The size of a gRPC frame's header: the flag for compression, and the length.
-const FRAME_HEAD_BYTES: usize = 5;
 
 /// The assignments of all jobs, and the flags. Clones share their state.
 #[derive(Clone, Debug)]
@@ -106,50 +80,11 @@ struct HubInner {
     watchers_max: usize,
 }
 
-/// One job, known or awaited.
-#[derive(Debug)]
-struct Topic {
-    job: JobName,
-    log: Mutex<DeltaLog>,
-    current: watch::Sender<Option<Arc<Assignment>>>,
-    watchers: WatcherList,
-}
-
-/// The data for watchers of a job. Invariant: `deltas` lead without a gap to the assignment of
-/// `latest`.
-#[derive(Debug, Default)]
-struct DeltaLog {
-    latest: Option<Arc<EncodedAssignment>>,
-    deltas: VecDeque<EncodedDelta>,
-}
-
-#[derive(Debug)]
-struct EncodedAssignment {
-    assignment: Arc<Assignment>,
-    frames: OnceCell<Arc<[Frame]>>,
-    text: SharedText,
-}
-
 /// All flags fit into one small message, so there are no deltas.
 #[derive(Clone, Debug)]
 struct EncodedFlags {
     flags: Arc<Flags>,
     frame: Frame,
-}
-
-#[derive(Debug)]
-struct EncodedDelta {
-    from: Generation,
-    to: Generation,
-    frame: Frame,
-    text: SharedText,
-}
-
-impl EncodedDelta {
-    fn new(delta: &Delta) -> Self {
-        let frame = Frame::new(&encode_delta(delta));
-        Self { from: delta.from, to: delta.to, frame, text: SharedText::default() }
-    }
 }
 
 impl Default for Hub {
@@ -190,7 +125,7 @@ impl Hub {
             text: SharedText::default(),
         });
         let mut topics = lock(&self.inner.topics);
-        let topic = topic(&mut topics, &assignment.job);
+        let topic = get_or_insert_topic(&mut topics, &assignment.job);
         let mut log = lock(&topic.log);
         let known = log.latest.as_ref().map(|edition| edition.assignment.generation);
         if known >= Some(assignment.generation) {
@@ -291,7 +226,7 @@ impl Hub {
     /// Watches a job from within this process. The receiver has the latest assignment, and wakes
     /// when it changes.
     pub fn watch_changes(&self, job: &JobName) -> watch::Receiver<Option<Arc<Assignment>>> {
-        topic(&mut lock(&self.inner.topics), job).current.subscribe()
+        get_or_insert_topic(&mut lock(&self.inner.topics), job).current.subscribe()
     }
 
     /// Subscribes to a job. `known` is the generation that the watcher already has.
@@ -310,23 +245,7 @@ impl Hub {
         job: &JobName,
         known: Option<Generation>,
     ) -> Result<Subscription, TooManyWatchers> {
-        let place = WatcherSlot::take(&self.inner)?;
-        let mut topics = lock(&self.inner.topics);
-        let topic = topic(&mut topics, job);
-        let changed = topic.current.subscribe();
-        drop(topics);
-        let hub = self.clone();
-        let number = topic.watchers.add(name, known);
-        Ok(Subscription {
-            hub,
-            topic,
-            number,
-            changed,
-            told: known,
-            told_unknown: false,
-            pending: Vec::new(),
-            _place: place,
-        })
+        Subscription::new(self, name, job, known)
     }
 
     /// Returns the watchers that lack the newest assignment of their job. Most of them get it
@@ -356,55 +275,6 @@ impl Hub {
     }
 }
 
-type Topics = BTreeMap<JobName, Arc<Topic>>;
-
-fn topic(topics: &mut Topics, job: &JobName) -> Arc<Topic> {
-    if let Some(topic) = topics.get(job) {
-        return Arc::clone(topic);
-    }
-    let topic = Topic::new(job);
-    topics.insert(job.clone(), Arc::clone(&topic));
-    topic
-}
-
-/// Removes a topic without an assignment and without watchers. Otherwise requests for made-up names
-/// would fill the memory.
-fn remove_if_idle(topics: &mut Topics, job: &JobName) {
-    let idle = |topic: &Arc<Topic>| {
-        topic.current.receiver_count() == 0 && topic.current.borrow().is_none()
-    };
-    if topics.get(job).is_some_and(idle) {
-        topics.remove(job);
-    }
-}
-
-impl Topic {
-    fn new(job: &JobName) -> Arc<Self> {
-        let (current, _) = watch::channel(None);
-        let log = Mutex::default();
-        let watchers = WatcherList::default();
-        Arc::new(Self { job: job.clone(), log, current, watchers })
-    }
-}
-
-impl EncodedAssignment {
-    /// Returns the full assignment in encoded form. The first caller encodes it.
-    async fn frames(self: &Arc<Self>) -> Arc<[Frame]> {
-        let frames = self.frames.get_or_init(async || {
-            if self.assignment.slices.count() <= INLINE_SLICES_MAX {
-                return self.encode();
-            }
-            let edition = Arc::clone(self);
-            spawn_blocking(move || edition.encode()).await.unwrap_or_else(|_| self.encode())
-        });
-        Arc::clone(frames.await)
-    }
-
-    fn encode(&self) -> Arc<[Frame]> {
-        encode_full(&self.assignment).iter().map(|part| Frame::new(part)).collect()
-    }
-}
-
 /// One of the hub's places for watchers. It is free again after the drop.
 #[derive(Debug)]
 struct WatcherSlot(Arc<HubInner>);
@@ -423,137 +293,6 @@ impl WatcherSlot {
 impl Drop for WatcherSlot {
     fn drop(&mut self) {
         self.0.watchers.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The subscription of one watcher to a job.
-#[derive(Debug)]
-pub struct Subscription {
-    hub: Hub,
-    topic: Arc<Topic>,
-    /// Its number among the watchers of the job.
-    number: u64,
-    changed: watch::Receiver<Option<Arc<Assignment>>>,
-    /// The generation that the watcher has, once it has received all pending parts.
-    told: Option<Generation>,
-    told_unknown: bool,
-    /// The rest of a full assignment, last part first. It must be sent to its end.
-    pending: Vec<Frame>,
-    _place: WatcherSlot,
-}
-
-/// The next update for a watcher, with a full assignment in decoded form.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SubscriptionUpdate {
-    /// A full assignment.
-    Full(Arc<Assignment>),
-    /// A delta.
-    Delta(Frame),
-    /// The job is unknown.
-    Unknown(JobName),
-}
-
-/// The next message for a watcher.
-enum NextMessage {
-    Delta(Frame, SharedText),
-    Unknown,
-    Everything(Arc<EncodedAssignment>),
-    Nothing,
-}
-
-impl Subscription {
-    /// Notes why the watcher has rejected an assignment, or that it has accepted one. A watcher
-    /// that rejects counts as lagging.
-    pub fn note_rejection(&self, why: Option<&str>) {
-        self.topic.watchers.note_rejection(self.number, why);
-    }
-
-    /// Returns the next message, as soon as there is one. Safe to cancel: no message is lost.
-    pub async fn next(&mut self) -> Frame {
-        loop {
-            if let Some(frame) = self.pending.pop() {
-                return frame;
-            }
-            self.changed.borrow_and_update();
-            match self.ready() {
-                NextMessage::Delta(frame, _) => return frame,
-                NextMessage::Unknown => return Frame::new(&encode_unknown(&self.topic.job)),
-                NextMessage::Everything(edition) => {
-                    let frames = edition.frames().await;
-                    self.note_told(Some(edition.assignment.generation));
-                    self.pending = frames.iter().rev().cloned().collect();
-                }
-                NextMessage::Nothing => self.wait_for_change().await,
-            }
-        }
-    }
-
-    /// Returns the next update for protocols other than gRPC, with the place for its text. A
-    /// watcher uses either this or `next`. Safe to cancel, like `next`.
-    pub async fn tell(&mut self) -> (SubscriptionUpdate, SharedText) {
-        loop {
-            self.changed.borrow_and_update();
-            match self.ready() {
-                NextMessage::Delta(frame, text) => return (SubscriptionUpdate::Delta(frame), text),
-                NextMessage::Unknown => {
-                    let job = self.topic.job.clone();
-                    return (SubscriptionUpdate::Unknown(job), SharedText::default());
-                }
-                NextMessage::Everything(edition) => {
-                    self.note_told(Some(edition.assignment.generation));
-                    let assignment = Arc::clone(&edition.assignment);
-                    return (SubscriptionUpdate::Full(assignment), edition.text.clone());
-                }
-                NextMessage::Nothing => self.wait_for_change().await,
-            }
-        }
-    }
-
-    fn note_told(&mut self, told: Option<Generation>) {
-        self.told = told;
-        self.topic.watchers.note(self.number, told);
-    }
-
-    /// The topic has the sender, so this ends only after a change.
-    async fn wait_for_change(&mut self) {
-        if self.changed.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-
-    fn ready(&mut self) -> NextMessage {
-        let topic = Arc::clone(&self.topic);
-        let log = lock(&topic.log);
-        let Some(edition) = &log.latest else {
-            self.note_told(None);
-            if std::mem::replace(&mut self.told_unknown, true) {
-                return NextMessage::Nothing;
-            }
-            return NextMessage::Unknown;
-        };
-        self.told_unknown = false;
-        // A watcher with a newer generation waits until the hub has caught up.
-        if self.told >= Some(edition.assignment.generation) {
-            return NextMessage::Nothing;
-        }
-        // Most watchers lack only the newest delta.
-        match log.deltas.iter().rfind(|step| Some(step.from) == self.told) {
-            Some(step) => {
-                self.note_told(Some(step.to));
-                NextMessage::Delta(step.frame.clone(), step.text.clone())
-            }
-            None => NextMessage::Everything(Arc::clone(edition)),
-        }
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        // The receiver of this subscription still counts. So a receiver of another channel replaces
-        // it first.
-        self.changed = watch::channel(None).1;
-        self.topic.watchers.remove(self.number);
-        remove_if_idle(&mut lock(&self.hub.inner.topics), &self.topic.job);
     }
 }
 
@@ -578,11 +317,6 @@ impl FlagsSubscription {
             }
         }
     }
-}
-
-/// Ignores poisoning: no code here panics half-way through a change.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -34,53 +34,37 @@
 //! # }
 //! ```
 
-use std::borrow::Cow;
+mod error;
+mod task_clients;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
-use http::uri::Authority;
 use http::{Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
-use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Either};
 use hyper::body::Incoming;
 use hyper::upgrade::{self, OnUpgrade};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tonic::Status;
+use hyper_util::rt::TokioIo;
 use tower::{Layer, Service};
 use tracing::debug;
 
 use crate::clerk::Clerk;
-use crate::http::connect::{connector, connector_http2};
-use crate::http::forwarding::{
-    HeldBody, NextHop, UpstreamConnector, asked_upgrade, hold_body, join_cookies,
-    keep_early_responses, prepare_request,
-};
+use crate::http::backhaul::error::ForwardError;
+use crate::http::backhaul::task_clients::{ClientAuthority, ForwardBody, TaskClients};
+use crate::http::forwarding::{NextHop, asked_upgrade, join_cookies, prepare_request};
 use crate::http::grpc_end::{self, GrpcBody};
-use crate::http::headers::{HOPS, PROXY_STATUS, hops, strip_hop_by_hop};
-use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
+use crate::http::headers::{HOPS, hops, strip_hop_by_hop};
 use crate::http::key::KeyFrom;
 use crate::http::ownership::{ResponseBody, accept};
 use crate::http::rejection::{Rejection, is_grpc};
-use crate::http::replay::{BoxError, ReplayBody};
-use crate::http::route::{Route, RouteError, RouteLayer, Routing, ToGateway};
+use crate::http::replay::BoxError;
+use crate::http::route::{Route, RouteLayer, Routing};
 use crate::slicelet::Slicelet;
-
-/// The timeout for a connection to a task.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for which an idle HTTP/1.1 connection is kept.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a connection to a gateway. If the link drops packets, an idle connection does not
-/// notice.
-const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-
-type ForwardBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// A layer that serves the keys of a task and forwards other requests to their owners.
 #[derive(Clone)]
@@ -177,71 +161,6 @@ where
     }
 }
 
-/// The reason why a request was not forwarded.
-#[derive(Debug, thiserror::Error)]
-enum ForwardError {
-    #[error("forwarding loop: two tasks each take the other for the owner of this key")]
-    Loop,
-    #[error(transparent)]
-    Route(#[from] RouteError),
-}
-
-impl ForwardError {
-    fn answer(self, is_grpc: bool, name: &str) -> Response<Bytes> {
-        let (status, proxy_error) = match &self {
-            Self::Loop | Self::Route(RouteError::Astray(_)) => {
-                (StatusCode::BAD_GATEWAY, "proxy_loop_detected")
-            }
-            Self::Route(RouteError::Key(_)) => (StatusCode::BAD_REQUEST, "http_request_error"),
-            Self::Route(RouteError::GaveUp(_) | RouteError::TooOld(_) | RouteError::Lost(_)) => {
-                (StatusCode::SERVICE_UNAVAILABLE, "destination_unavailable")
-            }
-            Self::Route(RouteError::Address(_)) => {
-                (StatusCode::BAD_GATEWAY, "destination_not_found")
-            }
-            Self::Route(RouteError::Task { .. }) => {
-                (StatusCode::BAD_GATEWAY, "connection_terminated")
-            }
-            Self::Route(RouteError::Crossed { generation, .. }) => {
-                // The sender has another assignment, and has to look again.
-                let refused = Rejection::NotOwner { owner: None, generation: *generation };
-                return refused.answer(is_grpc);
-            }
-        };
-        // The name of a region never holds a quote: see `Region`.
-        let details = match &self {
-            Self::Route(RouteError::Lost(region)) => format!("; details=\"region {region}\""),
-            _ => String::new(),
-        };
-        let message = self.to_string();
-        let mut answer = match self {
-            Self::Loop if is_grpc => Status::internal(message).into_http(),
-            Self::Route(error) if is_grpc => Status::from(error).into_http(),
-            _ => {
-                let mut answer = Response::new(Bytes::from(format!("{message}\n")));
-                *answer.status_mut() = status;
-                answer
-            }
-        };
-        let name = structured_item(name);
-        if let Ok(status) = HeaderValue::try_from(format!("{name}; error={proxy_error}{details}")) {
-            answer.headers_mut().insert(PROXY_STATUS, status);
-        }
-        if status == StatusCode::SERVICE_UNAVAILABLE {
-            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        answer
-    }
-}
-
-/// Formats a task's name as a list item of a header field. A name that begins with a digit needs
-/// quotes (RFC 8941, 3.3).
-fn structured_item(name: &str) -> Cow<'_, str> {
-    let is_token = name.starts_with(|first: char| first.is_ascii_alphabetic())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~".contains(&b));
-    if is_token { name.into() } else { format!("{name:?}").into() }
-}
-
 impl Backhaul {
     async fn forward(
         &self,
@@ -311,79 +230,6 @@ fn relay_upgraded(client: OnUpgrade, task: OnUpgrade) {
     });
 }
 
-/// The authority that an HTTP/2 client asked for. The owner receives the same one.
-#[derive(Clone)]
-struct ClientAuthority(Authority);
-
-/// Connections to other tasks: HTTP/2 for HTTP/2 requests, such as gRPC, and HTTP/1.1 for the rest.
-#[derive(Clone)]
-struct TaskClients {
-    http1: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
-    http1_far: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
-    http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
-}
-
-impl TaskClients {
-    fn new() -> Self {
-        let connector = keep_early_responses(connector(CONNECT_TIMEOUT));
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder
-            .pool_timer(TokioTimer::new())
-            .timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT);
-        // The connection goes to a task, but the `Host` field stays as the client sent it.
-        builder.set_host(false);
-        builder.http1_max_buf_size(BUFFER_BYTES);
-        let http1 = builder.build(connector.clone());
-        let http1_far = builder.pool_idle_timeout(GATEWAY_IDLE_TIMEOUT).build(connector);
-        let http2 = Http2Connections::new(connector_http2(CONNECT_TIMEOUT));
-        Self { http1, http1_far, http2 }
-    }
-}
-
-impl Service<Request<ReplayBody<ForwardBody>>> for TaskClients {
-    type Response = Response<Incoming>;
-    type Error = BoxError;
-    type Future = PendingResponse;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, mut request: Request<ReplayBody<ForwardBody>>) -> Self::Future {
-        if request.version() == Version::HTTP_2 {
-            let to = request.uri().authority().expect("routing addresses each request").clone();
-            let asked = request.extensions().get::<ClientAuthority>().cloned();
-            set_authority(&mut request, asked);
-            return self.http2.send(to, request);
-        }
-        let is_far = request.extensions().get::<ToGateway>().is_some();
-        let client = if is_far { &self.http1_far } else { &self.http1 };
-        let answer = client.request(hold_body(request));
-        Box::pin(async move { Ok(answer.await?) })
-    }
-}
-
-/// Sets the authority of a request to the client's, instead of the task's address.
-fn set_authority<B>(request: &mut Request<B>, asked: Option<ClientAuthority>) {
-    let Some(ClientAuthority(authority)) = asked else { return };
-    let mut parts = std::mem::take(request.uri_mut()).into_parts();
-    parts.authority = Some(authority);
-    *request.uri_mut() = Uri::from_parts(parts).expect("it has a scheme and a path, as before");
-}
-
 /// The former name of [`BackhaulBody`].
 #[deprecated(note = "renamed to `BackhaulBody`")]
 pub type Answered<R> = BackhaulBody<R>;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_that_is_no_token_is_quoted() {
-        for (name, wanted) in [("kv-0", "kv-0"), ("0kv", "\"0kv\""), ("a b", "\"a b\"")] {
-            assert_eq!(structured_item(name), wanted);
-        }
-    }
-}

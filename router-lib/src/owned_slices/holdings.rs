@@ -11,7 +11,7 @@ use mandoline_core::lease::HeldSlice;
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::slice_map::SliceMap;
 
-use crate::gate::{Gate, Gates};
+use crate::guard_count::{Gate, Gates};
 use crate::owned_slices::lease_end::LeaseEnd;
 
 /// A slice held by the task.

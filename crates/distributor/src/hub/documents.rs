@@ -12,7 +12,9 @@ use mandoline_proto::documents::change_messages;
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::hub::{Frame, WatcherSlot, lock};
+use crate::hub::WatcherSlot;
+use crate::hub::frame::Frame;
+use crate::lock::lock;
 
 /// The newest documents, with the messages that lead to them.
 #[derive(Debug)]

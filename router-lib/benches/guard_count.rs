@@ -1,4 +1,4 @@
-//! Measures the parts of a guard, in nanoseconds: `cargo bench -p mandoline --bench gate`.
+//! Measures the parts of a guard, in nanoseconds: `cargo bench -p mandoline --bench guard_count`.
 //!
 //! Enters and leaves a gate with one thread, with two threads at the same gate, and with two
 //! threads at two gates. Also measures a refused entry, and both checks of "do I still own this":
@@ -13,8 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 // The module under test is private in the library.
 #[allow(dead_code, unused_imports, unreachable_pub)]
-#[path = "../src/gate.rs"]
-mod gate;
+#[path = "../src/guard_count.rs"]
+mod guard_count;
 #[allow(dead_code, unused_imports, unreachable_pub)]
 #[path = "../src/boot_clock.rs"]
 mod boot_clock;
@@ -22,7 +22,7 @@ mod sync {
     pub(crate) use std::sync::atomic::{AtomicU64, Ordering};
 }
 
-use gate::Gate;
+use guard_count::Gate;
 
 fn visit(gate: &Gate) {
     gate.enter().expect("it is open");

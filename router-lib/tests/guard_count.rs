@@ -1,10 +1,10 @@
-//! Tests every interleaving of threads at a gate with loom. The tests compile `gate.rs` itself with
+//! Tests every interleaving of threads at a gate with loom. The tests compile `guard_count.rs` itself with
 //! loom's atomics.
 //!
 //! A loom cell stands for the data behind a guard, so a memory ordering that is too weak always
 //! fails a test.
 //!
-//! Each of these changes to `gate.rs` was tried, one at a time, and makes a test fail:
+//! Each of these changes to `guard_count.rs` was tried, one at a time, and makes a test fail:
 //!
 //! - `enter`, `leave`, `close`, `reopen` or `revoke` as a load and a store
 //! - `try_mark_drained` that ignores the count, `CLOSED` or `DRAINED`, that tries only once, or
@@ -20,15 +20,15 @@
 
 // The module under test is private in the library.
 #[allow(dead_code)]
-#[path = "../src/gate.rs"]
-mod gate;
+#[path = "../src/guard_count.rs"]
+mod guard_count;
 mod sync {
     pub(crate) use loom::sync::atomic::{AtomicU64, Ordering};
 }
 
 use std::sync::Arc;
 
-use gate::{CloseReason, Gate, Gates, RefusedEntry};
+use guard_count::{CloseReason, Gate, Gates, RefusedEntry};
 use loom::cell::UnsafeCell;
 use loom::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use loom::thread;

@@ -21,7 +21,7 @@
 //!   aborted release sees the restored state, and a revoked guard sees the reason. Nothing here
 //!   needs `SeqCst`: there is no second word to order with.
 //!
-//! `tests/gate.rs` checks every interleaving of this file with loom.
+//! `tests/guard_count.rs` checks every interleaving of this file with loom.
 
 use std::sync::Arc;
 

@@ -1,0 +1,172 @@
+//! One watcher's subscription to a job. It tracks the generation that the watcher was sent, and
+//! chooses the next update: a delta if the hub still has it, else the full assignment.
+
+use std::sync::Arc;
+
+use mandoline_core::assignment::Assignment;
+use mandoline_core::generation::Generation;
+use mandoline_core::name::JobName;
+use mandoline_proto::update::encode_unknown;
+use tokio::sync::watch;
+
+use crate::hub::frame::Frame;
+use crate::hub::shared_text::SharedText;
+use crate::hub::topic::{EncodedAssignment, Topic, get_or_insert_topic, remove_if_idle};
+use crate::hub::{Hub, TooManyWatchers, WatcherSlot};
+use crate::lock::lock;
+
+/// The subscription of one watcher to a job.
+#[derive(Debug)]
+pub struct Subscription {
+    hub: Hub,
+    topic: Arc<Topic>,
+    /// Its number among the watchers of the job.
+    number: u64,
+    changed: watch::Receiver<Option<Arc<Assignment>>>,
+    /// The generation that the watcher has, once it has received all pending parts.
+    told: Option<Generation>,
+    told_unknown: bool,
+    /// The rest of a full assignment, last part first. It must be sent to its end.
+    pending: Vec<Frame>,
+    _place: WatcherSlot,
+}
+
+/// The next update for a watcher, with a full assignment in decoded form.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SubscriptionUpdate {
+    /// A full assignment.
+    Full(Arc<Assignment>),
+    /// A delta.
+    Delta(Frame),
+    /// The job is unknown.
+    Unknown(JobName),
+}
+
+/// The next message for a watcher.
+enum NextMessage {
+    Delta(Frame, SharedText),
+    Unknown,
+    Everything(Arc<EncodedAssignment>),
+    Nothing,
+}
+
+impl Subscription {
+    pub(super) fn new(
+        hub: &Hub,
+        name: &str,
+        job: &JobName,
+        known: Option<Generation>,
+    ) -> Result<Self, TooManyWatchers> {
+        let place = WatcherSlot::take(&hub.inner)?;
+        let mut topics = lock(&hub.inner.topics);
+        let topic = get_or_insert_topic(&mut topics, job);
+        let changed = topic.current.subscribe();
+        drop(topics);
+        let hub = hub.clone();
+        let number = topic.watchers.add(name, known);
+        Ok(Self {
+            hub,
+            topic,
+            number,
+            changed,
+            told: known,
+            told_unknown: false,
+            pending: Vec::new(),
+            _place: place,
+        })
+    }
+
+    /// Notes why the watcher has rejected an assignment, or that it has accepted one. A watcher
+    /// that rejects counts as lagging.
+    pub fn note_rejection(&self, why: Option<&str>) {
+        self.topic.watchers.note_rejection(self.number, why);
+    }
+
+    /// Returns the next message, as soon as there is one. Safe to cancel: no message is lost.
+    pub async fn next(&mut self) -> Frame {
+        loop {
+            if let Some(frame) = self.pending.pop() {
+                return frame;
+            }
+            self.changed.borrow_and_update();
+            match self.ready() {
+                NextMessage::Delta(frame, _) => return frame,
+                NextMessage::Unknown => return Frame::new(&encode_unknown(&self.topic.job)),
+                NextMessage::Everything(edition) => {
+                    let frames = edition.frames().await;
+                    self.note_told(Some(edition.assignment.generation));
+                    self.pending = frames.iter().rev().cloned().collect();
+                }
+                NextMessage::Nothing => self.wait_for_change().await,
+            }
+        }
+    }
+
+    /// Returns the next update for protocols other than gRPC, with the place for its text. A
+    /// watcher uses either this or `next`. Safe to cancel, like `next`.
+    pub async fn tell(&mut self) -> (SubscriptionUpdate, SharedText) {
+        loop {
+            self.changed.borrow_and_update();
+            match self.ready() {
+                NextMessage::Delta(frame, text) => return (SubscriptionUpdate::Delta(frame), text),
+                NextMessage::Unknown => {
+                    let job = self.topic.job.clone();
+                    return (SubscriptionUpdate::Unknown(job), SharedText::default());
+                }
+                NextMessage::Everything(edition) => {
+                    self.note_told(Some(edition.assignment.generation));
+                    let assignment = Arc::clone(&edition.assignment);
+                    return (SubscriptionUpdate::Full(assignment), edition.text.clone());
+                }
+                NextMessage::Nothing => self.wait_for_change().await,
+            }
+        }
+    }
+
+    fn note_told(&mut self, told: Option<Generation>) {
+        self.told = told;
+        self.topic.watchers.note(self.number, told);
+    }
+
+    /// The topic has the sender, so this ends only after a change.
+    async fn wait_for_change(&mut self) {
+        if self.changed.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn ready(&mut self) -> NextMessage {
+        let topic = Arc::clone(&self.topic);
+        let log = lock(&topic.log);
+        let Some(edition) = &log.latest else {
+            self.note_told(None);
+            if std::mem::replace(&mut self.told_unknown, true) {
+                return NextMessage::Nothing;
+            }
+            return NextMessage::Unknown;
+        };
+        self.told_unknown = false;
+        // A watcher with a newer generation waits until the hub has caught up.
+        if self.told >= Some(edition.assignment.generation) {
+            return NextMessage::Nothing;
+        }
+        // Most watchers lack only the newest delta.
+        match log.deltas.iter().rfind(|step| Some(step.from) == self.told) {
+            Some(step) => {
+                self.note_told(Some(step.to));
+                NextMessage::Delta(step.frame.clone(), step.text.clone())
+            }
+            None => NextMessage::Everything(Arc::clone(edition)),
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        // The receiver of this subscription still counts. So a receiver of another channel replaces
+        // it first.
+        self.changed = watch::channel(None).1;
+        self.topic.watchers.remove(self.number);
+        remove_if_idle(&mut lock(&self.hub.inner.topics), &self.topic.job);
+    }
+}

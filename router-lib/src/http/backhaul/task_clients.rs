@@ -1,0 +1,91 @@
+//! The HTTP clients that carry forwarded requests to tasks and gateways.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::uri::Authority;
+use http::{Request, Response, Uri, Version};
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::Incoming;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tower::Service;
+
+use crate::http::connect::{connector, connector_http2};
+use crate::http::forwarding::{HeldBody, UpstreamConnector, hold_body, keep_early_responses};
+use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
+use crate::http::replay::{BoxError, ReplayBody};
+use crate::http::route::ToGateway;
+
+/// The timeout for a connection to a task.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which an idle HTTP/1.1 connection is kept.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a connection to a gateway. If the link drops packets, an idle connection does not
+/// notice.
+const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(super) type ForwardBody = UnsyncBoxBody<Bytes, BoxError>;
+
+/// The authority that an HTTP/2 client asked for. The owner receives the same one.
+#[derive(Clone)]
+pub(super) struct ClientAuthority(pub(super) Authority);
+
+/// Connections to other tasks: HTTP/2 for HTTP/2 requests, such as gRPC, and HTTP/1.1 for the rest.
+#[derive(Clone)]
+pub(super) struct TaskClients {
+    http1: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http1_far: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
+}
+
+impl TaskClients {
+    pub(super) fn new() -> Self {
+        let connector = keep_early_responses(connector(CONNECT_TIMEOUT));
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder
+            .pool_timer(TokioTimer::new())
+            .timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT);
+        // The connection goes to a task, but the `Host` field stays as the client sent it.
+        builder.set_host(false);
+        builder.http1_max_buf_size(BUFFER_BYTES);
+        let http1 = builder.build(connector.clone());
+        let http1_far = builder.pool_idle_timeout(GATEWAY_IDLE_TIMEOUT).build(connector);
+        let http2 = Http2Connections::new(connector_http2(CONNECT_TIMEOUT));
+        Self { http1, http1_far, http2 }
+    }
+}
+
+impl Service<Request<ReplayBody<ForwardBody>>> for TaskClients {
+    type Response = Response<Incoming>;
+    type Error = BoxError;
+    type Future = PendingResponse;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<ReplayBody<ForwardBody>>) -> Self::Future {
+        if request.version() == Version::HTTP_2 {
+            let to = request.uri().authority().expect("routing addresses each request").clone();
+            let asked = request.extensions().get::<ClientAuthority>().cloned();
+            set_authority(&mut request, asked);
+            return self.http2.send(to, request);
+        }
+        let is_far = request.extensions().get::<ToGateway>().is_some();
+        let client = if is_far { &self.http1_far } else { &self.http1 };
+        let answer = client.request(hold_body(request));
+        Box::pin(async move { Ok(answer.await?) })
+    }
+}
+
+/// Sets the authority of a request to the client's, instead of the task's address.
+fn set_authority<B>(request: &mut Request<B>, asked: Option<ClientAuthority>) {
+    let Some(ClientAuthority(authority)) = asked else { return };
+    let mut parts = std::mem::take(request.uri_mut()).into_parts();
+    parts.authority = Some(authority);
+    *request.uri_mut() = Uri::from_parts(parts).expect("it has a scheme and a path, as before");
+}
