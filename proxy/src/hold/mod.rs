@@ -12,6 +12,7 @@
 //! read as far as the capacity allows. `Presence` covers longer bodies.
 
 pub(crate) mod service_holds;
+pub(crate) mod capacity;
 pub(crate) mod pause_registry;
 pub(crate) mod worker_queues;
 pub(crate) mod owner_queue;

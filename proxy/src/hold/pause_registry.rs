@@ -6,7 +6,7 @@
 //! it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,79 +17,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::limits::ProxyLimits;
+use crate::hold::capacity::HoldCapacity;
 use crate::hold::service_holds::ServiceHolds;
 use crate::metrics::stats::PauseStats;
 use crate::own_responses::refusals::PauseRefusalReason;
-
-/// The limits for held requests, and their current use.
-#[derive(Debug)]
-pub(crate) struct HoldCapacity {
-    requests: AtomicUsize,
-    requests_max: AtomicUsize,
-    bytes: AtomicUsize,
-    bytes_max: AtomicUsize,
-}
-
-impl HoldCapacity {
-    pub(crate) fn new(requests_max: usize, bytes_max: usize) -> Self {
-        Self {
-            requests: AtomicUsize::new(0),
-            requests_max: AtomicUsize::new(requests_max),
-            bytes: AtomicUsize::new(0),
-            bytes_max: AtomicUsize::new(bytes_max),
-        }
-    }
-
-    /// Changes the limits. Held requests stay.
-    pub(crate) fn set_limits(&self, requests_max: usize, bytes_max: usize) {
-        self.requests_max.store(requests_max, Relaxed);
-        self.bytes_max.store(bytes_max, Relaxed);
-    }
-
-    /// Reserves capacity for a request of this size.
-    pub(crate) fn enter(&self, bytes: usize) -> Result<(), PauseRefusalReason> {
-        let requests_max = self.requests_max.load(Relaxed);
-        let bytes_max = self.bytes_max.load(Relaxed);
-        if !add(&self.requests, 1, requests_max) {
-            return Err(PauseRefusalReason::TooManyRequests(requests_max));
-        }
-        if !add(&self.bytes, bytes, bytes_max) {
-            self.requests.fetch_sub(1, Relaxed);
-            return Err(PauseRefusalReason::TooManyBytes(bytes_max));
-        }
-        Ok(())
-    }
-
-    /// Reserves more bytes for a held request. Half of the capacity stays free for new requests.
-    pub(crate) fn grow(&self, more: usize) -> bool {
-        add(&self.bytes, more, self.bytes_max.load(Relaxed) / 2)
-    }
-
-    /// Releases the bytes that a request had grown by.
-    pub(crate) fn shrink(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Relaxed);
-    }
-
-    /// Releases the whole capacity of a request.
-    pub(crate) fn leave(&self, bytes: usize) {
-        self.requests.fetch_sub(1, Relaxed);
-        self.bytes.fetch_sub(bytes, Relaxed);
-    }
-
-    pub(crate) fn requests(&self) -> usize {
-        self.requests.load(Relaxed)
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
-    }
-}
-
-/// Adds to a counter unless the sum exceeds `most`.
-fn add(cell: &AtomicUsize, more: usize, most: usize) -> bool {
-    let sum = |now: usize| now.checked_add(more).filter(|sum| *sum <= most);
-    cell.fetch_update(Relaxed, Relaxed, sum).is_ok()
-}
 
 /// The recent pauses, and the shared capacity for requests held by pauses or slice moves.
 #[derive(Debug)]
@@ -339,31 +270,3 @@ impl PauseState {
 
 /// The number of finished pauses to report.
 const REMEMBERED: usize = 32;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_room_takes_what_it_may_and_no_more() {
-        let room = HoldCapacity::new(2, 100);
-        assert_eq!(room.enter(60), Ok(()));
-        assert_eq!(room.enter(60), Err(PauseRefusalReason::TooManyBytes(100)));
-        assert_eq!((room.requests(), room.bytes()), (1, 60));
-        assert_eq!(room.enter(40), Ok(()));
-        assert_eq!(room.enter(0), Err(PauseRefusalReason::TooManyRequests(2)));
-        room.leave(60);
-        assert_eq!(room.enter(60), Ok(()));
-    }
-
-    #[test]
-    fn what_is_read_on_leaves_room_for_those_who_come() {
-        let room = HoldCapacity::new(9, 100);
-        assert_eq!(room.enter(10), Ok(()));
-        assert!(room.grow(40) && !room.grow(1));
-        assert_eq!(room.enter(50), Ok(()));
-        room.shrink(40);
-        room.leave(10);
-        assert_eq!((room.requests(), room.bytes()), (1, 50));
-    }
-}

@@ -35,4 +35,5 @@ pub(crate) mod control_headers;
 pub(crate) mod cache;
 pub(crate) mod stored_body;
 pub(crate) mod download;
+pub(crate) mod respond;
 pub(crate) mod serve;

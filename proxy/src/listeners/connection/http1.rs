@@ -33,7 +33,8 @@ use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::download::Download;
 use crate::stages::incoming_request::ClientLink;
-use crate::stages::serve::{LINGER_BYTES, LINGER_WAIT, serve};
+use crate::stages::respond::{LINGER_BYTES, LINGER_WAIT};
+use crate::stages::serve::serve;
 use crate::stages::tunnel::{ProtocolSwitch, Tunnel};
 use crate::workers::Worker;
 

@@ -1,13 +1,6 @@
 //! A connection of HTTP/2: its requests, side by side, and what a client may do wrong before it is
 //! ended.
 //!
-//! The requests are let in a few at a time, so that a hundred that come at once do not stand before
-//! everyone else's. A worker goes round over whatever is ready, in the order in which it became so.
-//! A client that asks for a hundred things by HTTP/1.1 has a hundred connections or waits for
-//! itself; by HTTP/2 all of them are ready at once, from one read. So of each connection a few
-//! begin in one round, and the rest in the rounds after it: where nobody else has anything to do
-//! they follow at once.
-//!
 //! # Limits
 //!
 //! - A stream beyond the listener's `http2_streams` is refused.
@@ -19,8 +12,7 @@
 //! - It also closes after a flood of resets, or of frames without content: settings, pings,
 //!   priorities, continuations and empty data. `mandoline_proxy_floods` counts that.
 
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -32,80 +24,20 @@ use mandoline_http2::connection::{Connection, ConnectionLimits};
 use mandoline_http2::event::{ConnectionError, Event};
 use mandoline_http2::frame::ErrorCode;
 use mandoline_http2::head::Http2RequestHead;
-use tokio::task::{spawn_local, yield_now};
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::config::listener::Http2Limits;
 use crate::config::timeouts::Timeouts;
 use crate::identity::client::ClientInfo;
+use crate::listeners::connection::ClientConnection;
 use crate::listeners::connection::http2_request::{RequestContext, answer};
-use crate::listeners::connection::{ClientConnection, SlowHead};
+use crate::listeners::connection::stream_admission::Usher;
 use crate::messages::client_stream::ClientStream;
 use crate::messages::deadline::Deadline;
 use crate::messages::http2_streams::{Failure, Inbox, StreamHandle, Streams, say_goodbye};
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
-
-/// The requests of one connection, before they begin.
-pub(crate) struct Usher {
-    // When the round began, as far as can be told without asking, and how many have begun in it.
-    since: Cell<Instant>,
-    begun: Cell<usize>,
-    waiting: RefCell<VecDeque<Waiting>>,
-}
-
-type Waiting = Pin<Box<dyn Future<Output = ()>>>;
-
-/// Begin in one round. What they send to one task then leaves in one write. Before they wait for
-/// their tasks, they usually cost a quarter of a millisecond together.
-const AT_ONCE: usize = 16;
-/// A round is over by then, or so short that it does not matter.
-const ROUND: Duration = Duration::from_millis(1);
-
-impl Usher {
-    pub(crate) fn new(now: Instant) -> Rc<Self> {
-        Rc::new(Self { since: Cell::new(now), begun: Cell::new(0), waiting: RefCell::default() })
-    }
-
-    /// Begins a request, now or when it is its turn. They begin in the order in which they came.
-    pub(crate) fn admit(
-        self: &Rc<Self>,
-        now: Instant,
-        request: impl Future<Output = ()> + 'static,
-    ) {
-        if now >= self.since.get() + ROUND {
-            self.since.set(now);
-            self.begun.set(0);
-        }
-        let mut waiting = self.waiting.borrow_mut();
-        if waiting.is_empty() && self.begun.get() < AT_ONCE {
-            self.begun.set(self.begun.get() + 1);
-            drop(spawn_local(request));
-            return;
-        }
-        waiting.push_back(Box::pin(request));
-        if waiting.len() == 1 {
-            drop(spawn_local(Rc::clone(self).run()));
-        }
-    }
-
-    /// Lets in who waits, until nobody does.
-    async fn run(self: Rc<Self>) {
-        loop {
-            yield_now().await;
-            let mut waiting = self.waiting.borrow_mut();
-            let next = AT_ONCE.min(waiting.len());
-            waiting.drain(..next).for_each(|request| drop(spawn_local(request)));
-            if waiting.is_empty() {
-                // Whoever comes in this round comes after these.
-                self.since.set(Instant::now());
-                self.begun.set(next);
-                return;
-            }
-        }
-    }
-}
 
 /// Serves requests side by side.
 pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2Limits) {
@@ -372,38 +304,3 @@ const RESETS_USUAL: u32 = 8;
 /// round trip, on a LAN thousands a second.
 const EMPTY_MAX: u32 = 10_000;
 const EMPTY_WITHIN: Duration = Duration::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use tokio::task::LocalSet;
-
-    use super::*;
-
-    #[tokio::test(flavor = "current_thread")]
-    async fn a_few_begin_in_each_round_in_their_order_and_others_get_on_between() {
-        let begun = Rc::new(RefCell::new(Vec::new()));
-        LocalSet::new()
-            .run_until(async {
-                let usher = Usher::new(Instant::now());
-                let admit = |number: usize| {
-                    let begun = Rc::clone(&begun);
-                    let now = usher.since.get();
-                    usher.admit(now, async move { begun.borrow_mut().push(number) });
-                };
-                (0..103).for_each(admit);
-                let mut before = 0;
-                while begun.borrow().len() < 103 {
-                    yield_now().await;
-                    let now = begun.borrow().len();
-                    assert!(now - before <= 2 * AT_ONCE, "{before}, {now}");
-                    before = now;
-                }
-                admit(103);
-                while begun.borrow().len() < 104 {
-                    yield_now().await;
-                }
-            })
-            .await;
-        assert_eq!(*begun.borrow(), (0..104).collect::<Vec<_>>());
-    }
-}

@@ -15,6 +15,7 @@
 
 mod http1;
 mod http2_request;
+mod stream_admission;
 mod http2;
 
 use std::cell::RefCell;

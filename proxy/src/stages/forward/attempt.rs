@@ -5,32 +5,28 @@
 //! looked at the request, or to ask again does no harm, it is sent once more by another.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
-use http::header::{HeaderMap, HeaderValue};
+use http::header::HeaderValue;
 use http::{Response, StatusCode, Version};
 use mandoline::gateways::Region;
 use mandoline::http::headers::{hops, is_broken};
 use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
-use mandoline_config_values::units::HumanDuration;
 use mandoline_core::answers::{self, AnswerKind};
 use mandoline_upstream::dial::{ConnectError, HttpVersion};
 use mandoline_upstream::llm::first_token::has_no_token;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::config::route::RouteOptions;
-use crate::hold::grpc_timeout::client_timeout;
 use crate::messages::interim_relay::{InterimPeer, InterimRelay};
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::message::{self, Answer, ForwardedRequest};
+use crate::stages::forward::response_timeout::within;
 use crate::stages::forward::retry::AttemptError;
-use crate::stages::observe::Exchange;
 use crate::trace::TraceContext;
 use crate::upstreams::pool::fate::Fate;
 use crate::upstreams::pool::upstream::{
@@ -252,61 +248,6 @@ pub(crate) fn http_version(forwarded: &ForwardedRequest<'_>, upstream: &Upstream
         return HttpVersion::Http1;
     }
     upstream.http_version(forwarded.admitted.route.options().protocol, forwarded.needs_http2)
-}
-
-/// Says when nobody waits for an answer any longer: the client of gRPC, by its own word, or the
-/// route's owner.
-pub(crate) fn deadline(
-    observed: &Exchange,
-    options: &RouteOptions,
-    grpc: Option<&HeaderMap>,
-) -> Option<Instant> {
-    // After a hold, the header has what is left of the client's time.
-    let patience = grpc.and_then(client_timeout);
-    let patience = patience.and_then(|left| observed.waits_since.checked_add(left));
-    let total =
-        options.total_timeout.and_then(|HumanDuration(most)| observed.began.checked_add(most));
-    [patience, total].into_iter().flatten().min()
-}
-
-/// Waits for an answer as long as the body gets on at the route's rate at least, and for `limit`
-/// after it last did; in no case longer than to the deadline.
-async fn within<T>(
-    forwarded: &ForwardedRequest<'_>,
-    mut answer: Pin<&mut impl Future<Output = T>>,
-    limit: Duration,
-    since: Instant,
-) -> Result<T, ProxyError> {
-    let ForwardedRequest { worker, setup, body, deadline, .. } = forwarded;
-    // A stream of gRPC may say nothing for as long as both sides like.
-    let rate = if forwarded.is_grpc { 0 } else { setup.config.limits.body_rate };
-    let late =
-        || if body.is_waiting() { ProxyError::SlowBody } else { ProxyError::ResponseTimeout };
-    let mut until = since + limit;
-    let mut timer = worker.deadlines.take(until);
-    let mut before = body.pace();
-    loop {
-        let first = deadline.map_or(until, |deadline| deadline.min(until));
-        timer.set(first);
-        let answered = poll_fn(|context| match answer.as_mut().poll(context) {
-            Poll::Ready(answer) => Poll::Ready(Some(answer)),
-            Poll::Pending => timer.poll(context).map(|()| None),
-        });
-        if let Some(answer) = answered.await {
-            worker.deadlines.give_back(timer);
-            return Ok(answer);
-        }
-        if Some(first) == *deadline {
-            return Err(late());
-        }
-        let moved = body.moved().map(|moved| moved + limit);
-        until = moved.filter(|moved| *moved > until).ok_or_else(late)?;
-        let pace = body.pace();
-        if pace.is_below(rate, &before, limit / 2) {
-            return Err(ProxyError::SlowBody);
-        }
-        before = pace;
-    }
 }
 
 /// Sends a request to a task, or to a gateway.

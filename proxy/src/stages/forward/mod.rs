@@ -27,5 +27,6 @@
 
 pub(crate) mod retry;
 pub(crate) mod message;
+mod response_timeout;
 mod attempt;
 pub(crate) mod owner;

@@ -4,6 +4,7 @@
 
 pub(crate) mod fate;
 mod http2;
+mod shared_connections;
 pub(crate) mod http1;
 pub(crate) mod upstream;
 

@@ -30,7 +30,8 @@ use crate::messages::task_request::TaskRequest;
 use crate::metrics::counters::{TaskCounterId, TaskCounters};
 use crate::upstreams::pool::fate::Fate;
 use crate::upstreams::pool::http1::{Http1Connection, Http1Error};
-use crate::upstreams::pool::http2::{Http2Error, Http2Request, SharedConnections, StreamSlot};
+use crate::upstreams::pool::http2::{Http2Error, Http2Request};
+use crate::upstreams::pool::shared_connections::{SharedConnections, StreamSlot};
 
 /// One task, gateway or server, as one worker knows it.
 pub(crate) struct Upstream {
