@@ -34,7 +34,7 @@ use crate::hold::owner_queue::{OWNER_WAIT, OwnerQueue, WaitCondition};
 use crate::hold::pause_registry::WaitEnd;
 use crate::hold::worker_queues::{BoundedQueue, QueueTicket, ReleaseSignal};
 use crate::messages::client_body::ClientBody;
-use crate::messages::client_body::state::Gathered;
+use crate::messages::client_body::state::GatherEnd;
 use crate::messages::client_input::Presence;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::own_responses::refusals::PauseRefusalReason;
@@ -214,9 +214,9 @@ impl HeldRequest<'_> {
                 return pending().await;
             }
             match self.body.gather(GATHER_MAX, |more| ticket.grow(more)).await {
-                Gathered::Enough | Gathered::Full => pending().await,
-                Gathered::Gone => ProxyError::ClientLeft,
-                Gathered::Broken => self.body.fault().expect("a broken body has an error"),
+                GatherEnd::Enough | GatherEnd::Full => pending().await,
+                GatherEnd::Gone => ProxyError::ClientLeft,
+                GatherEnd::Broken => self.body.fault().expect("a broken body has an error"),
             }
         };
         tokio::select! {

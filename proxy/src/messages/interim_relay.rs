@@ -68,7 +68,7 @@ impl<'a> InterimRelay<'a> {
     /// Forwards an interim response. `via` names this proxy, as in the final response.
     pub(crate) fn forward(&self, interim: ResponseHead, via: HeaderValue) {
         if interim.status == StatusCode::CONTINUE {
-            return self.body.let_go();
+            return self.body.release();
         }
         let Some(client) = self.client else { return };
         let mut headers = interim.headers;
@@ -84,7 +84,7 @@ impl<'a> InterimRelay<'a> {
             if let Ok(answer) = Box::pin(timeout(wait, &mut answer)).await {
                 return answer;
             }
-            self.body.let_go();
+            self.body.release();
         }
         answer.await
     }

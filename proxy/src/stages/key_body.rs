@@ -22,7 +22,7 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::messages::byte_budget::ByteBudget;
-use crate::messages::client_body::state::Gathered;
+use crate::messages::client_body::state::GatherEnd;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::incoming_request::{Effects, IncomingRequest};
@@ -158,15 +158,15 @@ async fn gather<E>(
         next = most.min(next + STEP_BYTES);
         match timeout(timeouts.header, request.body.gather(next, |_| true)).await {
             Err(_) => return Err(ProxyError::SlowBody),
-            Ok(Gathered::Gone) => return Err(ProxyError::ClientLeft),
-            Ok(Gathered::Broken) => {
+            Ok(GatherEnd::Gone) => return Err(ProxyError::ClientLeft),
+            Ok(GatherEnd::Broken) => {
                 return Err(request.body.fault().expect("a broken body has an error"));
             }
-            Ok(Gathered::Full) => {
+            Ok(GatherEnd::Full) => {
                 request.worker.counters.count(CounterId::KeyBodiesRefused);
                 return Err(ProxyError::KeyBodiesFull);
             }
-            Ok(Gathered::Enough) => {}
+            Ok(GatherEnd::Enough) => {}
         }
         if let Some(body) = request.body.gathered() {
             return Ok((body.len() <= most).then_some(body));

@@ -138,9 +138,19 @@ pub(crate) struct TakenLimits {
     limits: Vec<(usize, LimitState)>,
     /// True for the stages at which one of them counts.
     stages: [bool; LimitStage::Keyed as usize + 1],
-    /// The limit on a rate with the least left, if the client should know: its place, the requests,
-    /// and the time until all of it is there again.
-    tightest: Option<(usize, u32, u64)>,
+    /// Set if the response should announce a limit.
+    tightest: Option<TightestLimit>,
+}
+
+/// The rate limit that has the fewest requests left.
+#[derive(Clone, Copy)]
+struct TightestLimit {
+    /// The index of the limit in the configuration.
+    place: usize,
+    /// The requests that are left.
+    requests: u32,
+    /// The nanoseconds until the limit has refilled.
+    full_in: u64,
 }
 
 impl TakenLimits {
@@ -269,9 +279,9 @@ impl TakenLimits {
         };
         if !limit.is_dry_run
             && !limit.is_challenge
-            && self.tightest.is_none_or(|(_, other, _)| requests < other)
+            && self.tightest.is_none_or(|other| requests < other.requests)
         {
-            self.tightest = Some((place, requests, full_in));
+            self.tightest = Some(TightestLimit { place, requests, full_in });
         }
         retry_in
     }
@@ -302,7 +312,10 @@ impl TakenLimits {
     /// Tells the client what is left of the tightest limit, once half of it is used. The form is
     /// that of draft-ietf-httpapi-ratelimit-headers-10.
     pub(crate) fn announce(&self, shield: Option<&ShieldConfig>, headers: &mut HeaderMap) {
-        let Some(((place, requests, full_in), shield)) = self.tightest.zip(shield) else { return };
+        let Some((TightestLimit { place, requests, full_in }, shield)) = self.tightest.zip(shield)
+        else {
+            return;
+        };
         let limit = &shield.limits[place];
         let LimitAmount::Rate { policy, .. } = &limit.amount else { return };
         let state = format!("\"{}\";r={};t={}", limit.name, requests, seconds(full_in));

@@ -121,29 +121,30 @@ struct Http2Driver {
     life: Life,
 }
 
-/// What the connection's clock is for.
+/// The state for a connection's timeouts. A *tick* is the periodic check for activity.
 struct Life {
-    // A head that has begun: how many had come before it, and when it has to be whole.
-    head: Option<u32>,
+    /// Set while a head is incomplete: the number of heads before it.
+    partial_head: Option<u32>,
     head_deadline: Deadline,
-    // The next look at whether anything happens.
     tick: Deadline,
-    // The last looks that found a request, and that found bytes of the client.
+    /// The last tick that found a request.
     busy: Instant,
+    /// The last tick that found that the client had sent bytes.
     heard: Instant,
+    /// True if the client has sent bytes since the last tick.
     has_read: bool,
+    /// The number of heads at the last tick.
     heads: u32,
     is_asked: bool,
-    // When a connection ends that has said goodbye.
+    /// Set once the proxy has sent GOAWAY.
     ends: Option<Instant>,
-    // Since when empty frames are counted.
     counted: Instant,
 }
 
 impl Life {
     const fn new(now: Instant) -> Self {
         Self {
-            head: None,
+            partial_head: None,
             head_deadline: Deadline::new(now),
             tick: Deadline::new(now),
             busy: now,
@@ -243,13 +244,13 @@ impl Http2Driver {
         let heads = streams.connection.heads();
         if streams.connection.is_in_head(&self.received) {
             // Another head has a time of its own.
-            if self.life.head.replace(heads) != Some(heads) {
+            if self.life.partial_head.replace(heads) != Some(heads) {
                 self.life.head_deadline.set(Instant::now() + self.timeouts.header);
             }
             ready!(self.life.head_deadline.poll(context));
             return Poll::Ready(Err(Http2End::Slow));
         }
-        self.life.head = None;
+        self.life.partial_head = None;
         while self.life.tick.poll(context).is_ready() {
             let now = Instant::now();
             if std::mem::take(&mut self.life.has_read) {

@@ -19,6 +19,8 @@
 //!   length passes at the task's pace up to the limit.
 
 mod pace;
+mod replay;
+pub(crate) mod source;
 pub(crate) mod state;
 pub(crate) mod upload;
 
@@ -36,7 +38,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::messages::byte_budget::ByteBudget;
 use crate::messages::client_body::pace::Pace;
-use crate::messages::client_body::state::{BodyState, Bound, Gathered, PIECE_MAX_BYTES};
+use crate::messages::client_body::source::{BodySource, SizeLimit};
+use crate::messages::client_body::state::{BodyState, GatherEnd};
 use crate::messages::client_body::upload::Upload;
 use crate::messages::interim_responses::InterimSender;
 use crate::messages::request_body::RequestBody;
@@ -61,7 +64,8 @@ impl ClientBody {
         if source.is_end_stream() {
             return Self { state: None, interims };
         }
-        let state = BodyState::new(source, room, interims.clone().filter(|_| waits));
+        let source = BodySource::new(source, interims.clone().filter(|_| waits));
+        let state = BodyState::new(source, room);
         Self { state: Some(Rc::new(RefCell::new(state))), interims }
     }
 
@@ -75,23 +79,24 @@ impl ClientBody {
     pub(crate) fn hold_back(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
-        state.held_back = !state.is_asked;
-        state.held_back
+        state.is_held_back = !state.source.has_started();
+        state.is_held_back
     }
 
     /// Does the same for a body that may be too long to be kept for another try.
     pub(crate) fn hold_back_if_long(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
-        let fits = state.length.is_some_and(|length| length <= state.keeps_bytes as u64);
-        state.held_back = !fits && !state.ended;
-        state.held_back
+        let fits =
+            state.source.length.is_some_and(|length| length <= state.replay.max_bytes as u64);
+        state.is_held_back = !fits && !state.source.has_ended;
+        state.is_held_back
     }
 
     /// Lets the try under way have the body.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn release(&self) {
         if let Some(state) = &self.state {
-            state.borrow_mut().let_go();
+            state.borrow_mut().release();
         }
     }
 
@@ -118,12 +123,12 @@ impl ClientBody {
     pub(crate) fn bound(&self, most: u64, counters: &Arc<Counters>) -> Result<(), ProxyError> {
         let Some(state) = &self.state else { return Ok(()) };
         let mut state = state.borrow_mut();
-        let bound = Bound { most, left: most, counters: Arc::clone(counters) };
-        match state.length {
+        let bound = SizeLimit { most, left: most, counters: Arc::clone(counters) };
+        match state.source.length {
             Some(length) if length > most => Err(bound.too_long()),
             Some(_) => Ok(()),
             None => {
-                state.bound = Some(bound);
+                state.source.size_limit = Some(bound);
                 Ok(())
             }
         }
@@ -136,15 +141,14 @@ impl ClientBody {
             return Some(Upload { state: None, attempt: 0, sent: 0, ended: true });
         };
         let mut inner = state.borrow_mut();
-        if !inner.whole {
+        if !inner.replay.is_replayable() {
             return None;
         }
         inner.attempt += 1;
-        inner.at = 0;
-        inner.whole = inner.keeps_bytes > 0;
-        inner.let_go();
+        inner.replay.rewind();
+        inner.release();
         // Nobody has waited for the client since the last try was given up.
-        inner.asked = None;
+        inner.source.meter.cancel_wait();
         Some(Upload {
             state: Some(Rc::clone(state)),
             attempt: inner.attempt,
@@ -184,9 +188,7 @@ impl ClientBody {
     /// Says how fast the body has come so far.
     pub(crate) fn pace(&self) -> Pace {
         let Some(state) = &self.state else { return Pace::default() };
-        let state = state.borrow();
-        let waits = state.asked.map(|asked| asked.elapsed()).unwrap_or_default();
-        Pace { waited: state.pace.waited + waits, ..state.pace }
+        state.borrow().source.meter.pace()
     }
 
     /// Says whether the client is the one to send next.
@@ -207,10 +209,7 @@ impl ClientBody {
     /// Counts what is kept in this room from now on.
     pub(crate) fn count_in(&self, room: &Rc<ByteBudget>) {
         let Some(state) = &self.state else { return };
-        let mut state = state.borrow_mut();
-        room.take(state.kept_bytes);
-        let before = std::mem::replace(&mut state.room, Rc::clone(room));
-        before.give_back(state.kept_bytes);
+        state.borrow_mut().replay.set_budget(room);
     }
 
     /// Says whether the client has more to send than was read.
@@ -222,10 +221,10 @@ impl ClientBody {
     pub(crate) fn poll_end(&self, context: &Context<'_>) -> Poll<()> {
         let Some(state) = &self.state else { return Poll::Ready(()) };
         let mut state = state.borrow_mut();
-        if state.is_over() && state.fault.is_none() {
+        if state.source.is_over() && state.source.fault.is_none() {
             return Poll::Ready(());
         }
-        state.end_waker = Some(context.waker().clone());
+        state.source.end_waker = Some(context.waker().clone());
         Poll::Pending
     }
 
@@ -235,21 +234,21 @@ impl ClientBody {
         &self,
         most: usize,
         mut reserve: impl FnMut(usize) -> bool,
-    ) -> Gathered {
-        let Some(state) = &self.state else { return Gathered::Enough };
+    ) -> GatherEnd {
+        let Some(state) = &self.state else { return GatherEnd::Enough };
         let mut room = 0;
         loop {
             let rest = state.borrow().rest();
             if rest == 0 || state.borrow().kept_bytes > most {
-                return Gathered::Enough;
+                return GatherEnd::Enough;
             }
             let next = PIECE_MAX_BYTES.min(rest);
             if !state.borrow().room.fits(next) {
-                return Gathered::Full;
+                return GatherEnd::Full;
             }
             if room < next {
                 if !reserve(next - room) {
-                    return Gathered::Full;
+                    return GatherEnd::Full;
                 }
                 room = next;
             }
@@ -257,10 +256,10 @@ impl ClientBody {
             match gathered {
                 // A piece that is longer than was thought is here: it stays, and no more is read
                 // beside it.
-                Ok(length) if length > room && !reserve(length - room) => return Gathered::Full,
+                Ok(length) if length > room && !reserve(length - room) => return GatherEnd::Full,
                 // Others have read at the same time, and what fitted one by one did not fit
                 // together.
-                Ok(_) if !state.borrow().room.fits(0) => return Gathered::Full,
+                Ok(_) if !state.borrow().room.fits(0) => return GatherEnd::Full,
                 Ok(length) => room = room.saturating_sub(length),
                 Err(gathered) => return gathered,
             }
@@ -271,8 +270,7 @@ impl ClientBody {
     pub(crate) fn gathered(&self) -> Option<Vec<u8>> {
         let Some(state) = &self.state else { return Some(Vec::new()) };
         let state = state.borrow();
-        let pieces = || state.kept.iter().map(|piece| &**piece).collect::<Vec<_>>();
-        (state.is_over() && state.whole).then(|| pieces().concat())
+        (state.source.is_over() && state.replay.is_replayable()).then(|| state.replay.to_vec())
     }
 
     /// Says what is wrong with the client's body, if anything is so far.
@@ -286,9 +284,10 @@ impl ClientBody {
         {
             let mut state = state.borrow_mut();
             state.attempt += 1;
-            state.at = state.kept.len();
-            state.forget();
-            if state.ended || matches!(state.fault, Some(ProxyError::Malformed(_))) {
+            state.replay.clear();
+            if state.source.has_ended
+                || matches!(state.source.fault, Some(ProxyError::Malformed(_)))
+            {
                 return;
             }
         }
@@ -296,7 +295,7 @@ impl ClientBody {
         let _closes = Rest(Rc::downgrade(&state));
         while let Some(Ok(frame)) = poll_fn(|context| {
             let state = &mut *state.borrow_mut();
-            let Some(source) = &mut state.source else { return Poll::Ready(None) };
+            let Some(source) = &mut state.source.body else { return Poll::Ready(None) };
             Pin::new(source).poll_frame(context)
         })
         .await
@@ -320,8 +319,9 @@ impl Rest {
             {
                 let Some(state) = self.0.upgrade() else { return };
                 let state = state.borrow();
-                since = since.max(state.moved);
-                if state.is_over() || state.held_back || since + within <= Instant::now() {
+                since = since.max(state.source.meter.last_progress);
+                if state.source.is_over() || state.is_held_back || since + within <= Instant::now()
+                {
                     return;
                 }
             }
@@ -335,16 +335,19 @@ impl Drop for Rest {
         let Some(state) = self.0.upgrade() else { return };
         let source = {
             let state = &mut *state.borrow_mut();
-            if state.is_over() {
+            if state.source.is_over() {
                 return;
             }
             state.attempt += 1;
-            state.let_go();
-            state.source.take()
+            state.release();
+            state.source.body.take()
         };
         drop(source);
     }
 }
+
+/// The largest read, and so the longest piece, with the default limit for heads.
+const PIECE_MAX_BYTES: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -354,7 +357,7 @@ mod tests {
     use tokio_util::either::Either;
 
     use super::*;
-    use crate::messages::client_body::state::UploadError;
+    use crate::messages::client_body::source::UploadError;
     use crate::messages::client_input::ClientInput;
     use crate::messages::client_stream::{BufferedSocket, ClientStream};
 

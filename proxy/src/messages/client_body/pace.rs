@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// How much of a body has come, and how long its client was waited for. What a task that does not
 /// read takes is not the client's.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
-    pub(super) bytes: u64,
-    pub(super) waited: Duration,
+    bytes: u64,
+    waited: Duration,
 }
 
 impl Pace {
@@ -17,6 +19,48 @@ impl Pace {
         let waited = self.waited.saturating_sub(then.waited);
         let wanted = u128::from(rate) * waited.as_millis() / 1000;
         waited >= within && u128::from(self.bytes.saturating_sub(then.bytes)) < wanted
+    }
+}
+
+/// Measures the [`Pace`] of one body.
+pub(super) struct PaceMeter {
+    pace: Pace,
+    pub(super) last_progress: Instant,
+    /// Set while the proxy waits for the client.
+    waiting_since: Option<Instant>,
+}
+
+impl PaceMeter {
+    pub(super) fn start() -> Self {
+        Self { pace: Pace::default(), last_progress: Instant::now(), waiting_since: None }
+    }
+
+    /// Records that a read found nothing.
+    pub(super) fn begin_wait(&mut self) {
+        self.waiting_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Records that a read has completed.
+    pub(super) fn end_wait(&mut self) {
+        self.last_progress = Instant::now();
+        if let Some(since) = self.waiting_since.take() {
+            self.pace.waited += self.last_progress - since;
+        }
+    }
+
+    /// Ends the current wait without counting it.
+    pub(super) const fn cancel_wait(&mut self) {
+        self.waiting_since = None;
+    }
+
+    pub(super) const fn add_bytes(&mut self, bytes: u64) {
+        self.pace.bytes += bytes;
+    }
+
+    /// Returns the pace so far, including the current wait.
+    pub(super) fn pace(&self) -> Pace {
+        let current_wait = self.waiting_since.map(|since| since.elapsed()).unwrap_or_default();
+        Pace { waited: self.pace.waited + current_wait, ..self.pace }
     }
 }
 

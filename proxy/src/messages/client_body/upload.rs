@@ -8,7 +8,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-use crate::messages::client_body::state::{BodyState, UploadError};
+use crate::messages::client_body::source::UploadError;
+use crate::messages::client_body::state::BodyState;
 
 /// The body of one request, for one try.
 pub(crate) struct Upload {
@@ -34,27 +35,7 @@ impl Body for Upload {
         if state.attempt != this.attempt {
             return Poll::Ready(Some(Err(UploadError::GivenUp)));
         }
-        let frame = if let Some(data) = state.again() {
-            Some(Frame::data(data))
-        } else if state.ended {
-            state.trailers.clone().map(Frame::trailers)
-        } else if state.held_back {
-            state.wants = Some(context.waker().clone());
-            return Poll::Pending;
-        } else {
-            state.waiting = true;
-            let polled = ready!(state.poll_source(context));
-            state.waiting = false;
-            match polled {
-                Ok(frame) => {
-                    if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
-                        state.keep(data);
-                    }
-                    frame
-                }
-                Err(error) => return Poll::Ready(Some(Err(error))),
-            }
-        };
+        let frame = ready!(state.poll_upload(context))?;
         match frame.as_ref().and_then(Frame::data_ref) {
             Some(data) => this.sent += data.len() as u64,
             None => this.ended = true,
@@ -66,13 +47,13 @@ impl Body for Upload {
         // With a known length the last byte is the end; the end of a chunked body shows only when
         // it is asked for.
         let Some(state) = &self.state else { return true };
-        self.ended || state.borrow().length.is_some_and(|length| self.sent >= length)
+        self.ended || state.borrow().source.length.is_some_and(|length| self.sent >= length)
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.state {
             None => SizeHint::with_exact(0),
-            Some(state) => match state.borrow().length {
+            Some(state) => match state.borrow().source.length {
                 Some(length) => SizeHint::with_exact(length.saturating_sub(self.sent)),
                 None => SizeHint::default(),
             },

@@ -38,16 +38,21 @@ use crate::upstreams::target::{NextHop, RequestTarget};
 /// lets each request go by GOAWAY or REFUSED_STREAM is no better than one that accepts none.
 const UNTOUCHED_MAX: usize = 4;
 
-/// What the exchange says of one try: the beginning of the time for its answer, and its place in a
-/// trace.
-pub(crate) type Attempt = (Instant, Option<TraceContext>);
+/// The inputs that differ from one attempt to the next.
+#[derive(Clone, Copy)]
+pub(crate) struct AttemptContext {
+    /// The time from which the response timeout counts.
+    pub(crate) since: Instant,
+    /// The attempt's span, if the request is traced.
+    pub(crate) trace: Option<TraceContext>,
+}
 
 /// Sends a request, and waits for the head of its answer.
 pub(crate) async fn exchange(
     forwarded: &ForwardedRequest<'_>,
     target: &RequestTarget,
     upstream: &Rc<Upstream>,
-    (since, trace): Attempt,
+    AttemptContext { since, trace }: AttemptContext,
 ) -> Result<Answer, AttemptError> {
     let ForwardedRequest { worker, admitted, body, .. } = forwarded;
     let version = http_version(forwarded, upstream);
@@ -254,7 +259,7 @@ pub(crate) fn http_version(forwarded: &ForwardedRequest<'_>, upstream: &Upstream
 pub(crate) async fn attempt(
     request: &ForwardedRequest<'_>,
     target: &RequestTarget,
-    this: Attempt,
+    this: AttemptContext,
 ) -> Result<Answer, AttemptError> {
     let upstream = match &target.to {
         NextHop::Task(upstream) => upstream,
@@ -333,7 +338,7 @@ async fn by_gateway(
     request: &ForwardedRequest<'_>,
     region: &Region,
     target: &RequestTarget,
-    this: Attempt,
+    this: AttemptContext,
 ) -> Result<Answer, AttemptError> {
     let ForwardedRequest { worker, admitted, key, head, body, .. } = request;
     if hops(&head.headers).is_some_and(|left| left < 2) {

@@ -22,7 +22,7 @@ use crate::hold::{HeldRequest, OwnerWait};
 use crate::limits::task_queue::TaskTurn;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
-use crate::stages::forward::attempt::{attempt, http_version};
+use crate::stages::forward::attempt::{AttemptContext, attempt, http_version};
 use crate::stages::forward::message::{Answer, ForwardedRequest};
 use crate::stages::forward::response_timeout::deadline;
 use crate::stages::forward::retry::{AttemptError, Next, Retries, Tried};
@@ -279,7 +279,10 @@ impl OwnerSearch<'_> {
     ) -> Result<Answer, AttemptError> {
         let request = self.request;
         self.exchange.begin_attempt(target);
-        let this = (self.exchange.waits_since, self.exchange.trace_context());
+        let this = AttemptContext {
+            since: self.exchange.waits_since,
+            trace: self.exchange.trace_context(),
+        };
         let mut attempted = pin!(attempt(request, target, this));
         let queue = &request.admitted.job.owner_queue;
         let llm = &mut self.exchange.llm;

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::limits::ProxyLimits;
 use crate::messages::buffer_pool::BufferPool;
-use crate::messages::client_body::state::UploadError;
+use crate::messages::client_body::source::UploadError;
 use crate::messages::client_body::upload::Upload;
 use crate::messages::outgoing_message::SendError;
 use crate::messages::task_request::TaskRequest;

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::config::limits::ProxyLimits;
-use crate::messages::client_body::state::UploadError;
+use crate::messages::client_body::source::UploadError;
 use crate::messages::client_body::upload::Upload;
 use crate::messages::http2_bodies::OutgoingBody;
 use crate::messages::http2_streams::{
