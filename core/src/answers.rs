@@ -24,17 +24,18 @@ pub struct Answer {
 /// What an answer says about its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
-    /// The task works, and the time tells its speed.
+    /// The task works, and the time measures its speed.
     Timed,
-    /// The task works, but the time tells nothing: the request was refused, or its cost was named.
+    /// The task works, but the time does not measure its speed: the request was refused, or had an
+    /// explicit cost.
     Untimed,
     /// The task answered with an error of its own, or not in time.
     Failed,
 }
 
-/// A uniform sample of at most `MOST` answers (Vitter's reservoir).
+/// A uniform sample of at most `CAPACITY` answers (Vitter's reservoir).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AnswerSample<const MOST: usize> {
+pub struct AnswerSample<const CAPACITY: usize> {
     answers: Vec<Answer>,
     /// The number of answers that the sample stands for.
     total: u64,
@@ -45,33 +46,33 @@ pub type TaskAnswers = AnswerSample<TASK_ANSWERS_MAX>;
 /// The answers that one caller got.
 pub type CallerAnswers = AnswerSample<CALLER_ANSWERS_MAX>;
 
-/// So many answers give a quartile within about a tenth.
+/// This many answers give a quartile within about a tenth.
 pub const TASK_ANSWERS_MAX: usize = 64;
 /// Enough for eight tasks, in about 10 kB.
 pub const CALLER_ANSWERS_MAX: usize = 512;
 
-impl<const MOST: usize> AnswerSample<MOST> {
-    /// A sample of nothing.
+impl<const CAPACITY: usize> AnswerSample<CAPACITY> {
+    /// An empty sample.
     pub const EMPTY: Self = Self { answers: Vec::new(), total: 0 };
 
     /// Takes a sample that stands for `total` answers. Those beyond its limit are dropped.
     pub fn new(answers: impl IntoIterator<Item = Answer>, total: u64) -> Self {
-        let answers: Vec<Answer> = answers.into_iter().take(MOST).collect();
-        let kept = answers.len() as u64;
-        Self { answers, total: total.clamp(kept, kept * WEIGHT_MAX) }
+        let answers: Vec<Answer> = answers.into_iter().take(CAPACITY).collect();
+        let sampled = answers.len() as u64;
+        Self { answers, total: total.clamp(sampled, sampled * WEIGHT_MAX) }
     }
 
     /// Offers an answer that stands for `weight` answers, at least one.
     pub fn add(&mut self, answer: Answer, weight: u64) {
         self.total = self.total.saturating_add(weight);
-        if self.answers.len() < MOST {
+        if self.answers.len() < CAPACITY {
             return self.answers.push(answer);
         }
-        // The answer takes each place with a chance of its weight over the total.
+        // The answer takes each slot with a probability of its weight over the total.
         let SliceKey(draw) = SliceKey::of(&self.total.to_le_bytes());
-        let places = (weight * MOST as u64).saturating_add(draw % self.total) / self.total;
-        for place in (draw >> 48..).take(places as usize) {
-            self.answers[place as usize % MOST] = answer;
+        let slots = (weight * CAPACITY as u64).saturating_add(draw % self.total) / self.total;
+        for slot in (draw >> 48..).take(slots as usize) {
+            self.answers[slot as usize % CAPACITY] = answer;
         }
     }
 
@@ -87,8 +88,8 @@ impl<const MOST: usize> AnswerSample<MOST> {
 
     /// Returns each answer with its weight. The weights add up to the total.
     pub fn weighted(&self) -> impl Iterator<Item = (Answer, u64)> {
-        let kept = self.answers.len() as u64;
-        self.answers.iter().zip(self.total..).map(move |(answer, total)| (*answer, total / kept))
+        let sampled = self.answers.len() as u64;
+        self.answers.iter().zip(self.total..).map(move |(answer, total)| (*answer, total / sampled))
     }
 }
 

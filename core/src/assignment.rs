@@ -68,11 +68,12 @@ impl Replicas {
         {
             return None;
         }
-        let stay = self.as_slice().iter().copied().filter(|replica| Some(replica.session) != from);
+        let remaining =
+            self.as_slice().iter().copied().filter(|replica| Some(replica.session) != from);
         match self {
             Self::Owner(owner) if owner.is_some() && from.is_none() && to.is_some() => None,
-            Self::Owner(_) => Some(Self::Owner(stay.chain(to).next())),
-            _ => Some(stay.chain(to).collect()),
+            Self::Owner(_) => Some(Self::Owner(remaining.chain(to).next())),
+            _ => Some(remaining.chain(to).collect()),
         }
     }
 
@@ -201,8 +202,9 @@ impl Assignment {
     /// Returns true if `session` serves nothing and no hand-off leads to it.
     pub fn has_nothing_for(&self, session: SessionId) -> bool {
         self.slices.iter().all(|(_, assigned)| {
-            let comes = assigned.transit.as_deref().is_some_and(|transit| transit.to == session);
-            !comes && assigned.replicas.of(session).is_none()
+            let is_incoming =
+                assigned.transit.as_deref().is_some_and(|transit| transit.to == session);
+            !is_incoming && assigned.replicas.of(session).is_none()
         })
     }
 
@@ -274,13 +276,13 @@ impl Assignment {
         let exclusive = self.is_exclusive();
         let broken = |slice: Slice, assigned: &SliceAssignment| {
             let replicas = assigned.replicas.as_slice();
-            let unfit = |transit: &Transit| {
+            let is_invalid = |transit: &Transit| {
                 !is_known(transit.to)
                     || assigned.settled().is_none()
                     || transit.id.first != slice.first()
                     || (transit.step != HandOffPhase::Preparing && !exclusive)
             };
-            if assigned.transit.as_deref().is_some_and(unfit)
+            if assigned.transit.as_deref().is_some_and(is_invalid)
                 || assigned.replicas.is_exclusive() != exclusive
             {
                 return true;

@@ -61,10 +61,10 @@ const SLICES_MAX: usize = 1_500_000;
 /// A caller is forgotten after this many of its windows without a report.
 const WINDOWS_KEPT: u32 = 3;
 /// The requests that a task must have had for a comparison of its counts, in millionths.
-const TELLING: u64 = 20_000_000;
+const SIGNIFICANT_REQUESTS: u64 = 20_000_000;
 /// A task counts as failing if more than this share of its requests fails. An overloaded task that
 /// still lives fails less often.
-const FAILING: Ratio = Ratio::percent(90);
+const FAILING_SHARE: Ratio = Ratio::percent(90);
 
 /// The identity of a caller, drawn at its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,7 +123,7 @@ pub enum CallerReportError {
     Failed(Slice),
 }
 
-/// Why a good report of a caller was turned away. The previous report stays in force.
+/// Why a valid report of a caller was refused. The previous report stays in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallerLimitError {
     /// Too many callers report for the job.
@@ -165,11 +165,11 @@ impl CallerReport {
         if self.slices.len() > CALLER_SLICES_MAX {
             return Err(CallerReportError::Many(self.slices.len()));
         }
-        if let Some(at) = out_of_order(self.slices.iter().map(|offer| offer.slice)) {
+        if let Some(at) = out_of_order(self.slices.iter().map(|part| part.slice)) {
             return Err(ReportError::Order(at).into());
         }
-        if let Some(offer) = self.slices.iter().find(|offer| offer.failed > offer.load) {
-            return Err(CallerReportError::Failed(offer.slice));
+        if let Some(part) = self.slices.iter().find(|part| part.failed > part.load) {
+            return Err(CallerReportError::Failed(part.slice));
         }
         let is_sorted = self.avoided.is_sorted_by(|a, b| a < b);
         if self.avoided.len() > AVOIDED_MAX || !is_sorted {
@@ -188,10 +188,10 @@ pub struct CheckedCallerReport(CallerReport);
 impl TryFrom<CallerReport> for CheckedCallerReport {
     type Error = CallerReportError;
 
-    fn try_from(mut offer: CallerReport) -> Result<Self, CallerReportError> {
-        offer.check()?;
-        offer.texts.truncate(CALLER_TEXTS_MAX);
-        Ok(Self(offer))
+    fn try_from(mut report: CallerReport) -> Result<Self, CallerReportError> {
+        report.check()?;
+        report.texts.truncate(CALLER_TEXTS_MAX);
+        Ok(Self(report))
     }
 }
 
@@ -275,26 +275,26 @@ impl CallerReports {
     pub fn receive(
         &mut self,
         now: Time,
-        CheckedCallerReport(mut offer): CheckedCallerReport,
+        CheckedCallerReport(mut report): CheckedCallerReport,
     ) -> Result<(), CallerLimitError> {
-        let known = self.callers.get(&offer.caller);
+        let known = self.callers.get(&report.caller);
         if self.callers.len() >= CALLERS_MAX && known.is_none() {
             return Err(CallerLimitError::Callers);
         }
-        let slices = self.slices - known.map_or(0, |it| it.newest.entries()) + offer.entries();
+        let slices = self.slices - known.map_or(0, |it| it.newest.entries()) + report.entries();
         if slices > SLICES_MAX {
             return Err(CallerLimitError::Slices);
         }
         self.slices = slices;
-        let known = self.callers.remove(&offer.caller);
+        let known = self.callers.remove(&report.caller);
         let mut sum = known.map(|known| known.since_round).unwrap_or_default();
-        if self.summed_slices + offer.slices.len() <= SLICES_MAX {
+        if self.summed_slices + report.slices.len() <= SLICES_MAX {
             self.summed_slices -= sum.slices();
-            sum.add(&offer);
+            sum.add(&report);
             self.summed_slices += sum.slices();
         }
-        offer.texts.iter_mut().for_each(|(_, text)| text.make_private());
-        let caller = ReportingCaller { newest: offer, received: now, since_round: sum };
+        report.texts.iter_mut().for_each(|(_, text)| text.make_private());
+        let caller = ReportingCaller { newest: report, received: now, since_round: sum };
         self.callers.insert(caller.newest.caller, caller);
         Ok(())
     }
@@ -302,8 +302,8 @@ impl CallerReports {
     /// Compares the callers' reports with those of tasks, and corrects the load table before a
     /// round is planned.
     pub fn weigh(&mut self, now: Time, assignment: &Assignment, table: &mut LoadTable) {
-        let offers = self.end_round(now);
-        let mut totals = CallerTotals { callers: offers.len(), ..CallerTotals::default() };
+        let reports = self.end_round(now);
+        let mut totals = CallerTotals { callers: reports.len(), ..CallerTotals::default() };
         for session in self.callers.values().flat_map(|caller| &caller.newest.avoided) {
             if assignment.tasks.contains_key(session) {
                 *totals.outliers.entry(*session).or_default() += 1;
@@ -312,52 +312,53 @@ impl CallerReports {
         for report in table.newest() {
             totals.misrouting.extend(report.misrouting.iter().map(|it| (*it, report.session)));
         }
-        let mut second = LoadCorrections::default();
-        if !offers.is_empty() {
-            let sums = OfferedSums::of(assignment, offers.iter());
+        let mut corrections = LoadCorrections::default();
+        if !reports.is_empty() {
+            let sums = OfferedSums::of(assignment, reports.iter());
             totals.load = sums.load;
             totals.failed = sums.failed;
             let tasks = sums.compare(assignment, table);
             let offered = || sums.known(assignment);
-            match tasks.count_alike() {
+            match tasks.units_agree() {
                 Some(true) => {
-                    second.offered = offered().collect();
-                    second.hot = total_hot(offers.iter());
-                    second.suspects = tasks.suspects();
-                    second.silent = tasks.silent();
+                    corrections.offered = offered().collect();
+                    corrections.hot = total_hot(reports.iter());
+                    corrections.suspects = tasks.suspects();
+                    corrections.silent = tasks.silent();
                 }
                 Some(false) => totals.tasks_name_costs = true,
-                // Tasks that count may have another unit, so they are taken at their word.
+                // Tasks that count may have another unit, so their reports stay uncorrected.
                 None => {
                     let silent = tasks.silent();
                     let is_silent = |key| {
                         let replicas = assignment.get(key).1.replicas.as_slice();
                         replicas.iter().any(|replica| silent.contains(&replica.session))
                     };
-                    second.offered = offered().filter(|it| is_silent(it.slice.first())).collect();
-                    second.hot = total_hot(offers.iter());
-                    second.hot.retain(|hot| is_silent(hot.key));
-                    second.silent = silent;
+                    corrections.offered =
+                        offered().filter(|it| is_silent(it.slice.first())).collect();
+                    corrections.hot = total_hot(reports.iter());
+                    corrections.hot.retain(|hot| is_silent(hot.key));
+                    corrections.silent = silent;
                 }
             }
         }
         // The remaining tasks can only be compared with each other.
-        second.other_units = find_unit_mismatches(table.newest());
-        second.other_units.retain(|session, _| !second.suspects.contains(session));
+        corrections.other_units = find_unit_mismatches(table.newest());
+        corrections.other_units.retain(|session, _| !corrections.suspects.contains(session));
         totals.suspects =
-            second.suspects.iter().chain(second.other_units.keys()).copied().collect();
-        table.corrections = second;
+            corrections.suspects.iter().chain(corrections.other_units.keys()).copied().collect();
+        table.corrections = corrections;
         self.totals = totals;
     }
 
     /// Returns the load of each caller since the last round, and forgets silent callers.
     fn end_round(&mut self, now: Time) -> Vec<CallerReport> {
         let round = now.since(std::mem::replace(&mut self.last_round, now));
-        let offers = self.callers.values_mut().filter_map(|it| it.end_round(now, round)).collect();
+        let reports = self.callers.values_mut().filter_map(|it| it.end_round(now, round)).collect();
         self.callers.retain(|_, caller| caller.in_force(now).is_some());
         self.slices = self.callers.values().map(|caller| caller.newest.entries()).sum();
         self.summed_slices = 0;
-        offers
+        reports
     }
 
     /// Returns the callers' verdict on each of these sessions. There is none if a task got too few
@@ -366,29 +367,29 @@ impl CallerReports {
         &self,
         now: Time,
         assignment: &Assignment,
-        of: &BTreeSet<SessionId>,
+        sessions: &BTreeSet<SessionId>,
     ) -> BTreeMap<SessionId, CallerVerdict> {
         let mut sent: BTreeMap<SessionId, (u64, u64)> = BTreeMap::new();
-        let offers = self.callers.values().filter_map(|caller| caller.in_force(now));
-        let offers = offers.filter(|offer| !offer.lacks_outcomes);
-        for (offer, part) in offers.flat_map(|o| o.slices.iter().map(move |part| (o, part))) {
+        let reports = self.callers.values().filter_map(|caller| caller.in_force(now));
+        let reports = reports.filter(|report| !report.lacks_outcomes);
+        for (report, part) in reports.flat_map(|o| o.slices.iter().map(move |part| (o, part))) {
             let (whole, assigned) = assignment.slices.get(part.slice.first());
             let replicas = assigned.replicas.as_slice();
             if !whole.contains(part.slice.last())
-                || !replicas.iter().all(|replica| of.contains(&replica.session))
+                || !replicas.iter().all(|replica| sessions.contains(&replica.session))
             {
                 continue;
             }
             for replica in replicas {
                 let (all, failed) = sent.entry(replica.session).or_default();
-                *all += requests(part.load, offer.window);
-                *failed += requests(part.failed, offer.window);
+                *all += requests(part.load, report.window);
+                *failed += requests(part.failed, report.window);
             }
         }
-        let telling = sent.into_iter().filter(|(_, (all, _))| *all >= TELLING);
-        telling
+        let significant = sent.into_iter().filter(|(_, (all, _))| *all >= SIGNIFICANT_REQUESTS);
+        significant
             .map(|(session, (all, failed))| {
-                let fails = failed > FAILING.of(all);
+                let fails = failed > FAILING_SHARE.of(all);
                 (session, if fails { CallerVerdict::Failing } else { CallerVerdict::Served })
             })
             .collect()
@@ -417,8 +418,8 @@ impl CallerReports {
     }
 }
 
-fn total_hot<'a>(offers: impl Iterator<Item = &'a CallerReport>) -> Vec<HotKey> {
-    let named: Vec<HotKey> = offers.flat_map(|offer| offer.hot.iter().copied()).collect();
+fn total_hot<'a>(reports: impl Iterator<Item = &'a CallerReport>) -> Vec<HotKey> {
+    let named: Vec<HotKey> = reports.flat_map(|report| report.hot.iter().copied()).collect();
     let mut hot = Vec::new();
     merge_by_key(&mut hot, &named, Add::add);
     hot

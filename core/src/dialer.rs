@@ -1,9 +1,9 @@
 //! The order in which assigners are asked for the leader: the list, redirects in between, and a
 //! pause after each round.
 //!
-//! A process that cannot reach the leader says so to the other nodes. One that hears the leader
-//! then relays its calls. The process names the leader by its id, so the relays end with that
-//! leader.
+//! A process that cannot reach the leader reports that to the other nodes. A node in contact with
+//! the leader then relays its calls. The process names the leader by its id, so the relays end with
+//! that leader.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(200);
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The longest pause after a refusal.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// The same if another process holds the name. When that one stops, its slices wait for a successor
-/// for one heartbeat, a second by default.
+/// The longest pause if another process holds the task's name. When that process stops, its slices
+/// wait for a successor for one heartbeat, a second by default.
 const PAUSE_FOR_NAME: Duration = Duration::from_millis(500);
 /// The redirects that a round follows before it continues with the list. Two assigners may point at
 /// each other during an election.
@@ -61,8 +61,8 @@ pub struct Dialer<A> {
 /// One pass over the list.
 #[derive(Clone, Debug)]
 struct Round<A> {
-    /// The next place in the list.
-    at: usize,
+    /// The index of the next address in the list.
+    next_index: usize,
     /// An assigner to ask before the next one in the list.
     hint: Option<A>,
     redirects: u32,
@@ -108,14 +108,14 @@ impl<A: Clone + PartialEq> Dialer<A> {
         if let Some(hint) = self.round.hint.take() {
             return Ok(Attempt { assigners: vec![hint], unreached_leader });
         }
-        let Round { at, unreached, .. } = &mut self.round;
-        let places = self.addresses.iter().enumerate().skip(*at);
-        let left = places.filter(|(_, address)| !unreached.contains(address));
-        let at_once = if unreached_leader.is_some() { usize::MAX } else { 1 };
-        let (places, assigners): (Vec<usize>, Vec<A>) =
-            left.take(at_once).map(|(place, address)| (place, address.clone())).unzip();
-        if let Some(first) = places.first() {
-            *at = first + 1;
+        let Round { next_index, unreached, .. } = &mut self.round;
+        let indexes = self.addresses.iter().enumerate().skip(*next_index);
+        let remaining = indexes.filter(|(_, address)| !unreached.contains(address));
+        let max_parallel = if unreached_leader.is_some() { usize::MAX } else { 1 };
+        let (indexes, assigners): (Vec<usize>, Vec<A>) =
+            remaining.take(max_parallel).map(|(index, address)| (index, address.clone())).unzip();
+        if let Some(first) = indexes.first() {
+            *next_index = first + 1;
             return Ok(Attempt { assigners, unreached_leader });
         }
         self.round = Round::new();
@@ -158,7 +158,7 @@ impl<A: Clone + PartialEq> Dialer<A> {
         {
             self.unreached_leader = Some(*leader);
             self.round.redirects = MAX_REDIRECTS.min(self.round.redirects + 1);
-            self.round.at = 0;
+            self.round.next_index = 0;
         }
     }
 
@@ -185,30 +185,30 @@ impl<A: Clone + PartialEq> Dialer<A> {
     /// Records that an assigner stopped answering. The others are asked for a relay, and that
     /// assigner last.
     pub fn silent(&mut self, attached: &A) {
-        if let Some(place) = self.addresses.iter().position(|address| address == attached) {
-            self.addresses.rotate_left(place + 1);
+        if let Some(index) = self.addresses.iter().position(|address| address == attached) {
+            self.addresses.rotate_left(index + 1);
         }
         self.unreached_leader = self.leader.as_ref().map(|(leader, _)| *leader);
         self.round = Round::new();
     }
 
-    /// Records that the leader refused the task, so that only time can help.
+    /// Records that the leader refused the task, so the next attempt comes after a pause.
     pub fn refused(&mut self, by: &A, why: RefusalCause) {
-        self.round.at = self.addresses.len();
+        self.round.next_index = self.addresses.len();
         self.backoff.continue_at(match why {
             RefusalCause::NameTaken => PAUSE_FOR_NAME,
             RefusalCause::Other => PAUSE_AFTER_REFUSAL,
         });
-        // The first one after the pause, since it reaches the leader.
-        if let Some(place) = self.addresses.iter().position(|address| address == by) {
-            self.addresses.rotate_left(place);
+        // Ask this assigner first after the pause, since it reaches the leader.
+        if let Some(index) = self.addresses.iter().position(|address| address == by) {
+            self.addresses.rotate_left(index);
         }
     }
 }
 
 impl<A> Round<A> {
     const fn new() -> Self {
-        Self { at: 0, hint: None, redirects: 0, unreached: Vec::new() }
+        Self { next_index: 0, hint: None, redirects: 0, unreached: Vec::new() }
     }
 }
 
@@ -227,16 +227,16 @@ mod tests {
         dialer: &mut Dialer<u64>,
         answer: impl Fn(&mut Dialer<u64>, u64),
     ) -> (String, Duration) {
-        let mut asked = Vec::new();
+        let mut dialed = Vec::new();
         loop {
             match dialer.next_attempt() {
                 Ok(Attempt { assigners, unreached_leader }) => {
                     let names: Vec<String> = assigners.iter().map(u64::to_string).collect();
                     let relay = unreached_leader.map(|leader| format!(">{}", leader.0));
-                    asked.push(names.join("+") + &relay.unwrap_or_default());
+                    dialed.push(names.join("+") + &relay.unwrap_or_default());
                     answer(dialer, assigners[0]);
                 }
-                Err(pause) => return (asked.join(" "), pause),
+                Err(pause) => return (dialed.join(" "), pause),
             }
         }
     }
@@ -250,8 +250,8 @@ mod tests {
         let mut dialer = dialer();
         let mut max = PAUSE_FIRST;
         for _ in 0..8 {
-            let (asked, pause) = round(&mut dialer);
-            assert_eq!(asked, "1 2 3");
+            let (dialed, pause) = round(&mut dialer);
+            assert_eq!(dialed, "1 2 3");
             assert!(max / 2 <= pause && pause <= max, "{pause:?} of {max:?}");
             max = (2 * max).min(PAUSE_MAX);
         }
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn a_leader_out_of_reach_is_asked_once_a_round_and_the_others_for_a_relay() {
         let mut dialer = dialer();
-        let answer = |dialer: &mut Dialer<u64>, asked| match asked {
+        let answer = |dialer: &mut Dialer<u64>, dialed| match dialed {
             3 => dialer.unreached(3),
             _ => dialer.redirected(NodeId(3), 3),
         };
@@ -284,13 +284,13 @@ mod tests {
 
     #[test]
     fn one_that_broke_off_is_asked_first_and_one_that_is_silent_last() {
-        for (leader, asked) in [(Some(NodeId(2)), "3+1+2>2 1+2>2 2>2"), (None, "3 1 2")] {
+        for (leader, dialed) in [(Some(NodeId(2)), "3+1+2>2 1+2>2 2>2"), (None, "3 1 2")] {
             let mut dialer = dialer();
             dialer.reached(leader, 2);
             dialer.broken(2);
             assert_eq!(round(&mut dialer).0, "2 1 2 3");
             dialer.silent(&2);
-            assert_eq!(round(&mut dialer).0, asked);
+            assert_eq!(round(&mut dialer).0, dialed);
         }
     }
 
@@ -298,8 +298,8 @@ mod tests {
     fn a_refusal_is_asked_again_only_after_a_pause() {
         let mut dialer = dialer();
         dialer.refused(&2, RefusalCause::Other);
-        let (asked, pause) = round(&mut dialer);
-        assert!(asked.is_empty() && pause >= PAUSE_AFTER_REFUSAL / 2, "{asked:?} {pause:?}");
+        let (dialed, pause) = round(&mut dialer);
+        assert!(dialed.is_empty() && pause >= PAUSE_AFTER_REFUSAL / 2, "{dialed:?} {pause:?}");
         assert_eq!(round(&mut dialer).0, "2 3 1");
     }
 

@@ -81,7 +81,7 @@ pub enum DocumentError {
     /// There is no such document.
     #[error("there is no document {0}: `mandoline config list` shows all documents")]
     NoSuchDocument(DocumentName),
-    /// The store has no room, even without earlier versions.
+    /// The store is full, even without earlier versions.
     #[error(
         "the documents would have more than {DOCUMENTS_MAX_BYTES} bytes in all: delete some first"
     )]

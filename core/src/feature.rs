@@ -6,7 +6,7 @@
 //!
 //! Then the leader turns it on for good with
 //! [`Command::EnableFeature`](crate::command::Command::EnableFeature). [`ClusterState::has`] gives
-//! the same answer on every node at the same place in the log.
+//! the same answer on every node at the same position in the log.
 //!
 //! To add a feature:
 //!

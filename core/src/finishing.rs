@@ -1,6 +1,8 @@
 //! How an owner finishes its work on the slices that it is asked to give up.
 //!
-//! The owner takes a few slices at a time through these steps:
+//! *Work* is a request or a socket. It is *interruptible* if it ends on demand, and *lasting*
+//! otherwise. A key without lasting work is *quiet*. A *piece* is a set of keys that leave
+//! together. The owner takes a few pieces at a time through these steps:
 //!
 //! 1. It closes the keys, so new work waits. Short requests end meanwhile.
 //! 2. It splits off the keys with longer requests, and opens them again. Each of them starts over
@@ -9,8 +11,8 @@
 //! 4. The application stores the keys. Those that it keeps back open again, and are retried.
 //! 5. The keys are sealed, and the session gives its consent (`session::departures`).
 //!
-//! At the limit, a move for balance is declined. A drain cuts the work and stores the keys instead,
-//! and declines only if that fails.
+//! At the time limit, a move for balance is declined. A drain cuts the work and stores the keys
+//! instead, and declines only if that fails.
 
 mod work_table;
 mod piece;
@@ -33,14 +35,14 @@ pub use crate::finishing::work_table::WorkId;
 /// pace of the store, and the other keys are served meanwhile.
 const CLOSED_SLICES_MAX: usize = 8;
 const CLOSED_KEYS_MAX: usize = 64;
-/// The most keys that wait alone. Each adds two slices to the job.
+/// The most keys that are split off as pieces of their own. Each adds two slices to the job.
 const SPLIT_KEYS_MAX: usize = 1_000;
 /// If more keys of one piece fail, the store is at fault and not the keys.
 const FAILED_KEYS_MAX: usize = 8;
 /// The longest that keys wait for the work on another key.
-const NEIGHBOUR_PATIENCE: Duration = Duration::from_millis(500);
-/// The longest that a key stays closed for its own work: half of what callers wait.
-const OWN_PATIENCE: Duration = Duration::from_secs(5);
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest that a key stays closed for its own work: half of the callers' timeout.
+const OWN_WORK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two closings of a key whose requests overlap.
 const WINDOW_EVERY: Duration = Duration::from_secs(30);
 /// While the store fails, only one piece in this time may close its sockets.
@@ -78,15 +80,24 @@ pub struct Finisher {
     deadline: Option<Time>,
     work: WorkTable,
     pieces: Vec<Piece>,
-    /// The calls under way. Their keys stay closed even if their hand-off ends.
+    /// The pending calls that store keys. Their keys stay closed even if their hand-off ends.
     stores: BTreeMap<StoreId, (Generation, Vec<Slice>)>,
     last_store: StoreId,
     sealed: Vec<(Slice, Generation)>,
     /// The time of the next attempt that may close sockets, while the store fails.
     next_trial: Option<Time>,
     /// The ranges that take no work, in order. This is derived from the rest.
-    closed: Vec<(Slice, Generation, Demand)>,
+    closed: Vec<ClosedRange>,
     has_new_demands: bool,
+}
+
+/// Keys that take no new work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ClosedRange {
+    range: Slice,
+    /// The generation of the hand-off.
+    began: Generation,
+    demand: Demand,
 }
 
 impl Finisher {
@@ -114,7 +125,7 @@ impl Finisher {
     /// Begins work on a key. If the key is closed, returns the generation of its hand-off.
     pub fn begin_work(&mut self, now: Time, key: SliceKey) -> Result<WorkId, Generation> {
         match self.closed_range(key) {
-            Some((_, began, _)) => Err(*began),
+            Some(closed) => Err(closed.began),
             None => Ok(self.work.begin(now, key)),
         }
     }
@@ -134,7 +145,7 @@ impl Finisher {
         self.closed_range(id.key).is_some()
     }
 
-    /// Records that somebody begins or ceases to wait for [`Demand::End`]. Work with such a
+    /// Records that a listener starts or stops waiting for [`Demand::End`]. Work with such a
     /// listener is interruptible.
     pub fn set_listening(&mut self, id: WorkId, is_listening: bool) {
         let change = if is_listening { 1 } else { -1 };
@@ -148,7 +159,7 @@ impl Finisher {
 
     /// Returns what a move asks of the work on a key.
     pub fn demand(&self, key: SliceKey) -> Option<Demand> {
-        self.closed_range(key).map(|(_, _, demand)| *demand)
+        self.closed_range(key).map(|closed| closed.demand)
     }
 
     /// Returns true if a slice is sealed, and no work on it is left.
@@ -166,17 +177,17 @@ impl Finisher {
 
     /// Forgets ranges whose hand-offs are over. They are in order. Their keys open with the next
     /// tick.
-    pub fn unseal(&mut self, over: &[Slice]) {
-        self.pieces.iter_mut().for_each(|piece| piece.ranges = difference(&piece.ranges, over));
+    pub fn unseal(&mut self, ended: &[Slice]) {
+        self.pieces.iter_mut().for_each(|piece| piece.ranges = difference(&piece.ranges, ended));
         self.pieces.retain(|piece| !piece.ranges.is_empty());
         let rest = |(range, began): (Slice, Generation)| {
-            difference(&[range], over).into_iter().map(move |range| (range, began))
+            difference(&[range], ended).into_iter().map(move |range| (range, began))
         };
         self.sealed = std::mem::take(&mut self.sealed).into_iter().flat_map(rest).collect();
     }
 
-    /// Says whether the task drains. Then it cuts work at the limit, so moves that were under way
-    /// get their whole time again.
+    /// Sets whether the task drains. A draining task cuts work at the limit, so moves that were
+    /// under way get their whole time again.
     pub fn set_draining(&mut self, now: Time, is_draining: bool) {
         if is_draining && !self.is_draining {
             self.pieces.iter_mut().for_each(|piece| piece.limit = now + self.within);
@@ -194,7 +205,7 @@ impl Finisher {
         &mut self,
         now: Time,
         id: StoreId,
-        mut kept: Vec<StayingKey>,
+        mut staying: Vec<StayingKey>,
         out: &mut Vec<FinishAction>,
     ) {
         self.stores.remove(&id);
@@ -202,18 +213,18 @@ impl Finisher {
             return;
         };
         let piece = &mut self.pieces[index];
-        kept.retain(|it| piece.ranges.iter().any(|range| range.contains(it.key)));
-        kept.sort_by_key(|it| it.key);
-        kept.dedup_by_key(|it| it.key);
-        let failed = kept.iter().filter(|it| it.reason == StayReason::Unstored).count();
+        staying.retain(|it| piece.ranges.iter().any(|range| range.contains(it.key)));
+        staying.sort_by_key(|it| it.key);
+        staying.dedup_by_key(|it| it.key);
+        let failed = staying.iter().filter(|it| it.reason == StayReason::Unstored).count();
         if failed > 0 {
             self.next_trial.get_or_insert(now + TRIAL_EVERY);
-        } else if piece.had_sockets || !piece.kept.is_empty() {
+        } else if piece.had_sockets || !piece.staying.is_empty() {
             // Other pieces may have no state, so their success says nothing about the store.
             self.next_trial = None;
         }
-        let keys: Vec<SliceKey> = kept.iter().map(|it| it.key).collect();
-        piece.kept = kept;
+        let keys: Vec<SliceKey> = staying.iter().map(|it| it.key).collect();
+        piece.staying = staying;
         if failed <= FAILED_KEYS_MAX && self.split_off(index, &keys, |key| key.back_off(now)) {
             self.seal(index, out);
         } else {
@@ -221,14 +232,14 @@ impl Finisher {
         }
     }
 
-    /// Takes the news that a store has failed as a whole.
+    /// Records that a store has failed as a whole.
     pub fn store_failed(&mut self, now: Time, id: StoreId) {
         self.stores.remove(&id);
         self.next_trial.get_or_insert(now + TRIAL_EVERY);
         for piece in self.pieces.iter_mut().filter(|it| it.stage == Stage::Storing(id)) {
-            // Its first key stands for those that the application has.
+            // The application named no keys, so report the piece's first key instead.
             let key = piece.ranges[0].first();
-            piece.kept = vec![StayingKey { key, text: None, reason: StayReason::Unstored }];
+            piece.staying = vec![StayingKey { key, text: None, reason: StayReason::Unstored }];
             piece.back_off(now);
         }
     }
@@ -257,11 +268,11 @@ impl Finisher {
         let mut pending = PendingWork::default();
         let mut named = BTreeMap::new();
         for piece in &self.pieces {
-            for kept in &piece.kept {
-                let is_unstored = kept.reason == StayReason::Unstored;
+            for staying in &piece.staying {
+                let is_unstored = staying.reason == StayReason::Unstored;
                 pending.unstored_keys += u64::from(is_unstored);
                 pending.busy_keys += u64::from(!is_unstored);
-                named.insert((kept.reason, Time::ZERO, kept.key), &kept.text);
+                named.insert((staying.reason, Time::ZERO, staying.key), &staying.text);
             }
             let mut last_key = None;
             for (key, work) in self.work.lasting(&piece.ranges) {
@@ -292,24 +303,24 @@ impl Finisher {
                 out.extend(ranges.into_iter().map(|range| FinishAction::Decline(began, range)));
                 false
             }
-            Stage::Open if is_late && !self.has_room(piece) => false,
+            Stage::Open if is_late && !self.may_close(piece) => false,
             Stage::Open | Stage::Closing { .. } if is_late && must_go && !piece.is_cut => {
                 let piece = &mut self.pieces[index];
                 piece.is_cut = true;
-                piece.stage = Stage::Closing { patience: NEIGHBOUR_PATIENCE };
+                piece.stage = Stage::Closing { timeout: NEIGHBOUR_TIMEOUT };
                 true
             }
-            Stage::Closing { patience } if piece.is_cut => {
+            Stage::Closing { timeout } if piece.is_cut => {
                 // Short requests need no cut.
                 let is_due =
-                    self.work.lasting(&piece.ranges).all(|(_, it)| outlasts(now, patience)(it));
+                    self.work.lasting(&piece.ranges).all(|(_, it)| outlasts(now, timeout)(it));
                 if is_due {
-                    self.pieces[index].stage = Stage::Ending { until: now + OWN_PATIENCE };
+                    self.pieces[index].stage = Stage::Ending { until: now + OWN_WORK_TIMEOUT };
                 }
                 is_due
             }
             Stage::Open => self.try_close(now, index),
-            Stage::Closing { patience } => self.await_lasting_work(now, index, patience),
+            Stage::Closing { timeout } => self.await_lasting_work(now, index, timeout),
             Stage::Ending { until } => self.await_all_work(now, index, until <= now, out),
             Stage::Storing(_) => false,
         }
@@ -318,10 +329,10 @@ impl Finisher {
     /// Closes an open piece, if the attempt may succeed.
     fn try_close(&mut self, now: Time, index: usize) -> bool {
         let piece = &self.pieces[index];
-        let Some(patience) = self.patience_for(now, piece) else { return false };
+        let Some(timeout) = self.closing_timeout(now, piece) else { return false };
         let has_sockets = self.work.within(&piece.ranges).any(|(_, it)| it.is_interruptible());
         let awaits_trial = has_sockets && self.next_trial.is_some_and(|trial| now < trial);
-        if awaits_trial || !piece.has_paused(now, has_sockets) || !self.has_room(piece) {
+        if awaits_trial || !piece.is_backoff_over(now, has_sockets) || !self.may_close(piece) {
             return false;
         }
         if has_sockets {
@@ -329,30 +340,30 @@ impl Finisher {
         }
         let piece = &mut self.pieces[index];
         piece.had_sockets |= has_sockets;
-        piece.stage = Stage::Closing { patience };
-        if patience == OWN_PATIENCE {
+        piece.stage = Stage::Closing { timeout };
+        if timeout == OWN_WORK_TIMEOUT {
             piece.next_window = now + WINDOW_EVERY;
         }
         true
     }
 
     /// Returns how long a piece should wait for its lasting work. `None`: it should stay open.
-    fn patience_for(&self, now: Time, piece: &Piece) -> Option<Duration> {
+    fn closing_timeout(&self, now: Time, piece: &Piece) -> Option<Duration> {
         if piece.only_key().is_none() {
-            let slow = self.work.keys_with(&piece.ranges, outlasts(now, NEIGHBOUR_PATIENCE));
-            return self.may_split_off(slow.len()).then_some(NEIGHBOUR_PATIENCE);
+            let slow = self.work.keys_with(&piece.ranges, outlasts(now, NEIGHBOUR_TIMEOUT));
+            return self.may_split_off(slow.len()).then_some(NEIGHBOUR_TIMEOUT);
         }
         let Some((_, oldest)) = self.work.lasting(&piece.ranges).next() else {
-            return Some(NEIGHBOUR_PATIENCE);
+            return Some(NEIGHBOUR_TIMEOUT);
         };
         // The earlier requests have ended and others have come, so the key may never be quiet.
         let is_overlapping = oldest.began > piece.opened;
-        let is_short = now.since(oldest.began) < OWN_PATIENCE;
-        (is_overlapping && is_short && piece.next_window <= now).then_some(OWN_PATIENCE)
+        let is_short = now.since(oldest.began) < OWN_WORK_TIMEOUT;
+        (is_overlapping && is_short && piece.next_window <= now).then_some(OWN_WORK_TIMEOUT)
     }
 
-    fn await_lasting_work(&mut self, now: Time, index: usize, patience: Duration) -> bool {
-        let slow = self.work.keys_with(&self.pieces[index].ranges, outlasts(now, patience));
+    fn await_lasting_work(&mut self, now: Time, index: usize, timeout: Duration) -> bool {
+        let slow = self.work.keys_with(&self.pieces[index].ranges, outlasts(now, timeout));
         let is_split = self.split_off(index, &slow, |key| key.open(now));
         let piece = &mut self.pieces[index];
         if !is_split {
@@ -366,9 +377,9 @@ impl Finisher {
         }
         let is_quiet = self.work.lasting(&piece.ranges).next().is_none();
         if is_quiet {
-            let patience =
-                if piece.only_key().is_some() { OWN_PATIENCE } else { NEIGHBOUR_PATIENCE };
-            piece.stage = Stage::Ending { until: now + patience };
+            let timeout =
+                if piece.only_key().is_some() { OWN_WORK_TIMEOUT } else { NEIGHBOUR_TIMEOUT };
+            piece.stage = Stage::Ending { until: now + timeout };
         }
         is_quiet
     }
@@ -384,7 +395,7 @@ impl Finisher {
         if !in_use.is_empty() && !is_overdue {
             return false;
         }
-        let ending = Stage::Ending { until: now + OWN_PATIENCE };
+        let ending = Stage::Ending { until: now + OWN_WORK_TIMEOUT };
         let is_split = self.split_off(index, &in_use, |key| key.stage = ending);
         let piece = &mut self.pieces[index];
         if is_split {
@@ -420,16 +431,16 @@ impl Finisher {
         keys == 0 || (self.may_divide && alone() + keys <= SPLIT_KEYS_MAX)
     }
 
-    fn has_room(&self, piece: &Piece) -> bool {
+    fn may_close(&self, piece: &Piece) -> bool {
         let is_key = piece.only_key().is_some();
-        let is_rival = |it: &&Piece| {
+        let counts_to_limit = |it: &&Piece| {
             it.stage != Stage::Open && !it.ranges.is_empty() && it.only_key().is_some() == is_key
         };
-        let most = if is_key { CLOSED_KEYS_MAX } else { CLOSED_SLICES_MAX };
+        let max_closed = if is_key { CLOSED_KEYS_MAX } else { CLOSED_SLICES_MAX };
         // The store of an earlier hand-off may still run.
         let is_apart =
             |(_, ranges): &(_, Vec<Slice>)| intersection(ranges, &piece.ranges).is_empty();
-        self.pieces.iter().filter(is_rival).nth(most - 1).is_none()
+        self.pieces.iter().filter(counts_to_limit).nth(max_closed - 1).is_none()
             && self.stores.values().all(is_apart)
     }
 
@@ -449,26 +460,33 @@ impl Finisher {
                 Stage::Ending { .. } if piece.is_cut => Demand::Cut,
                 Stage::Ending { .. } => Demand::End,
             };
-            closed.extend(piece.ranges.iter().map(|range| (*range, piece.began, demand)));
+            let began = piece.began;
+            closed.extend(piece.ranges.iter().map(|&range| ClosedRange { range, began, demand }));
         }
         for (began, ranges) in self.stores.values() {
-            closed.extend(ranges.iter().map(|range| (*range, *began, Demand::End)));
+            let demand = Demand::End;
+            closed.extend(ranges.iter().map(|&range| ClosedRange { range, began: *began, demand }));
         }
-        closed.extend(self.sealed.iter().map(|(range, began)| (*range, *began, Demand::Cut)));
-        closed.sort_unstable_by_key(|(range, ..)| range.first());
+        let sealed = self.sealed.iter().copied();
+        closed.extend(sealed.map(|(range, began)| ClosedRange {
+            range,
+            began,
+            demand: Demand::Cut,
+        }));
+        closed.sort_unstable_by_key(|closed| closed.range.first());
         self.has_new_demands |= closed != self.closed;
         self.closed = closed;
     }
 
-    fn closed_range(&self, key: SliceKey) -> Option<&(Slice, Generation, Demand)> {
-        let after = self.closed.partition_point(|(range, ..)| range.first() <= key);
-        self.closed[..after].last().filter(|(range, ..)| range.contains(key))
+    fn closed_range(&self, key: SliceKey) -> Option<&ClosedRange> {
+        let after = self.closed.partition_point(|closed| closed.range.first() <= key);
+        self.closed[..after].last().filter(|closed| closed.range.contains(key))
     }
 }
 
-/// Returns the test for lasting work that is older than `patience`.
-fn outlasts(now: Time, patience: Duration) -> impl Fn(&Work) -> bool {
-    move |work| !work.is_interruptible() && now.since(work.began) >= patience
+/// Returns the test for lasting work that is older than `timeout`.
+fn outlasts(now: Time, timeout: Duration) -> impl Fn(&Work) -> bool {
+    move |work| !work.is_interruptible() && now.since(work.began) >= timeout
 }
 
 #[cfg(test)]

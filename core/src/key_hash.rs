@@ -51,8 +51,8 @@ impl SliceKey {
 // Prints sixteen hex digits, so that the text sorts like the values.
 impl fmt::Display for SliceKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(place) = self;
-        write!(f, "{place:016x}")
+        let Self(hash) = self;
+        write!(f, "{hash:016x}")
     }
 }
 
@@ -99,8 +99,8 @@ impl FromStr for SliceKey {
 
     fn from_str(text: &str) -> Result<Self, SliceKeyError> {
         let digits = text.len() <= 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        let place = digits.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-        place.map(Self).ok_or_else(|| SliceKeyError(text.to_owned()))
+        let hash = digits.then(|| u64::from_str_radix(text, 16).ok()).flatten();
+        hash.map(Self).ok_or_else(|| SliceKeyError(text.to_owned()))
     }
 }
 

@@ -63,7 +63,7 @@ pub enum KeyRecipe {
     Join(Box<[Self]>),
 }
 
-/// The place of a token.
+/// The part of a request that has a token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TokenSource {
     /// After `Bearer ` in the header `authorization`.
@@ -130,7 +130,7 @@ impl JsonReader for NoJson {
     }
 }
 
-/// Takes what cannot be read for missing. `llm-session` only guesses at a session, so the model
+/// Treats unreadable JSON as a missing key. `llm-session` only guesses at a session, so the model
 /// server judges the body.
 struct LenientJson<'a>(&'a dyn JsonReader);
 
@@ -161,10 +161,10 @@ impl KeyRecipe {
     /// Builds the key. Allocates only to decode, join or format.
     pub fn key<'a, H: Headers + ?Sized>(
         &'a self,
-        whole: &RequestView<'a, H>,
+        request: &RequestView<'a, H>,
         json: &impl JsonReader,
     ) -> KeyResult<'a> {
-        let key = self.build(whole, json)?;
+        let key = self.build(request, json)?;
         match key.len() {
             0 => Err(KeyError::Empty),
             1..=KEY_MAX_BYTES => Ok(key),
@@ -174,42 +174,44 @@ impl KeyRecipe {
 
     fn build<'a, H: Headers + ?Sized>(
         &'a self,
-        whole: &RequestView<'a, H>,
+        request: &RequestView<'a, H>,
         json: &impl JsonReader,
     ) -> KeyResult<'a> {
         match self {
-            Self::Part(part) => part.find(&whole.parts),
+            Self::Part(part) => part.find(&request.parts),
             Self::Pattern(pattern) => {
-                KeySource::decoded(pattern.find(whole.parts.path).ok_or(KeyError::NoKey)?)
+                KeySource::decoded(pattern.find(request.parts.path).ok_or(KeyError::NoKey)?)
             }
             Self::Client(network) => {
-                let address = whole.client.ok_or(KeyError::NoKey)?;
+                let address = request.client.ok_or(KeyError::NoKey)?;
                 Ok(network.of(address).into_bytes().into())
             }
-            Self::Method => Ok(whole.method.as_bytes().into()),
-            Self::Metadata(entry) => metadata(entry, &whole.parts),
+            Self::Method => Ok(request.method.as_bytes().into()),
+            Self::Metadata(entry) => metadata(entry, &request.parts),
             Self::Claim(claim, token) => {
-                json.field(&token.claims(&whole.parts)?, &claim.0).map(Cow::Owned)
+                json.field(&token.claims(&request.parts)?, &claim.0).map(Cow::Owned)
             }
             Self::Field(pointer) => {
-                json.field(whole.body.ok_or(KeyError::NoKey)?, &pointer.0).map(Cow::Owned)
+                json.field(request.body.ok_or(KeyError::NoKey)?, &pointer.0).map(Cow::Owned)
             }
             Self::FieldIn(pointer, part) => {
-                json.field(&part.find(&whole.parts)?, &pointer.0).map(Cow::Owned)
+                json.field(&part.find(&request.parts)?, &pointer.0).map(Cow::Owned)
             }
-            Self::Conversation => json.conversation(whole.body.ok_or(KeyError::NoKey)?).map(hex),
-            Self::LlmSession(recipe) => recipe.build(whole, &LenientJson(json)),
+            Self::Conversation => json.conversation(request.body.ok_or(KeyError::NoKey)?).map(hex),
+            Self::LlmSession(recipe) => recipe.build(request, &LenientJson(json)),
             Self::Text(text) => Ok(text.as_bytes().into()),
-            Self::Hash(recipe) => Ok(hex(SliceKey::of(&recipe.build(whole, json)?))),
-            Self::Lower(recipe) => Ok(lower_case(recipe.build(whole, json)?)),
-            Self::Prefix(recipe, most) => Ok(first_bytes(recipe.build(whole, json)?, *most)),
+            Self::Hash(recipe) => Ok(hex(SliceKey::of(&recipe.build(request, json)?))),
+            Self::Lower(recipe) => Ok(lower_case(recipe.build(request, json)?)),
+            Self::Prefix(recipe, max_bytes) => {
+                Ok(first_bytes(recipe.build(request, json)?, *max_bytes))
+            }
             Self::First(recipes) => {
-                let mut tried = recipes.iter().map(|recipe| recipe.build(whole, json));
+                let mut tried = recipes.iter().map(|recipe| recipe.build(request, json));
                 // `first()` has at least two arguments.
                 tried.find(|tried| *tried != Err(KeyError::NoKey)).unwrap_or(Err(KeyError::NoKey))
             }
             Self::Any(recipes) => {
-                let mut tried = recipes.iter().map(|recipe| recipe.build(whole, json));
+                let mut tried = recipes.iter().map(|recipe| recipe.build(request, json));
                 let found = tried.find(|tried| match tried {
                     Ok(key) => !key.is_empty(),
                     Err(error) => !matches!(error, KeyError::NoKey | KeyError::Empty),
@@ -219,7 +221,7 @@ impl KeyRecipe {
             Self::Join(recipes) => {
                 let mut joined = Vec::new();
                 for recipe in recipes {
-                    append_part(&mut joined, &recipe.build(whole, json)?)?;
+                    append_part(&mut joined, &recipe.build(request, json)?)?;
                 }
                 Ok(joined.into())
             }
@@ -282,8 +284,8 @@ impl KeyRecipe {
             Self::Hash(recipe) => format!("a hash of {}", recipe.describe()),
             Self::Text(text) => format!("always {text:?}"),
             Self::Lower(recipe) => format!("{}, in lower case", recipe.describe()),
-            Self::Prefix(recipe, most) => {
-                format!("the first {most} bytes of {}", recipe.describe())
+            Self::Prefix(recipe, max_bytes) => {
+                format!("the first {max_bytes} bytes of {}", recipe.describe())
             }
             Self::First(recipes) | Self::Any(recipes) => list(recipes, ", or else "),
             Self::Join(recipes) => list(recipes, " together with "),
@@ -352,7 +354,7 @@ impl PathTemplate {
             if n == usize::from(self.key) {
                 found = Some(segment);
             } else if let Some(wanted) = wanted
-                && !same(segment, wanted)
+                && !segment_matches(segment, wanted)
             {
                 return None;
             }
@@ -362,7 +364,7 @@ impl PathTemplate {
 }
 
 /// Compares a segment with a name. Names may be encoded too: a task reads `%73hops` as `shops`.
-fn same(segment: &str, wanted: &str) -> bool {
+fn segment_matches(segment: &str, wanted: &str) -> bool {
     segment == wanted || KeySource::decoded(segment).is_ok_and(|plain| *plain == *wanted.as_bytes())
 }
 
@@ -382,11 +384,11 @@ fn hex<'a>(hash: SliceKey) -> Cow<'a, [u8]> {
     hash.to_string().into_bytes().into()
 }
 
-fn first_bytes(key: Cow<'_, [u8]>, most: usize) -> Cow<'_, [u8]> {
+fn first_bytes(key: Cow<'_, [u8]>, max_bytes: usize) -> Cow<'_, [u8]> {
     match key {
-        Cow::Borrowed(key) => Cow::Borrowed(&key[..key.len().min(most)]),
+        Cow::Borrowed(key) => Cow::Borrowed(&key[..key.len().min(max_bytes)]),
         Cow::Owned(mut key) => {
-            key.truncate(most);
+            key.truncate(max_bytes);
             Cow::Owned(key)
         }
     }
@@ -408,7 +410,7 @@ fn base64(text: &[u8]) -> Result<Vec<u8>, KeyError> {
     let end = text.iter().rposition(|b| *b != b'=').map_or(0, |last| last + 1);
     let mut plain = Vec::with_capacity(end * 3 / 4);
     let mut bits = 0_u32;
-    let mut held = 0;
+    let mut bit_count = 0;
     for byte in &text[..end] {
         let value = match byte {
             b'A'..=b'Z' => byte - b'A',
@@ -419,14 +421,18 @@ fn base64(text: &[u8]) -> Result<Vec<u8>, KeyError> {
             _ => return Err(KeyError::Unreadable),
         };
         bits = (bits << 6) | u32::from(value);
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            plain.push((bits >> held) as u8);
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            plain.push((bits >> bit_count) as u8);
         }
     }
     // The remaining bits must be zero. Otherwise two texts would give the same key.
-    if held < 6 && bits & ((1 << held) - 1) == 0 { Ok(plain) } else { Err(KeyError::Unreadable) }
+    if bit_count < 6 && bits & ((1 << bit_count) - 1) == 0 {
+        Ok(plain)
+    } else {
+        Err(KeyError::Unreadable)
+    }
 }
 
 #[cfg(test)]

@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn a_source_says_in_words_where_it_looks() {
-        let said = "path:1".parse::<KeySource>().unwrap().describe();
-        assert_eq!(said, "segment 1 of the path, counted from 0, as in /anything/KEY");
+        let description = "path:1".parse::<KeySource>().unwrap().describe();
+        assert_eq!(description, "segment 1 of the path, counted from 0, as in /anything/KEY");
     }
 }

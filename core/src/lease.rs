@@ -34,7 +34,7 @@ use crate::task::SessionId;
 use crate::time::Time;
 
 /// The assumed error of a clock's rate is 1/n: 1 %, a hundred times the drift of a crystal.
-const DRIFT_OF: u32 = 100;
+const DRIFT_DIVISOR: u32 = 100;
 /// How many unanswered renewals to remember. An answer to an older one would hardly extend the
 /// lease.
 const SENT_MAX: usize = 16;
@@ -52,12 +52,12 @@ impl Margin {
 
     /// Returns how long a holder may serve after it sent a renewal.
     pub fn holder_lease(self, lease: Duration) -> Duration {
-        lease - lease * self.0 / DRIFT_OF
+        lease - lease * self.0 / DRIFT_DIVISOR
     }
 
     /// Returns how long the leader waits after a renewal arrived.
     pub fn leader_lease(self, lease: Duration) -> Duration {
-        lease + lease * self.0 / DRIFT_OF
+        lease + lease * self.0 / DRIFT_DIVISOR
     }
 }
 
@@ -88,7 +88,7 @@ pub enum LeaseEvent {
     Prepared(HandOffId),
     /// The last guard of a slice in release is gone, and the slice's state was flushed and sent.
     Released(HandOffId),
-    /// The leader said that the session has ended.
+    /// The leader reported that the session has ended.
     Ended,
 }
 
@@ -342,12 +342,12 @@ impl LeaseHolder {
         out: &mut Actions,
     ) {
         let Some(lease) = self.lease.filter(|_| self.session == Some(session)) else { return };
-        let Some(place) = self.sent.iter().position(|(number, _)| *number == request) else {
+        let Some(index) = self.sent.iter().position(|(number, _)| *number == request) else {
             return;
         };
-        let (_, sent) = self.sent[place];
+        let (_, sent) = self.sent[index];
         // Earlier renewals would extend the lease less.
-        self.sent.drain(..=place);
+        self.sent.drain(..=index);
         let until = sent + self.margin.holder_lease(lease);
         if self.known.as_ref().is_some_and(|known| generation <= known.generation) {
             self.extend(now, until, out);
@@ -370,7 +370,7 @@ impl LeaseHolder {
             return;
         }
         let mut releases = BTreeMap::new();
-        let mut comings = BTreeMap::new();
+        let mut arrivals = BTreeMap::new();
         for (slice, assigned) in assignment.slices.iter() {
             let Some(transit) = assigned.transit.as_deref() else { continue };
             if is_release(transit, session) {
@@ -387,8 +387,8 @@ impl LeaseHolder {
                     out.push(LeaseAction::Release(DepartingSlice { id, slice, to, until }));
                 }
             } else if transit.to == session {
-                let coming = IncomingSlice { id: transit.id, slice, from: transit.from };
-                comings.insert(transit.id, (coming, transit.step));
+                let arrival = IncomingSlice { id: transit.id, slice, from: transit.from };
+                arrivals.insert(transit.id, (arrival, transit.step));
                 let mut before = self.incoming.get(&transit.id);
                 // The first piece of a divided slice keeps the id, but has other keys.
                 if before.take_if(|(whole, _)| whole.slice != slice).is_some() {
@@ -397,7 +397,7 @@ impl LeaseHolder {
                 }
                 let before = before.map(|(_, step)| *step);
                 if before.is_none() {
-                    out.push(LeaseAction::Prepare(coming));
+                    out.push(LeaseAction::Prepare(arrival));
                 }
                 if transit.step == HandOffPhase::Releasing
                     && before != Some(HandOffPhase::Releasing)
@@ -408,21 +408,25 @@ impl LeaseHolder {
         }
         let own = |slice: Slice| assignment.get(slice.first()).1.replicas.of(session);
         for (id, release) in &self.releases {
-            let has_it = own(release.slice).is_some_and(|own| own.since == release.since);
-            if !releases.contains_key(id) && has_it {
+            let is_still_held = own(release.slice).is_some_and(|own| own.since == release.since);
+            if !releases.contains_key(id) && is_still_held {
                 out.push(LeaseAction::Resume(*id));
             }
         }
-        for (id, (coming, _)) in &self.incoming {
-            if !comings.contains_key(id) {
+        for (id, (arrival, _)) in &self.incoming {
+            if !arrivals.contains_key(id) {
                 // If the slice came another way, another owner may have written to it in between.
-                let by_it = own(coming.slice).is_some_and(|own| own.since == id.began);
-                out.push(if by_it { LeaseAction::Arrived(*id) } else { LeaseAction::Discard(*id) });
+                let came_by_hand_off = own(arrival.slice).is_some_and(|own| own.since == id.began);
+                out.push(if came_by_hand_off {
+                    LeaseAction::Arrived(*id)
+                } else {
+                    LeaseAction::Discard(*id)
+                });
             }
         }
-        self.ready.retain(|id| comings.contains_key(id));
+        self.ready.retain(|id| arrivals.contains_key(id));
         self.releases = releases;
-        self.incoming = comings;
+        self.incoming = arrivals;
         let newest = assignment.generation;
         self.known = Some(assignment);
         let all = std::mem::take(&mut self.pending);
@@ -443,11 +447,11 @@ impl LeaseHolder {
         if self.session.is_none() {
             return;
         }
-        let asked = self.last_request;
+        let last_request = self.last_request;
         let old = std::mem::replace(self, Self::new(self.margin));
         // Numbers continue, so that an answer to the old session is not mistaken for one to the
         // new.
-        self.last_request = asked;
+        self.last_request = last_request;
         out.push(LeaseAction::Hold(Vec::new()));
         out.extend(old.incoming.into_keys().map(LeaseAction::Discard));
     }

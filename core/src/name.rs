@@ -37,10 +37,10 @@ fn check(name: &str) -> Result<(), NameError> {
     if name.len() > NAME_MAX_BYTES {
         return Err(NameError::TooLong(name.len()));
     }
-    let odd = name
+    let invalid = name
         .char_indices()
         .find(|&(at, c)| !(c.is_ascii_alphanumeric() || (at > 0 && matches!(c, '-' | '_' | '.'))));
-    odd.map_or(Ok(()), |(at, found)| Err(NameError::Char { name: name.to_owned(), found, at }))
+    invalid.map_or(Ok(()), |(at, found)| Err(NameError::Char { name: name.to_owned(), found, at }))
 }
 
 macro_rules! name {
@@ -88,8 +88,8 @@ mod tests {
         }
         assert_eq!(JobName::new(""), Err(NameError::Empty));
         assert_eq!(JobName::new(&"x".repeat(64)), Err(NameError::TooLong(64)));
-        let odd = TaskName::new("a/b").unwrap_err();
-        assert_eq!(odd, NameError::Char { name: "a/b".into(), found: '/', at: 1 });
+        let invalid = TaskName::new("a/b").unwrap_err();
+        assert_eq!(invalid, NameError::Char { name: "a/b".into(), found: '/', at: 1 });
         assert!(TaskName::new("-a").is_err() && TaskName::new("é").is_err());
     }
 }

@@ -109,12 +109,12 @@ pub struct RequestAttributes<'a> {
 
 impl PauseScope {
     /// Returns true if a request matches. A part that the request lacks never matches.
-    pub fn covers(&self, asked: &RequestAttributes<'_>) -> bool {
-        self.job.as_ref().is_none_or(|job| asked.job == Some(job))
-            && self.slice.is_none_or(|slice| asked.key.is_some_and(|key| slice.contains(key)))
-            && self.host.as_ref().is_none_or(|host| is_host(host, asked.host))
-            && self.path.as_ref().is_none_or(|path| is_below(path, asked.path))
-            && (self.methods.is_empty() || self.methods.iter().any(|m| **m == *asked.method))
+    pub fn covers(&self, request: &RequestAttributes<'_>) -> bool {
+        self.job.as_ref().is_none_or(|job| request.job == Some(job))
+            && self.slice.is_none_or(|slice| request.key.is_some_and(|key| slice.contains(key)))
+            && self.host.as_ref().is_none_or(|host| is_host(host, request.host))
+            && self.path.as_ref().is_none_or(|path| is_below(path, request.path))
+            && (self.methods.is_empty() || self.methods.iter().any(|m| **m == *request.method))
     }
 
     /// Checks for at least one part, and for parts that no request can have.
@@ -131,8 +131,8 @@ impl PauseScope {
         if self.methods.len() > METHODS_MAX {
             return Err(ScopeError::Methods(self.methods.len()));
         }
-        let odd = self.methods.iter().find(|method| !is_well_formed_method(method));
-        odd.map_or(Ok(()), |method| Err(ScopeError::Method(shortened(method, SHOWN_MAX))))
+        let invalid = self.methods.iter().find(|method| !is_well_formed_method(method));
+        invalid.map_or(Ok(()), |method| Err(ScopeError::Method(shortened(method, SHOWN_MAX))))
     }
 }
 
@@ -319,22 +319,22 @@ impl PauseAges {
     }
 }
 
-fn is_host(own: &str, asked: &str) -> bool {
+fn is_host(pattern: &str, host: &str) -> bool {
     // Resolvers treat `example.com.` as `example.com`.
-    let asked = asked.strip_suffix('.').unwrap_or(asked);
-    match own.strip_prefix('*') {
-        None => asked.eq_ignore_ascii_case(own),
+    let host = host.strip_suffix('.').unwrap_or(host);
+    match pattern.strip_prefix('*') {
+        None => host.eq_ignore_ascii_case(pattern),
         Some(end) => {
-            let at = asked.len().checked_sub(end.len()).filter(|at| *at > 0);
-            at.and_then(|at| asked.get(at..)).is_some_and(|found| found.eq_ignore_ascii_case(end))
+            let at = host.len().checked_sub(end.len()).filter(|at| *at > 0);
+            at.and_then(|at| host.get(at..)).is_some_and(|found| found.eq_ignore_ascii_case(end))
         }
     }
 }
 
-fn is_below(own: &str, asked: &[u8]) -> bool {
+fn is_below(prefix: &str, path: &[u8]) -> bool {
     // Every path is below the root.
-    let own = own.strip_suffix('/').unwrap_or(own);
-    let rest = asked.strip_prefix(own.as_bytes());
+    let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
+    let rest = path.strip_prefix(prefix.as_bytes());
     rest.is_some_and(|rest| rest.is_empty() || rest[0] == b'/')
 }
 
@@ -393,7 +393,7 @@ mod tests {
     fn a_scope_covers_what_fits_each_of_its_parts() {
         let kv: JobName = "kv".parse().unwrap();
         let check = |text: &str, expected: [bool; 4]| {
-            let asked =
+            let request =
                 |job, key: Option<u64>, host, path: &'static str, method| RequestAttributes {
                     job,
                     key: key.map(SliceKey),
@@ -404,12 +404,12 @@ mod tests {
             let scope = scope(text);
             assert_eq!(scope.check(), Ok(()), "{text}");
             let requests = [
-                asked(Some(&kv), Some(7), "shop.example.com", "/carts/7", "GET"),
-                asked(Some(&kv), Some(0x100), "Shop.Example.com.", "/carts", "PUT"),
-                asked(None, None, "example.com", "/cartsy", "GET"),
-                asked(None, None, "", "/", "get"),
+                request(Some(&kv), Some(7), "shop.example.com", "/carts/7", "GET"),
+                request(Some(&kv), Some(0x100), "Shop.Example.com.", "/carts", "PUT"),
+                request(None, None, "example.com", "/cartsy", "GET"),
+                request(None, None, "", "/", "get"),
             ];
-            assert_eq!(requests.map(|asked| scope.covers(&asked)), expected, "{text}");
+            assert_eq!(requests.map(|request| scope.covers(&request)), expected, "{text}");
         };
         check("job=kv", [true, true, false, false]);
         check("job=other", [false; 4]);
@@ -483,9 +483,9 @@ mod tests {
             flags.pauses.insert(id, Pause { id, order: order(scope(text)), phase });
         }
         let kv: JobName = "kv".parse().unwrap();
-        let asked =
+        let request =
             RequestAttributes { job: Some(&kv), key: None, host: "", path: b"/a", method: "GET" };
-        let found = flags.pauses.values().filter(|pause| pause.order.scope.covers(&asked));
+        let found = flags.pauses.values().filter(|pause| pause.order.scope.covers(&request));
         let found: Vec<u64> = found.map(|pause| pause.id.0).collect();
         assert_eq!(found, [4, 5, 9]);
     }

@@ -21,9 +21,9 @@ pub const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a released pause stays in the log after its release, for proxies that heard of it late.
 const CLEAR_AFTER: Duration = Duration::from_secs(1);
 /// When to repeat a proposal that has failed.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// When to repeat a proposal without a result, because it may be lost.
-const PROPOSED_FOR: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader's view of all pauses.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl PauseTracker {
     pub fn due_commands(&mut self, now: Time, flags: &Flags) -> Vec<Command> {
         let due = self.known.iter_mut().filter(|(_, known)| known.due <= now);
         due.filter_map(|(id, known)| {
-            known.due = now + PROPOSED_FOR;
+            known.due = now + PROPOSAL_TIMEOUT;
             let order = &flags.pauses.get(id)?.order;
             Some(match (known.phase, order.at_end) {
                 (PausePhase::Holding, AtEnd::GoOn) => {
@@ -134,7 +134,7 @@ impl PauseTracker {
     /// Records that a proposal about a pause has failed.
     pub fn note_failed(&mut self, now: Time, id: PauseId) {
         if let Some(known) = self.known.get_mut(&id) {
-            known.due = known.due.min(now + AGAIN_AFTER);
+            known.due = known.due.min(now + RETRY_AFTER);
         }
     }
 
@@ -268,9 +268,9 @@ mod tests {
         let mut now = 0;
         // The reports of two proxies, and the expected progress: proxies, proxies in force,
         // requests in flight, requests held, quiet.
-        let mut check = |said: [PauseReport; 2], expected: (usize, usize, u64, u64, bool)| {
+        let mut check = |reports: [PauseReport; 2], expected: (usize, usize, u64, u64, bool)| {
             now += 9;
-            for (caller, standing) in (1..).zip(said) {
+            for (caller, standing) in (1..).zip(reports) {
                 pauses.receive(at(now), CallerId(caller), Some(standing)).unwrap();
             }
             let p = pauses.progress(at(now), PauseId(7)).unwrap();

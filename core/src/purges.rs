@@ -31,14 +31,14 @@ pub enum PurgedResponses {
     /// Those that name this group in `Cache-Groups`.
     Group(Box<str>),
     /// Those for a path, with any query. With `?` only those with this query. With `*` at the end
-    /// all that begin so.
+    /// all with this prefix.
     Path(Box<str>),
 }
 
 /// A text that is no purge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PurgeError {
-    /// It has a line break or another control character, or nothing.
+    /// The text is empty, or has a line break or another control character.
     #[error("{0:?} is nothing to purge: use one line of text")]
     Text(String),
     /// The path does not begin with `/`.
@@ -169,22 +169,22 @@ impl PurgeLog {
         self.0.last().map(|(version, _)| *version)
     }
 
-    /// Adds the purges of a new version. The oldest make room.
+    /// Adds the purges of a new version. Drops the oldest purges if the document gets too long.
     pub fn with(mut self, version: u64, purges: Vec<Purge>) -> Result<Self, PurgeError> {
         let known = self.0.len();
         self.0.extend(purges.into_iter().map(|purge| (version, purge)));
         let length = |(version, purge): &(u64, Purge)| format!("{version} {purge}\n").len();
-        let mut room = PURGES_MAX_BYTES;
+        let mut bytes_left = PURGES_MAX_BYTES;
         let fits = |entry: &&(u64, Purge)| {
             let length = length(entry);
-            room = room.saturating_sub(length);
-            room > 0
+            bytes_left = bytes_left.saturating_sub(length);
+            bytes_left > 0
         };
         let mut first = self.0.len() - self.0.iter().rev().take_while(fits).count();
         if first > known {
             return Err(PurgeError::TooMany);
         }
-        // A version is there whole or not at all.
+        // Keep all purges of a version, or none.
         while first > 0 && self.0.get(first).is_some_and(|entry| entry.0 == self.0[first - 1].0) {
             first += 1;
         }
@@ -192,14 +192,14 @@ impl PurgeLog {
         Ok(self)
     }
 
-    /// Returns the purges since the version that a proxy `knows`. `newest` is the version of the
+    /// Returns the purges since a proxy's `known_version`. `newest` is the version of the
     /// document. Returns `None` if some are missing.
-    pub fn since(&self, knows: u64, newest: u64) -> Option<Vec<Purge>> {
+    pub fn since(&self, known_version: u64, newest: u64) -> Option<Vec<Purge>> {
         let first = self.0.first()?.0;
         let last = self.0.last()?.0;
         // A document that somebody has changed by hand ends with another version.
-        (first <= knows + 1 && knows <= newest && last == newest).then(|| {
-            let new = self.0.iter().filter(|(version, _)| *version > knows);
+        (first <= known_version + 1 && known_version <= newest && last == newest).then(|| {
+            let new = self.0.iter().filter(|(version, _)| *version > known_version);
             new.map(|(_, purge)| purge.clone()).collect()
         })
     }

@@ -29,15 +29,15 @@ pub const BURST_EVERY: Duration = Duration::from_millis(1);
 #[derive(Clone, Debug)]
 pub struct Ramp {
     began: Time,
-    distance: Duration,
+    interval: Duration,
     // The number of intervals whose moment has passed, and the moment in the next one.
     passed: u64,
     next: Time,
     // Requests to release in exchange for new ones.
     owed: usize,
     // No request is released before this time.
-    rests_until: Time,
-    chance: SplitMix64,
+    next_burst: Time,
+    prng: SplitMix64,
 }
 
 impl Ramp {
@@ -46,12 +46,12 @@ impl Ramp {
         let waiting = u32::try_from(waiting.max(1)).unwrap_or(u32::MAX);
         let mut ramp = Self {
             began: now,
-            distance: over / waiting,
+            interval: over / waiting,
             passed: 0,
             next: now,
             owed: 0,
-            rests_until: now,
-            chance: SplitMix64::seed_from_u64(seed),
+            next_burst: now,
+            prng: SplitMix64::seed_from_u64(seed),
         };
         ramp.next = ramp.draw();
         ramp
@@ -69,37 +69,35 @@ impl Ramp {
 
     /// Returns how many of the `waiting` requests leave now. It may be called early, late or twice.
     pub fn tick(&mut self, now: Time, waiting: usize) -> usize {
-        if now < self.rests_until {
+        if now < self.next_burst {
             return 0;
         }
-        let most = waiting.min(BURST);
-        let exchanged = self.owed.min(most);
+        let max_burst = waiting.min(BURST);
+        let exchanged = self.owed.min(max_burst);
         self.owed -= exchanged;
-        let mut going = exchanged;
-        while going < most && self.next <= now {
-            going += 1;
+        let mut released = exchanged;
+        while released < max_burst && self.next <= now {
+            released += 1;
             self.passed += 1;
             self.next = self.draw();
         }
-        if going == BURST {
-            self.rests_until = now + BURST_EVERY;
+        if released == BURST {
+            self.next_burst = now + BURST_EVERY;
         }
-        going
+        released
     }
 
     /// Returns when to call `tick` next, while any request waits.
     pub fn deadline(&self) -> Time {
-        let due = if self.owed > 0 { self.rests_until } else { self.next };
-        due.max(self.rests_until)
+        let due = if self.owed > 0 { self.next_burst } else { self.next };
+        due.max(self.next_burst)
     }
 
     /// Draws the moment in the next interval.
     fn draw(&mut self) -> Time {
-        let at = u64::try_from(self.distance.as_nanos()).unwrap_or(u64::MAX);
-        let begins = at.saturating_mul(self.passed);
-        self.began
-            + Duration::from_nanos(begins)
-            + self.distance.mul_f64(self.chance.random::<f64>())
+        let interval_nanos = u64::try_from(self.interval.as_nanos()).unwrap_or(u64::MAX);
+        let begins = interval_nanos.saturating_mul(self.passed);
+        self.began + Duration::from_nanos(begins) + self.interval.mul_f64(self.prng.random::<f64>())
     }
 }
 
@@ -120,9 +118,9 @@ mod tests {
                 waiting += 1;
                 ramp.joined();
             }
-            let going = ramp.tick(now, waiting);
-            waiting -= going;
-            gone.extend(std::iter::repeat_n(now, going));
+            let released = ramp.tick(now, waiting);
+            waiting -= released;
+            gone.extend(std::iter::repeat_n(now, released));
             let due = ramp.deadline();
             now = arrivals.peek().map_or(due, |next| due.min(*next)).max(now);
         }

@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_used_is_refused_by_name() {
-        for (text, says) in [
+        for (text, expected) in [
             ("us", "\"us\" is no gateway: give REGION=HOST:PORT"),
             ("=10.0.0.1:80", "\"\" is no region"),
             ("u s=10.0.0.1:80", "\"u s\" is no region"),
@@ -382,13 +382,13 @@ mod tests {
             ("us=10.0.0.1:0", "is no address"),
         ] {
             let error = text.parse::<Gateway>().unwrap_err().to_string();
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
-        for (gateways, says) in [
+        for (gateways, expected) in [
             (&["us=a:80", "eu=b:80"][..], "eu=b:80 is a gateway of this caller's own region"),
             (&["us=a:80", "us=a:80"], "the gateway us=a:80 is given twice"),
         ] {
-            assert!(regions(gateways).unwrap_err().to_string().contains(says), "{gateways:?}");
+            assert!(regions(gateways).unwrap_err().to_string().contains(expected), "{gateways:?}");
         }
         let many: Vec<String> = (1..=GATEWAYS_MAX + 1).map(|n| format!("us=a:{n}")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();

@@ -7,7 +7,8 @@
 //! all running to the same replica.
 //!
 //! The load of a replica is the number of requests in flight there: this caller's own, and those of
-//! others as far as answers tell. A farther replica is taken only if the near one is overloaded.
+//! others as estimated from responses. A farther replica is taken only if the near one is
+//! overloaded.
 //!
 //! **Avoiding.** A task may be alive, send heartbeats, and still fail every request. Only its
 //! callers see that. Each caller judges alone, by two measures of Envoy's outlier detection:
@@ -31,10 +32,10 @@ use crate::time::Time;
 const ZONE: &str = "zone";
 
 /// A near replica is overloaded if its load is more than this many times that of a farther one,
-const OVERLOADED_TIMES: u64 = 2;
+const OVERLOAD_FACTOR: u64 = 2;
 /// and exceeds it by this many requests, in thousandths. A handful of requests is no load, and a
 /// request across zones costs about a millisecond.
-const OVERLOADED_MORE: u64 = 4_000;
+const OVERLOAD_MARGIN: u64 = 4_000;
 
 /// A task is ejected after this many consecutive failures (Envoy: `consecutive_5xx`).
 pub const CONSECUTIVE_FAILURES: u32 = 5;
@@ -125,28 +126,33 @@ impl Candidate {
     }
 }
 
-/// Chooses one of `count` replicas by its index. `of` describes a replica, and `draws` are two
-/// random numbers. There must be at least one replica.
-pub fn choose_replica(count: usize, of: impl Fn(usize) -> Candidate, draws: [u32; 2]) -> usize {
+/// Chooses one of `count` replicas by its index. `candidate_at` describes a replica, and `draws`
+/// are two random numbers. There must be at least one replica.
+pub fn choose_replica(
+    count: usize,
+    candidate_at: impl Fn(usize) -> Candidate,
+    draws: [u32; 2],
+) -> usize {
     debug_assert!(count > 0, "there is at least one replica");
-    let all_out = (0..count).all(|n| of(n).is_ejected);
-    let at = |nearness| {
-        let may = |n: &usize| {
-            let candidate = of(*n);
-            candidate.nearness == nearness && (all_out || !candidate.is_ejected)
+    let are_all_ejected = (0..count).all(|n| candidate_at(n).is_ejected);
+    let choose_within = |nearness| {
+        let is_eligible = |n: &usize| {
+            let candidate = candidate_at(*n);
+            candidate.nearness == nearness && (are_all_ejected || !candidate.is_ejected)
         };
-        let those = (0..count).filter(may);
-        let (first, second) = draw_two(those.clone().count(), draws)?;
-        let first = those.clone().nth(first)?;
-        let second = those.clone().nth(second)?;
-        Some(if of(second).load() < of(first).load() { second } else { first })
+        let eligible = (0..count).filter(is_eligible);
+        let (first, second) = draw_two(eligible.clone().count(), draws)?;
+        let first = eligible.clone().nth(first)?;
+        let second = eligible.clone().nth(second)?;
+        Some(if candidate_at(second).load() < candidate_at(first).load() { second } else { first })
     };
-    let tiers = [Nearness::Zone, Nearness::Region, Nearness::Far].into_iter().filter_map(at);
+    let tiers =
+        [Nearness::Zone, Nearness::Region, Nearness::Far].into_iter().filter_map(choose_within);
     let nearer = |near: usize, far: usize| {
-        let here = of(near).load();
-        let there = of(far).load();
+        let here = candidate_at(near).load();
+        let there = candidate_at(far).load();
         let is_overloaded =
-            here > there.saturating_mul(OVERLOADED_TIMES) && here > there + OVERLOADED_MORE;
+            here > there.saturating_mul(OVERLOAD_FACTOR) && here > there + OVERLOAD_MARGIN;
         if is_overloaded { far } else { near }
     };
     tiers.reduce(nearer).unwrap_or(0)
@@ -169,35 +175,45 @@ pub fn draw_two(count: usize, [one, other]: [u32; 2]) -> Option<(usize, usize)> 
 /// Estimates how many requests other callers have in flight at a task.
 ///
 /// The task reports how many requests it has served in all. The estimate is the rate of those from
-/// other callers times the duration of an answer (J. Little, "A Proof for the Queuing Formula L =
+/// other callers times the response time (J. Little, "A Proof for the Queuing Formula L =
 /// λW", 1961).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OthersInFlight {
-    // The last sample: its time, the requests served by the task, and those sent by this caller.
-    heard: Option<(Time, u64, u64)>,
+    last_sample: Option<RequestTotals>,
+    /// The smoothed rate of other callers' requests.
     per_second: f64,
+    /// The smoothed response time.
     seconds: f64,
 }
 
+/// The requests that a task had served by some time, and those that this caller had sent to it.
+#[derive(Clone, Copy, Debug)]
+struct RequestTotals {
+    at: Time,
+    served: u64,
+    sent: u64,
+}
+
 impl OthersInFlight {
-    /// Takes an answer: its duration, the number of requests served by the task in all, and the
+    /// Records a response: its duration, the number of requests served by the task in all, and the
     /// number sent by this caller. Returns a new estimate in thousandths of a request, if one is
     /// due.
     pub fn update(&mut self, now: Time, served: u64, sent: u64, took: Duration) -> Option<u32> {
         // Moves by an eighth of the difference, like TCP's round-trip time (RFC 6298).
         let took = took.as_secs_f64();
         self.seconds += if self.seconds == 0.0 { took } else { (took - self.seconds) / 8.0 };
-        let Some((at, served_before, sent_before)) = self.heard else {
-            self.heard = Some((now, served, sent));
+        let sample = RequestTotals { at: now, served, sent };
+        let Some(last) = self.last_sample else {
+            self.last_sample = Some(sample);
             return None;
         };
-        let passed = now.since(at);
+        let passed = now.since(last.at);
         if passed < OTHERS_EVERY {
             return None;
         }
-        self.heard = Some((now, served, sent));
-        let all = served.saturating_sub(served_before);
-        let own = sent.saturating_sub(sent_before);
+        self.last_sample = Some(sample);
+        let all = served.saturating_sub(last.served);
+        let own = sent.saturating_sub(last.sent);
         let rate = all.saturating_sub(own) as f64 / passed.as_secs_f64();
         self.per_second = (self.per_second + rate) / 2.0;
         Some((self.per_second * self.seconds * 1_000.0) as u32)
@@ -269,19 +285,19 @@ impl OutlierDetector {
             })
             .collect();
         if now.since(self.window) >= WINDOW {
-            found.extend(self.rated(tallies));
+            found.extend(self.success_rate_outliers(tallies));
             self.window = now;
             for (session, tally) in tallies {
                 self.tasks.entry(*session).or_default().before = *tally;
             }
         }
-        let mut out: BTreeSet<SessionId> =
+        let mut ejected: BTreeSet<SessionId> =
             self.tasks.iter().filter(|(_, task)| now < task.until).map(|(s, _)| *s).collect();
-        let most = ejections_max(tallies.len());
+        let max_ejected = ejections_max(tallies.len());
         let mut new = Vec::new();
-        debug_assert!(most < tallies.len().max(1), "one task is always left");
+        debug_assert!(max_ejected < tallies.len().max(1), "one task is always left");
         for (session, why) in found {
-            if out.len() < most && out.insert(session) {
+            if ejected.len() < max_ejected && ejected.insert(session) {
                 let until = self.tasks.entry(session).or_default().eject(now);
                 new.push(Ejection { session, until, reason: why });
             }
@@ -290,7 +306,7 @@ impl OutlierDetector {
     }
 
     /// Returns tasks with a success rate far below the others', the worst first.
-    fn rated(
+    fn success_rate_outliers(
         &self,
         tallies: &BTreeMap<SessionId, AttemptCounts>,
     ) -> Vec<(SessionId, OutlierReason)> {
@@ -310,9 +326,9 @@ impl OutlierDetector {
         let count = rates.len() as f64;
         let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
         let variance = rates.iter().map(|(_, rate)| (rate - mean).powi(2)).sum::<f64>() / count;
-        let least = GOOD_RATE.min(mean - DEVIATIONS * variance.sqrt());
+        let min_rate = GOOD_RATE.min(mean - DEVIATIONS * variance.sqrt());
         rates.sort_by(|(_, a), (_, b)| a.total_cmp(b));
-        let far_below = rates.into_iter().filter(|(_, rate)| *rate < least);
+        let far_below = rates.into_iter().filter(|(_, rate)| *rate < min_rate);
         far_below.map(|(session, rate)| (session, OutlierReason::SuccessRate(rate, mean))).collect()
     }
 }
@@ -491,10 +507,10 @@ mod tests {
 
     #[test]
     fn never_more_than_a_third_is_out_and_never_the_only_one() {
-        for (tasks, most) in [(1, 0), (2, 1), (3, 1), (5, 1), (6, 2), (100, 33)] {
+        for (tasks, max_ejected) in [(1, 0), (2, 1), (3, 1), (5, 1), (6, 2), (100, 33)] {
             let all = tallies(&vec![(9, 0, 9); tasks]);
             let mut outliers = OutlierDetector::default();
-            assert_eq!(outliers.judge(at(1), &all).len(), most, "{tasks} tasks");
+            assert_eq!(outliers.judge(at(1), &all).len(), max_ejected, "{tasks} tasks");
             assert_eq!(outliers.judge(at(2), &all).len(), 0, "{tasks} tasks");
         }
     }

@@ -71,7 +71,7 @@ impl HotKey {
         }
     }
 
-    /// Returns what lists are sorted by. A list has each place once.
+    /// Returns the sort key, which is unique within a list.
     pub const fn place(&self) -> (SliceKey, bool) {
         (self.key, self.is_group)
     }
@@ -93,15 +93,19 @@ impl HotKey {
     /// Makes the sorted list of a report from hot keys, and from groups with the load of all their
     /// members.
     ///
-    /// Nobody knows whether keys are grouped, so each hot key looks like a hot group. A group is
-    /// listed only if it has `least` load beyond its hot keys.
-    pub fn list(mut hot: Vec<Self>, groups: impl Iterator<Item = Self>, least: Load) -> Vec<Self> {
+    /// The reporter does not know whether keys are grouped, so each hot key looks like a hot group.
+    /// A group is listed only if it has `min_load` load beyond its hot keys.
+    pub fn list(
+        mut hot: Vec<Self>,
+        groups: impl Iterator<Item = Self>,
+        min_load: Load,
+    ) -> Vec<Self> {
         hot.sort_unstable();
         let others = |group: Self| {
             let named = Self::overlapping(&hot, group.slice()).map(|key| key.load).sum();
             Self { load: group.load.saturating_sub(named), ..group }
         };
-        let groups: Vec<Self> = groups.map(others).filter(|group| group.load >= least).collect();
+        let groups: Vec<Self> = groups.map(others).filter(|group| group.load >= min_load).collect();
         hot.extend(groups);
         keep_hottest(&mut hot);
         hot
@@ -321,8 +325,12 @@ pub(crate) fn keep_hottest(hot: &mut Vec<HotKey>) {
     hot.sort_unstable();
 }
 
-/// Adds hot keys to a sorted list. `both` combines the loads of a key that is in both.
-pub(crate) fn merge_by_key(into: &mut Vec<HotKey>, more: &[HotKey], both: fn(Load, Load) -> Load) {
+/// Adds hot keys to a sorted list. `combine` combines the loads of a key that is in both.
+pub(crate) fn merge_by_key(
+    into: &mut Vec<HotKey>,
+    more: &[HotKey],
+    combine: fn(Load, Load) -> Load,
+) {
     if more.is_empty() {
         return;
     }
@@ -331,7 +339,7 @@ pub(crate) fn merge_by_key(into: &mut Vec<HotKey>, more: &[HotKey], both: fn(Loa
     into.dedup_by(|next, kept| {
         let same = next.place() == kept.place();
         if same {
-            kept.load = both(kept.load, next.load);
+            kept.load = combine(kept.load, next.load);
         }
         same
     });

@@ -1,14 +1,14 @@
-//! Finds what belongs to a session in one step. A round does that for each slice, where a tree
-//! would take most of its time.
+//! Looks up a value by session, usually in constant time. A round does that for each slice, where a
+//! tree would take most of its time.
 
 use crate::task::SessionId;
 
-/// The place of each session in a sorted list. Session ids are minted in order, so they usually lie
-/// close together and a table works.
+/// The position of each session in a sorted list. Session ids are minted in order, so they usually
+/// lie close together and a table works.
 #[derive(Clone, Debug)]
 pub(crate) enum SessionIndex {
-    /// The first session, and the place of each session from there on.
-    Table(u64, Vec<u32>),
+    /// The first session, and the position of each session from there on.
+    Table { first: u64, table: Vec<u32> },
     /// The list itself.
     Sorted(Vec<SessionId>),
 }
@@ -25,19 +25,19 @@ impl SessionIndex {
         }
         let first = first.map_or(0, |first| first.0);
         let mut table = vec![ABSENT; span as usize];
-        for (place, session) in sessions.iter().enumerate() {
-            table[(session.0 - first) as usize] = place as u32;
+        for (position, session) in sessions.iter().enumerate() {
+            table[(session.0 - first) as usize] = position as u32;
         }
-        Self::Table(first, table)
+        Self::Table { first, table }
     }
 
-    /// Returns the place of a session.
+    /// Returns the position of a session.
     #[inline]
     pub(crate) fn find(&self, session: SessionId) -> Option<u32> {
         match self {
-            Self::Table(first, table) => {
-                let place = usize::try_from(session.0.checked_sub(*first)?).ok()?;
-                table.get(place).copied().filter(|place| *place != ABSENT)
+            Self::Table { first, table } => {
+                let position = usize::try_from(session.0.checked_sub(*first)?).ok()?;
+                table.get(position).copied().filter(|position| *position != ABSENT)
             }
             Self::Sorted(sessions) => sessions.binary_search(&session).ok().map(|at| at as u32),
         }
@@ -60,7 +60,7 @@ impl<T> PerSession<T> {
         Some(&self.values[self.index.find(session)? as usize].1)
     }
 
-    /// Returns the same for changes.
+    /// Like `get`, but returns a mutable reference.
     pub(crate) fn get_mut(&mut self, session: SessionId) -> Option<&mut T> {
         Some(&mut self.values[self.index.find(session)? as usize].1)
     }

@@ -64,7 +64,7 @@ impl Sizes {
         self.tasks.get(&session).copied().unwrap_or_default()
     }
 
-    /// Returns true if any task has a value for a metric, given by its place in the spec.
+    /// Returns true if any task has a value for a metric, given by its index in the spec.
     pub fn has_values(&self, metric: usize) -> bool {
         self.tasks.values().any(|values| values[metric] > Load::ZERO)
     }
@@ -96,13 +96,13 @@ impl Sizes {
             .iter()
             .map(|(slice, _)| (slice.width(), self.inherited(slice).cost))
             .collect();
-        let said = || known.iter().filter_map(|(width, cost)| Some((*width, (*cost)?)));
-        if said().next().is_none() {
+        let reported = || known.iter().filter_map(|(width, cost)| Some((*width, (*cost)?)));
+        if reported().next().is_none() {
             return Vec::new();
         }
-        let total: u128 = said().map(|(_, cost)| u128::from(cost)).sum();
+        let total: u128 = reported().map(|(_, cost)| u128::from(cost)).sum();
         // Widths and the total are up to 2^64, so their product would overflow.
-        let width: u128 = said().map(|(width, _)| width >> 16).sum();
+        let width: u128 = reported().map(|(width, _)| width >> 16).sum();
         let usual = |slice: u128| {
             let cost = total * (slice >> 16) / width.max(1);
             u64::try_from(cost).unwrap_or(COST_MAX).min(COST_MAX)
@@ -113,22 +113,22 @@ impl Sizes {
     /// Returns the newest reported values of a slice, or else the known ones.
     fn newest(&self, slice: Slice, assigned: &SliceAssignment, table: &LoadTable) -> SliceSize {
         let replicas = assigned.replicas.as_slice();
-        let said = replicas.iter().filter_map(|replica| table.sizes_of(replica.session, slice));
-        let mut speaking = 0;
+        let reported = replicas.iter().filter_map(|replica| table.sizes_of(replica.session, slice));
+        let mut reporting_replicas = 0;
         let mut newest = SliceSize::default();
-        for size in said {
-            speaking += 1;
+        for size in reported {
+            reporting_replicas += 1;
             for (sum, load) in newest.metrics.iter_mut().zip(&size.metrics) {
                 *sum += *load;
             }
             newest.cost = newest.cost.max(size.move_cost.map(|cost| cost.min(COST_MAX)));
         }
-        if speaking == 0 {
+        if reporting_replicas == 0 {
             return self.inherited(slice);
         }
         // Replicas without a report count like the others.
         for sum in &mut newest.metrics {
-            *sum = sum.share(replicas.len() as u128, speaking);
+            *sum = sum.share(replicas.len() as u128, reporting_replicas);
         }
         newest
     }
@@ -177,9 +177,9 @@ mod tests {
         assignment
     }
 
-    fn table(said: &[(u64, &str, &[u64], Option<u64>)]) -> LoadTable {
+    fn table(reported: &[(u64, &str, &[u64], Option<u64>)]) -> LoadTable {
         let mut table = LoadTable::default();
-        for (session, slice, metrics, move_cost) in said {
+        for (session, slice, metrics, move_cost) in reported {
             let slice = slice.parse().unwrap();
             let metrics = metrics.iter().map(|milli| Load::from_milli(*milli)).collect();
             let generation = Generation::ZERO;
@@ -244,8 +244,8 @@ mod tests {
         let both = assignment(&[(WHOLE, &[1, 2])]);
         sizes.update(&both, &table(&[(1, WHOLE, &[400], Some(9))]));
         assert_eq!((loads(&sizes, &both, 1), sizes.costs(&both)), (vec![vec![800]], vec![9]));
-        let said = table(&[(1, WHOLE, &[400], Some(9)), (2, WHOLE, &[500], Some(7))]);
-        sizes.update(&both, &said);
+        let reported = table(&[(1, WHOLE, &[400], Some(9)), (2, WHOLE, &[500], Some(7))]);
+        sizes.update(&both, &reported);
         assert_eq!((loads(&sizes, &both, 1), sizes.costs(&both)), (vec![vec![900]], vec![9]));
     }
 

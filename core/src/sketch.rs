@@ -22,10 +22,10 @@ use crate::key_hash::SliceKey;
 pub struct Sketch {
     // Invariant: the length is a power of two, and at most half is taken. A count of zero marks a
     // free slot.
-    places: Box<[HeavyKey]>,
+    slots: Box<[HeavyKey]>,
     // The buffer for a purge.
-    spare: Vec<HeavyKey>,
-    taken: usize,
+    purge_buffer: Vec<HeavyKey>,
+    occupied: usize,
     capacity: usize,
     floor: u64,
     total: u64,
@@ -55,9 +55,9 @@ impl Sketch {
     /// Creates an empty sketch. It finds every key with more than 1/`capacity` of the total.
     pub fn new(capacity: usize) -> Self {
         let capacity = capacity.max(1);
-        let places = vec![FREE; (capacity * 4).next_power_of_two()].into_boxed_slice();
-        let spare = Vec::with_capacity(capacity * 2);
-        Self { places, spare, taken: 0, capacity, floor: 0, total: 0 }
+        let slots = vec![FREE; (capacity * 4).next_power_of_two()].into_boxed_slice();
+        let purge_buffer = Vec::with_capacity(capacity * 2);
+        Self { slots, purge_buffer, occupied: 0, capacity, floor: 0, total: 0 }
     }
 
     /// Adds to the count of a key.
@@ -66,34 +66,34 @@ impl Sketch {
             return;
         }
         self.total = self.total.saturating_add(weight);
-        let mut place = self.place_of(key);
-        if self.places[place].count > 0 {
-            let count = &mut self.places[place].count;
+        let mut slot = self.slot_of(key);
+        if self.slots[slot].count > 0 {
+            let count = &mut self.slots[slot].count;
             *count = count.saturating_add(weight);
             return;
         }
-        if self.taken == self.capacity * 2 {
+        if self.occupied == self.capacity * 2 {
             self.purge();
-            place = self.place_of(key);
+            slot = self.slot_of(key);
         }
-        debug_assert!(self.taken < self.capacity * 2, "a purge makes room");
+        debug_assert!(self.occupied < self.capacity * 2, "a purge makes room");
         let count = self.floor.saturating_add(weight);
         let error = self.floor;
-        self.places[place] = HeavyKey { key, count, error };
-        self.taken += 1;
+        self.slots[slot] = HeavyKey { key, count, error };
+        self.occupied += 1;
     }
 
     /// Adds all counts of another sketch.
     pub fn merge(&mut self, other: &Self) {
-        let mut all = Vec::with_capacity(self.taken + other.taken);
-        for mine in self.kept() {
+        let mut all = Vec::with_capacity(self.occupied + other.occupied);
+        for mine in self.entries() {
             let theirs = other.find(mine.key);
             all.push(plus(
                 *mine,
                 theirs.map_or((other.floor, other.floor), |t| (t.count, t.error)),
             ));
         }
-        let fresh = other.kept().filter(|theirs| self.find(theirs.key).is_none());
+        let fresh = other.entries().filter(|theirs| self.find(theirs.key).is_none());
         all.extend(fresh.map(|theirs| plus(*theirs, (self.floor, self.floor))));
         self.floor = self.floor.saturating_add(other.floor);
         self.total = self.total.saturating_add(other.total);
@@ -106,7 +106,7 @@ impl Sketch {
     /// Returns the keys with a count of `at_least` this much, the heaviest first.
     pub fn top(&self, at_least: u64) -> Vec<HeavyKey> {
         let mut top: Vec<HeavyKey> =
-            self.kept().filter(|heavy| heavy.count >= at_least).copied().collect();
+            self.entries().filter(|heavy| heavy.count >= at_least).copied().collect();
         top.sort_unstable_by_key(|heavy| (std::cmp::Reverse(heavy.count), heavy.key));
         top
     }
@@ -118,51 +118,51 @@ impl Sketch {
 
     /// Removes all counts.
     pub fn clear(&mut self) {
-        self.places.fill(FREE);
-        self.taken = 0;
+        self.slots.fill(FREE);
+        self.occupied = 0;
         self.floor = 0;
         self.total = 0;
     }
 
-    fn kept(&self) -> impl Iterator<Item = &HeavyKey> {
-        self.places.iter().filter(|heavy| heavy.count > 0)
+    fn entries(&self) -> impl Iterator<Item = &HeavyKey> {
+        self.slots.iter().filter(|heavy| heavy.count > 0)
     }
 
     fn find(&self, key: SliceKey) -> Option<HeavyKey> {
-        let heavy = self.places[self.place_of(key)];
+        let heavy = self.slots[self.slot_of(key)];
         (heavy.count > 0).then_some(heavy)
     }
 
     /// Returns the slot of a key, or the free slot for it.
-    fn place_of(&self, key: SliceKey) -> usize {
-        let last = self.places.len() - 1;
+    fn slot_of(&self, key: SliceKey) -> usize {
+        let last = self.slots.len() - 1;
         // Members of a group share their upper half, so multiply by the golden ratio to spread
         // them.
         let mixed = (key.0 ^ (key.0 >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let mut place = (mixed >> 32) as usize & last;
-        while self.places[place].count > 0 && self.places[place].key != key {
-            place = (place + 1) & last;
+        let mut slot = (mixed >> 32) as usize & last;
+        while self.slots[slot].count > 0 && self.slots[slot].key != key {
+            slot = (slot + 1) & last;
         }
-        place
+        slot
     }
 
     /// Removes the lighter half of the keys.
     fn purge(&mut self) {
-        let mut kept = std::mem::take(&mut self.spare);
-        kept.clear();
-        kept.extend(self.places.iter().filter(|heavy| heavy.count > 0));
-        self.floor = halve(&mut kept);
-        self.fill(&kept);
-        self.spare = kept;
+        let mut entries = std::mem::take(&mut self.purge_buffer);
+        entries.clear();
+        entries.extend(self.slots.iter().filter(|heavy| heavy.count > 0));
+        self.floor = halve(&mut entries);
+        self.fill(&entries);
+        self.purge_buffer = entries;
     }
 
-    fn fill(&mut self, kept: &[HeavyKey]) {
-        self.places.fill(FREE);
-        for heavy in kept {
-            let place = self.place_of(heavy.key);
-            self.places[place] = *heavy;
+    fn fill(&mut self, entries: &[HeavyKey]) {
+        self.slots.fill(FREE);
+        for heavy in entries {
+            let slot = self.slot_of(heavy.key);
+            self.slots[slot] = *heavy;
         }
-        self.taken = kept.len();
+        self.occupied = entries.len();
     }
 }
 
@@ -173,11 +173,11 @@ fn plus(heavy: HeavyKey, (count, error): (u64, u64)) -> HeavyKey {
 }
 
 /// Removes at least half of the keys, and returns the highest removed count.
-fn halve(kept: &mut Vec<HeavyKey>) -> u64 {
-    let half = kept.len() / 2;
-    let (_, middle, _) = kept.select_nth_unstable_by_key(half, |heavy| heavy.count);
+fn halve(entries: &mut Vec<HeavyKey>) -> u64 {
+    let half = entries.len() / 2;
+    let (_, middle, _) = entries.select_nth_unstable_by_key(half, |heavy| heavy.count);
     let floor = middle.count;
-    kept.retain(|heavy| heavy.count > floor);
+    entries.retain(|heavy| heavy.count > floor);
     floor
 }
 
@@ -226,7 +226,7 @@ mod tests {
         assert!(top.is_sorted_by_key(|heavy| std::cmp::Reverse(heavy.count)));
         let found: BTreeMap<SliceKey, HeavyKey> =
             top.iter().map(|heavy| (heavy.key, *heavy)).collect();
-        assert_eq!((found.len(), sketch.taken), (top.len(), top.len()), "no key is there twice");
+        assert_eq!((found.len(), sketch.occupied), (top.len(), top.len()), "no key is there twice");
         for (key, truth) in exact {
             match found.get(key) {
                 Some(heavy) => {

@@ -125,15 +125,17 @@ mod tests {
     }
 
     fn assignment(runs: &[(u64, &[u64])]) -> Assignment {
-        let mut made = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
+        let mut assignment = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
         for (first, sessions) in runs {
-            made.tasks.extend(sessions.iter().map(|it| (SessionId(*it), Arc::new(task(*it)))));
+            assignment
+                .tasks
+                .extend(sessions.iter().map(|it| (SessionId(*it), Arc::new(task(*it)))));
             let replica = |it: &u64| Replica { session: SessionId(*it), since: Generation::ZERO };
             let replicas = sessions.iter().map(replica).collect();
             let assigned = SliceAssignment { replicas, ..SliceAssignment::default() };
-            made.slices.set(slice(*first, u64::MAX), assigned);
+            assignment.slices.set(slice(*first, u64::MAX), assigned);
         }
-        made
+        assignment
     }
 
     #[test]

@@ -8,19 +8,19 @@
 //! 1. *The caller's own requests.* If every caller keeps its requests to a task below the cap times
 //!    its own mean, the task stays below the cap. This is the caller's own share, and it needs no
 //!    information from others.
-//! 2. *The tasks' answers.* Each answer includes the total number of requests served by the task.
-//!    If other callers use less than their share, this caller may use its part of the remaining
-//!    room. If the task is full, it holds back.
+//! 2. *The tasks' responses.* Each response includes the total number of requests served by the
+//!    task. If other callers use less than their share, this caller may use its part of the
+//!    remaining capacity. If the task is full, the caller holds back.
 //!
-//! Requests sent since the answer left the task are charged to that room. Otherwise every answer
-//! would grant the same room again, and callers with slow answers would flood a task (measured: 1.7
-//! times the mean, permanently).
+//! Requests sent since the response left the task are charged to that capacity. Otherwise every
+//! response would grant the same capacity again, and callers with slow responses would flood a task
+//! (measured: 1.7 times the mean, permanently).
 //!
 //! Loads are counted in windows, against a *line* that rises with the mean. A task may have taken
 //! `cap * mean` so far, plus a few standard deviations of counting noise. This extra shrinks
 //! towards the end of the window. So a task ends each window at the cap, but is not cut off for a
 //! handful of early requests. A window is as long as a balancing round. It is shorter if a task
-//! still gets `ENOUGH` requests, but at least a quarter of a second.
+//! still gets `WINDOW_REQUESTS` requests, but at least a quarter of a second.
 //!
 //! This does not oscillate. Only the requests above the line go elsewhere, and the line keeps
 //! rising during the window. A spilled key returns to the same second task while requests for it
@@ -38,7 +38,7 @@
 //!
 //! A request also spills if its owners cannot be reached: see [`second_choice`].
 //!
-//! `sim` tests this with callers that each see a part of the requests and get answers late:
+//! `sim` tests this with callers that each see a part of the requests and get responses late:
 //! `policy::spill`.
 
 pub mod exemption;
@@ -59,12 +59,12 @@ use crate::replica_choice::draw_two;
 use crate::spec::Ratio;
 use crate::spill::exemption::{is_exempt, keeps_quarantine};
 use crate::spill::gauge::TaskGauge;
-use crate::spill::memory::{NOBODY, SpillMemory};
+use crate::spill::memory::{NO_TASK, SpillMemory};
 use crate::spill::window::LoadWindow;
 use crate::task::{SessionId, Task, TaskPhase};
 use crate::time::Time;
 
-/// The shortest window, several times the duration of an answer. With windows of more than a
+/// The shortest window, several times the response time. With windows of more than a
 /// second, a mostly idle task could be filled at the end of one window, and again at the start of
 /// the next: 1.5 times the mean over a second.
 const WINDOW_MIN: Duration = Duration::from_millis(250);
@@ -80,7 +80,7 @@ pub const MEMORY_SLOTS: usize = 1 << 14;
 pub struct SpillTask {
     /// The session. A new session has served nothing yet.
     pub session: u64,
-    /// A stable value such as a hash of the task's name. It sets the task's place in every key's
+    /// A stable value such as a hash of the task's name. It sets the task's rank in every key's
     /// order.
     pub name: u64,
     /// The capacity relative to other tasks. Must be above zero.
@@ -145,7 +145,7 @@ pub struct SpillChoice {
     pub seat: u32,
     /// Whether the request goes to a task that does not hold the key.
     pub spilled: bool,
-    /// To be passed to `record_answer` with the answer.
+    /// To be passed to `record_answer` with the response.
     pub sent_mark: SentMark,
 }
 
@@ -190,23 +190,23 @@ impl SpillRouter {
     }
 
     /// Sets the current tasks. Known sessions keep their counts under their new index.
-    pub fn set_tasks(&mut self, seats: &[SpillTask]) {
-        debug_assert!(seats.iter().all(|seat| seat.capacity > 0.0), "each task can take load");
+    pub fn set_tasks(&mut self, tasks: &[SpillTask]) {
+        debug_assert!(tasks.iter().all(|task| task.capacity > 0.0), "each task can take load");
         let old = std::mem::take(&mut self.gauges);
-        let sessions = old.iter().map(|gauge| gauge.seat.session);
+        let sessions = old.iter().map(|gauge| gauge.task.session);
         let known: BTreeMap<u64, usize> = sessions.zip(0..).collect();
-        let mut moved = vec![NOBODY; old.len()];
-        for (place, seat) in seats.iter().enumerate() {
-            let mut gauge = TaskGauge::new(*seat);
-            if let Some(&was) = known.get(&seat.session) {
-                moved[was] = place as u32;
-                gauge = old[was].clone();
-                gauge.seat = *seat;
+        let mut moved = vec![NO_TASK; old.len()];
+        for (index, task) in tasks.iter().enumerate() {
+            let mut gauge = TaskGauge::new(*task);
+            if let Some(&old_index) = known.get(&task.session) {
+                moved[old_index] = index as u32;
+                gauge = old[old_index].clone();
+                gauge.task = *task;
             }
             self.gauges.push(gauge);
         }
         self.memory.follow(&moved);
-        let capacity: f64 = self.gauges.iter().map(|gauge| gauge.seat.capacity).sum();
+        let capacity: f64 = self.gauges.iter().map(|gauge| gauge.task.capacity).sum();
         self.per_capacity = 1.0 / capacity.max(f64::MIN_POSITIVE);
         self.window.own = self.gauges.iter().map(TaskGauge::own).sum();
         self.window.load = self.gauges.iter().map(TaskGauge::load).sum();
@@ -214,22 +214,22 @@ impl SpillRouter {
     }
 
     fn sum_regions(&mut self) {
-        let mut places = BTreeMap::new();
+        let mut region_indexes = BTreeMap::new();
         self.regions.clear();
         for gauge in &mut self.gauges {
-            gauge.region = *places.entry(gauge.seat.region).or_insert_with(|| {
+            gauge.region = *region_indexes.entry(gauge.task.region).or_insert_with(|| {
                 self.regions.push(RegionTotals::default());
                 self.regions.len() - 1
             });
             let region = &mut self.regions[gauge.region];
             region.in_flight += u64::from(gauge.in_flight);
-            region.capacity += gauge.seat.capacity;
+            region.capacity += gauge.task.capacity;
         }
     }
 
     /// Sets the number of this caller's requests that a task has not answered yet.
-    pub fn set_in_flight(&mut self, seat: u32, requests: u32) {
-        let gauge = &mut self.gauges[seat as usize];
+    pub fn set_in_flight(&mut self, task_index: u32, requests: u32) {
+        let gauge = &mut self.gauges[task_index as usize];
         let before = std::mem::replace(&mut gauge.in_flight, requests);
         let all = &mut self.regions[gauge.region].in_flight;
         *all = *all - u64::from(before) + u64::from(requests);
@@ -261,17 +261,17 @@ impl SpillRouter {
         if !is_full && !self.is_above(holder, request(LoadLine::Holder(halfway))) {
             return self.send(holder, cost, false);
         }
-        if let Some((seat, since)) = self.memory.recall(key, now, self.round)
-            && !holders.contains(&seat)
-            && self.may_take(seat, holder)
+        if let Some((task_index, since)) = self.memory.recall(key, now, self.round)
+            && !holders.contains(&task_index)
+            && self.may_take(task_index, holder)
         {
             // A task that has served the key since an earlier window is as good as a holder, so it
             // gets its part early.
             let early = (since < self.window.began).then_some(LoadLine::Plain(halfway));
             let line = if is_full { Some(LoadLine::Other(self.cap)) } else { early };
-            if line.is_some_and(|line| !self.is_above(seat, request(line))) {
+            if line.is_some_and(|line| !self.is_above(task_index, request(line))) {
                 self.memory.touch(key, now);
-                return self.send(seat, cost, true);
+                return self.send(task_index, cost, true);
             }
         }
         if !is_full {
@@ -284,15 +284,19 @@ impl SpillRouter {
         }
         // Tasks below the mean come first. A task filled to the cap would spill keys of its own.
         let lines = [LoadLine::Plain(1.0), LoadLine::Plain(halfway), LoadLine::Other(self.cap)];
-        let below = |line| self.walk(key, holder, holders, |it| !self.is_above(it, request(line)));
+        let below = |line| {
+            self.first_in_key_order(key, holder, holders, |it| !self.is_above(it, request(line)))
+        };
         let relief = || {
             let is_needed = self.is_backed_up(holder);
-            is_needed.then(|| self.walk(key, holder, holders, |it| !self.is_backed_up(it)))?
+            is_needed.then(|| {
+                self.first_in_key_order(key, holder, holders, |it| !self.is_backed_up(it))
+            })?
         };
         match lines.into_iter().find_map(below).or_else(relief) {
-            Some(seat) => {
-                self.memory.note(key, seat, now);
-                self.send(seat, cost, true)
+            Some(task_index) => {
+                self.memory.note(key, task_index, now);
+                self.send(task_index, cost, true)
             }
             // As far as known, all tasks are full. Then none is better than the holder.
             None => self.send(holder, cost, false),
@@ -306,12 +310,12 @@ impl SpillRouter {
         self.send(holder, self.cost, false)
     }
 
-    /// Records an answer. `served` is the task's total for all callers since its session began.
-    pub fn record_answer(&mut self, now: Time, seat: u32, ticket: SentMark, served: u64) {
+    /// Records a response. `served` is the task's total for all callers since its session began.
+    pub fn record_answer(&mut self, now: Time, task_index: u32, sent_mark: SentMark, served: u64) {
         self.advance(now);
-        let Some(gauge) = self.gauges.get_mut(seat as usize) else { return };
+        let Some(gauge) = self.gauges.get_mut(task_index as usize) else { return };
         let before = gauge.others();
-        gauge.learn(now, self.window.began, ticket, served);
+        gauge.learn(now, self.window.began, sent_mark, served);
         self.window.load = self.window.load - before + gauge.others();
     }
 
@@ -324,28 +328,28 @@ impl SpillRouter {
 
     /// Returns true if a task has far more requests under way than the others of its region,
     /// relative to its capacity.
-    fn is_backed_up(&self, seat: u32) -> bool {
-        let gauge = &self.gauges[seat as usize];
+    fn is_backed_up(&self, task_index: u32) -> bool {
+        let gauge = &self.gauges[task_index as usize];
         let own = f64::from(gauge.in_flight);
         let region = self.regions[gauge.region];
         // The task itself is left out of the mean, or its own queue would raise its limit.
-        let others = region.capacity - gauge.seat.capacity;
+        let others = region.capacity - gauge.task.capacity;
         if own <= IN_FLIGHT_DEVIATIONS || others <= 0.0 {
             return false;
         }
-        let usual = (region.in_flight as f64 - own) * gauge.seat.capacity / others;
+        let usual = (region.in_flight as f64 - own) * gauge.task.capacity / others;
         own > self.cap * usual + IN_FLIGHT_DEVIATIONS * (usual + 1.0).sqrt()
     }
 
     /// Returns true if a request would put the task above a line, or this caller above its own
     /// share of it.
-    fn is_above(&self, seat: u32, SpillRequest { line, cost, draw }: SpillRequest) -> bool {
-        let gauge = &self.gauges[seat as usize];
+    fn is_above(&self, task_index: u32, SpillRequest { line, cost, draw }: SpillRequest) -> bool {
+        let gauge = &self.gauges[task_index as usize];
         let window = &self.window;
-        let capacity = gauge.seat.capacity;
+        let capacity = gauge.task.capacity;
         let bound =
             line.cap() * window.mean * capacity + window.noise * line.noise(1.0) * capacity.sqrt();
-        if (gauge.load() + cost) as f64 > bound || self.is_backed_up(seat) {
+        if (gauge.load() + cost) as f64 > bound || self.is_backed_up(task_index) {
             return true;
         }
         let share = window.share;
@@ -354,8 +358,9 @@ impl SpillRouter {
         }
         let noise = window.noise * line.noise(share) * capacity.sqrt();
         let due = line.cap() * window.own as f64 * self.per_capacity * capacity + noise;
-        // Alternatively, the caller may use its share of the room at the time of the last answer.
-        // Its own requests since then are charged to that room, and so are those of others.
+        // Alternatively, the caller may use its share of the capacity that was free at the last
+        // response. Its own requests since then are charged to that capacity, and so are those of
+        // others.
         let known = gauge.known_own as f64 + share * (bound - gauge.known_load as f64);
         // Random rounding: otherwise many callers with less than one request due would each send
         // one.
@@ -363,8 +368,8 @@ impl SpillRouter {
     }
 
     /// Returns true if a task may serve keys of another.
-    fn may_take(&self, seat: u32, holder: u32) -> bool {
-        self.gauges[seat as usize].seat.may_relieve(&self.gauges[holder as usize].seat)
+    fn may_take(&self, task_index: u32, holder: u32) -> bool {
+        self.gauges[task_index as usize].task.may_relieve(&self.gauges[holder as usize].task)
     }
 
     /// Returns the less loaded of two random holders. This is nearly as even as the least loaded of
@@ -377,41 +382,45 @@ impl SpillRouter {
     }
 
     fn least_loaded(&self, holders: &[u32]) -> Option<u32> {
-        let relative = |seat: &u32| {
-            let gauge = &self.gauges[*seat as usize];
-            let load = gauge.load() as f64 / gauge.seat.capacity;
-            if self.is_backed_up(*seat) { f64::INFINITY } else { load }
+        let relative = |task_index: &u32| {
+            let gauge = &self.gauges[*task_index as usize];
+            let load = gauge.load() as f64 / gauge.task.capacity;
+            if self.is_backed_up(*task_index) { f64::INFINITY } else { load }
         };
         holders.iter().copied().min_by(|a, b| relative(a).total_cmp(&relative(b)))
     }
 
-    /// Finds the first task in the key's order that has room, in one pass. The order is a hash of
-    /// key and task (rendezvous hashing), so a task that joins or leaves does not change the order
-    /// of the others.
-    fn walk(
+    /// Finds the first task in the key's order that has capacity, in one pass. The order is a hash
+    /// of key and task (rendezvous hashing), so a task that joins or leaves does not change the
+    /// order of the others.
+    fn first_in_key_order(
         &self,
         key: SliceKey,
         holder: u32,
         holders: &[u32],
-        has_room: impl Fn(u32) -> bool,
+        has_capacity: impl Fn(u32) -> bool,
     ) -> Option<u32> {
         let mut best = None;
-        for (seat, gauge) in (0..).zip(&self.gauges) {
-            let place = gauge.seat.rank(key);
-            if best.is_none_or(|(first, _)| place > first)
-                && self.may_take(seat, holder)
-                && has_room(seat)
-                && !holders.contains(&seat)
+        for (task_index, gauge) in (0..).zip(&self.gauges) {
+            let rank = gauge.task.rank(key);
+            if best.is_none_or(|(first, _)| rank > first)
+                && self.may_take(task_index, holder)
+                && has_capacity(task_index)
+                && !holders.contains(&task_index)
             {
-                best = Some((place, seat));
+                best = Some((rank, task_index));
             }
         }
-        best.map(|(_, seat)| seat)
+        best.map(|(_, task_index)| task_index)
     }
 
-    fn send(&mut self, seat: u32, cost: u64, spilled: bool) -> SpillChoice {
+    fn send(&mut self, task_index: u32, cost: u64, spilled: bool) -> SpillChoice {
         self.window.send(cost);
-        SpillChoice { seat, spilled, sent_mark: self.gauges[seat as usize].send(cost) }
+        SpillChoice {
+            seat: task_index,
+            spilled,
+            sent_mark: self.gauges[task_index as usize].send(cost),
+        }
     }
 }
 

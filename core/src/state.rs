@@ -461,25 +461,25 @@ impl ClusterState {
             |task: &Task| task.info.name == info.name && task.info.incarnation == info.incarnation;
         // A process that declares its own session stopped has lost its lease and needs a new
         // session.
-        let goes_on = |task: &Task| same_process(task) && Some(task.session) != stopped;
-        if let Some(same) = job.find(goes_on) {
+        let is_still_running = |task: &Task| same_process(task) && Some(task.session) != stopped;
+        if let Some(same) = job.find(is_still_running) {
             return Ok(CommandReply::Session(same.session).into());
         }
         // Only a session of the same name can be declared stopped. An owner's session can only be
         // declared stopped by its own process, because nobody else knows that it has stopped
         // serving.
-        let may_say = |task: &Task| match task.lease {
+        let may_declare_stopped = |task: &Task| match task.lease {
             None => task.info.name == info.name,
             Some(_) => same_process(task),
         };
-        let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_say));
-        let in_the_way = |task: &&Task| Some(task.session) != stopped;
-        if let Some(other) = job.find(|task| task.info.name == info.name).filter(in_the_way) {
+        let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_declare_stopped));
+        let conflicts = |task: &&Task| Some(task.session) != stopped;
+        if let Some(other) = job.find(|task| task.info.name == info.name).filter(conflicts) {
             let session = other.session;
             let address = other.info.address.clone();
             return Err(CommandError::NameTaken { name: info.name, session, address });
         }
-        if let Some(other) = job.find(|task| task.info.address == info.address).filter(in_the_way) {
+        if let Some(other) = job.find(|task| task.info.address == info.address).filter(conflicts) {
             let session = other.session;
             let name = other.info.name.clone();
             return Err(CommandError::AddressTaken { address: info.address, session, name });

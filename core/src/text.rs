@@ -27,7 +27,7 @@ pub(crate) fn shortened(text: &str, chars: usize) -> String {
     text.chars().take(chars).collect()
 }
 
-/// Gives a type around a text its usual methods.
+/// Implements `as_str`, `AsRef<str>` and `Display` for a string newtype.
 macro_rules! text_type {
     ($type:ident) => {
         impl $type {

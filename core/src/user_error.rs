@@ -13,25 +13,25 @@ pub struct UserError {
 }
 
 impl UserError {
-    /// Says what went wrong.
+    /// Creates an error from a description of the failure.
     pub fn new(what: impl fmt::Display) -> Self {
         Self { what: what.to_string(), why: None, try_this: None }
     }
 
-    /// Adds why.
+    /// Adds the cause.
     pub fn because(mut self, why: impl fmt::Display) -> Self {
         self.why = Some(why.to_string());
         self
     }
 
-    /// Adds the error below, with all that lie below that.
+    /// Adds an error and its chain of sources as the cause.
     pub fn caused_by(self, error: &dyn std::error::Error) -> Self {
         self.because(chain(error))
     }
 
-    /// Says where in a file.
-    pub fn at(mut self, place: impl fmt::Display) -> Self {
-        self.what = format!("{place}: {}", self.what);
+    /// Adds the location in a file.
+    pub fn at(mut self, location: impl fmt::Display) -> Self {
+        self.what = format!("{location}: {}", self.what);
         self
     }
 
@@ -41,7 +41,7 @@ impl UserError {
         self
     }
 
-    /// Says it in one line, for a log.
+    /// Formats the error as one line, for a log.
     pub fn line(&self) -> String {
         let Self { what, why, try_this } = self;
         let why = why.iter().map(|why| format!(": {why}"));

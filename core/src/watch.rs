@@ -5,9 +5,9 @@
 //! They are asked only if every source has failed, and only for a while, because a peer may be cut
 //! off without knowing.
 //!
-//! A source that hears no leader says so, and ends its streams. The watcher then looks for a better
-//! one. It stays live meanwhile, until that source fails too: all nodes may be without a leader,
-//! and then nothing changes.
+//! A source without contact to a leader reports that, and ends its streams. The watcher then looks
+//! for a better one. It stays live meanwhile, until that source fails too: all nodes may be without
+//! a leader, and then nothing changes.
 //!
 //! Three guarantees hold for any input in any order: the known assignment never goes back, invalid
 //! updates are never installed, and the known assignment is kept while no source can be reached.
@@ -45,10 +45,11 @@ pub const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// How long a source may take to accept a stream.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The silence after which a source has to show that it lives. With `PING_TIMEOUT`, a watcher
+/// The silence after which the watcher pings its source. With `PING_TIMEOUT`, a watcher
 /// leaves a frozen host at about the time when the leader gives away the keys of that host's tasks.
 pub const PING_AFTER: Duration = Duration::from_secs(2);
-/// How long a source may take for that. It covers a stall of a second and a long round trip.
+/// How long a source may take to answer a ping. It covers a stall of a second and a long round
+/// trip.
 pub const PING_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a source may take to send a full assignment: 256 MiB over a slow connection.
 pub const FULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,7 +87,8 @@ pub enum WatchEvent {
     Delta(StreamId, Delta),
     /// The source does not know the job. The stream continues when it does.
     Unknown(StreamId),
-    /// The source hears no leader. It says so before `Opened`, or before it ends the stream.
+    /// The source has no contact to a leader. It reports that before `Opened`, or before it ends
+    /// the stream.
     Leaderless(StreamId),
     /// The stream could not be opened, broke, or delivered invalid data.
     Failed(StreamId, String),
@@ -150,7 +152,8 @@ pub enum WatchState {
         /// The last error.
         why: WatchProblem,
     },
-    /// A source is connected. The assignment is current, unless the source hears no leader.
+    /// A source is connected. The assignment is current, unless the source has no contact to a
+    /// leader.
     Live {
         /// When the state began.
         since: Time,

@@ -12,7 +12,7 @@ use crate::field::{Field, message, nested, pair, read};
 use crate::pb;
 
 /// The bytes of documents after which a message to a watcher ends. So it has up to 320 KiB, and a
-/// slow line brings the next one soon.
+/// slow connection delivers the next one soon.
 const PART_BYTES: usize = 64 << 10;
 
 /// Reads the name of a document.

@@ -203,8 +203,8 @@ macro_rules! required {
 }
 pub(crate) use required;
 
-/// Adds to the [`Field`] of a type and its message what callers and other messages need: `From`,
-/// `TryFrom`, and that the field is required.
+/// Derives `From` and `TryFrom` from a type's [`Field`], and lets the type be a required field of
+/// other messages.
 macro_rules! nested {
     ($($type:ty = $wire:ident),* $(,)?) => {$(
         impl From<&$type> for $crate::pb::$wire {
@@ -227,8 +227,8 @@ macro_rules! nested {
 pub(crate) use nested;
 
 /// Converts a type to its message and back. After the semicolon are fields with another name in the
-/// message: `ours = theirs`. With `checked as`, the function `check` of the type has the last word,
-/// and its errors have this name.
+/// message: `ours = theirs`. With `checked as`, the function `check` of the type validates the
+/// decoded value, and its errors have this name.
 macro_rules! message {
     ($type:ty = $wire:ident { $($same:ident),* $(; $($field:ident = $name:ident),*)? }
         $(checked as $what:literal)?) => {

@@ -79,35 +79,34 @@ fn check_pause_ids(ids: impl Iterator<Item = PauseId>, field: &str) -> Result<()
 }
 
 /// Writes the pause report of a proxy. `None` means that the proxy stops.
-pub fn pause_report_message(proxy: CallerId, standing: Option<&PauseReport>) -> pb::Standing {
+pub fn pause_report_message(proxy: CallerId, report: Option<&PauseReport>) -> pb::Standing {
     let count = |(pause, count): (&PauseId, &PauseCounts)| pb::PauseCount {
         pause: pause.0,
         in_flight: count.in_flight,
         held: count.held,
     };
-    let counts = standing.map(|standing| standing.counts.iter().map(count).collect());
+    let counts = report.map(|report| report.counts.iter().map(count).collect());
     pb::Standing {
         proxy: proxy.0,
-        version: standing.map(|standing| standing.version.into()),
+        version: report.map(|report| report.version.into()),
         counts: counts.unwrap_or_default(),
-        leaves: standing.is_none(),
+        leaves: report.is_none(),
         ..pb::Standing::default()
     }
 }
 
 /// Reads the pause report of a proxy. `None` means that the proxy stops.
-pub fn pause_report(standing: pb::Standing) -> Result<(CallerId, Option<PauseReport>), WireError> {
-    let proxy = CallerId(standing.proxy);
-    if standing.leaves {
+pub fn pause_report(report: pb::Standing) -> Result<(CallerId, Option<PauseReport>), WireError> {
+    let proxy = CallerId(report.proxy);
+    if report.leaves {
         return Ok((proxy, None));
     }
-    check_pause_ids(standing.counts.iter().map(|count| PauseId(count.pause)), "counts")?;
+    check_pause_ids(report.counts.iter().map(|count| PauseId(count.pause)), "counts")?;
     let count = |count: pb::PauseCount| {
         let pb::PauseCount { pause, in_flight, held } = count;
         Ok((pause_id(pause, "counts")?, PauseCounts { in_flight, held }))
     };
-    let counts: Result<BTreeMap<_, _>, WireError> =
-        standing.counts.into_iter().map(count).collect();
-    let version = read(standing.version, "version")?;
+    let counts: Result<BTreeMap<_, _>, WireError> = report.counts.into_iter().map(count).collect();
+    let version = read(report.version, "version")?;
     Ok((proxy, Some(PauseReport { version, counts: counts? })))
 }

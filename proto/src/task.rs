@@ -172,7 +172,9 @@ fn hot_from_wire(keys: Vec<pb::HotKey>, groups: Vec<pb::HotKey>) -> Result<Vec<H
     Ok(hot)
 }
 
-fn answers_to_wire<const MOST: usize>(sample: &AnswerSample<MOST>) -> Option<pb::AnswerSample> {
+fn answers_to_wire<const CAPACITY: usize>(
+    sample: &AnswerSample<CAPACITY>,
+) -> Option<pb::AnswerSample> {
     let answer = |answer: &Answer| pb::SampledAnswer {
         key: answer.key.0,
         task: answer.task.0,
@@ -184,7 +186,9 @@ fn answers_to_wire<const MOST: usize>(sample: &AnswerSample<MOST>) -> Option<pb:
     (sample.total() > 0).then(|| pb::AnswerSample { answers, total: sample.total() })
 }
 
-fn answers_from_wire<const MOST: usize>(sample: Option<pb::AnswerSample>) -> AnswerSample<MOST> {
+fn answers_from_wire<const CAPACITY: usize>(
+    sample: Option<pb::AnswerSample>,
+) -> AnswerSample<CAPACITY> {
     let answer = |answer: pb::SampledAnswer| Answer {
         key: SliceKey(answer.key),
         task: SessionId(answer.task),

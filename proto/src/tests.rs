@@ -125,7 +125,7 @@ fn step() -> Move {
 }
 
 /// A spec with a value in every field.
-fn rich() -> JobSpec {
+fn full_spec() -> JobSpec {
     let region = || "eu".to_owned();
     JobSpec {
         band: Band::Fixed { ratio: Ratio::from_millionths(25_000), of: BandOf::Hint },
@@ -178,7 +178,7 @@ fn commands() -> Vec<Command> {
         Command::FoundCluster { id: ClusterId(u128::MAX - 5), nodes: 3, incarnation: 7 },
         Command::MintNode,
         Command::ApplyJob { spec: JobSpec::new(job.clone()), if_version: Some(0) },
-        Command::ApplyJob { spec: rich(), if_version: None },
+        Command::ApplyJob { spec: full_spec(), if_version: None },
         Command::ApplyJob { spec: exclusive(), if_version: None },
         Command::Register { job: job.clone(), info: info(1), stopped: Some(session) },
         Command::Drain { job: job.clone(), session },
@@ -283,7 +283,7 @@ fn socket_count() -> SocketCount {
 
 #[test]
 fn flags_come_back() {
-    survives(&flags(), pb::Flags::from(&flags()), Flags::try_from);
+    check_round_trip(&flags(), pb::Flags::from(&flags()), Flags::try_from);
     assert_eq!(decode::<pb::Flags>(encode_flags(&flags()), "").unwrap(), (&flags()).into());
 }
 
@@ -309,8 +309,8 @@ fn as_many_pauses_as_there_may_be_fit_a_message_with_room_to_spare() {
 
 #[test]
 fn flags_that_make_no_sense_are_refused_by_name() {
-    type Bend = fn(&mut pb::Flags);
-    let cases: [(Bend, &str); 9] = [
+    type Corrupt = fn(&mut pb::Flags);
+    let cases: [(Corrupt, &str); 9] = [
         (|m| m.version = None, "version: is missing"),
         (|m| m.pauses.swap(0, 1), "pauses: p3 is out of order"),
         (|m| m.pauses[0].id = 0, "pauses[0].id: is zero"),
@@ -335,9 +335,9 @@ fn flags_that_make_no_sense_are_refused_by_name() {
             "pauses[0].order.scope.",
         ),
     ];
-    for (bend, message) in cases {
+    for (corrupt, message) in cases {
         let mut flags = pb::Flags::from(&flags());
-        bend(&mut flags);
+        corrupt(&mut flags);
         let error = Flags::try_from(flags).unwrap_err().to_string();
         assert!(error.starts_with(message), "{error}");
     }
@@ -347,13 +347,13 @@ fn flags_that_make_no_sense_are_refused_by_name() {
 fn what_proxies_say_comes_back() {
     let counts =
         [(2, 7), (9, 0)].map(|(id, n)| (PauseId(id), PauseCounts { in_flight: n, held: n + 1 }));
-    let said = PauseReport { version: NOW, counts: counts.into() };
+    let report = PauseReport { version: NOW, counts: counts.into() };
     let proxy = CallerId(5);
-    let message = flags::pause_report_message(proxy, Some(&said));
+    let message = flags::pause_report_message(proxy, Some(&report));
     let mut odd = message.clone();
     odd.counts.swap(0, 1);
     assert_eq!(flags::pause_report(odd).unwrap_err().to_string(), "counts: p2 is out of order");
-    survives(&(proxy, Some(said)), message, flags::pause_report);
+    check_round_trip(&(proxy, Some(report)), message, flags::pause_report);
     assert_eq!(flags::pause_report(flags::pause_report_message(proxy, None)), Ok((proxy, None)));
 }
 
@@ -419,7 +419,7 @@ fn state() -> ClusterState {
         history: Arc::new(history()),
         specs: Arc::new(
             [None, Some(origin())]
-                .map(|origin| SpecVersion { version: 3, spec: rich(), origin })
+                .map(|origin| SpecVersion { version: 3, spec: full_spec(), origin })
                 .into_iter()
                 .collect(),
         ),
@@ -448,7 +448,7 @@ fn state() -> ClusterState {
 
 /// Checks that a message survives a round trip, and that a cut or a flipped bit leads to an error
 /// at worst.
-fn survives<M, T>(value: &T, message: M, parse: impl Fn(M) -> Result<T, WireError>)
+fn check_round_trip<M, T>(value: &T, message: M, parse: impl Fn(M) -> Result<T, WireError>)
 where
     M: Message + Default + Clone,
     T: PartialEq + std::fmt::Debug,
@@ -462,25 +462,25 @@ where
     }
     let mut prng = SplitMix64::seed_from_u64(bytes.len() as u64);
     for _ in 0..2_000 {
-        let mut bent = bytes.clone();
-        let at = prng.random_range(0..bent.len() as u64) as usize;
-        bent[at] ^= 1 << prng.random_range(0..8_u64);
-        drop(read(&bent));
+        let mut corrupted = bytes.clone();
+        let at = prng.random_range(0..corrupted.len() as u64) as usize;
+        corrupted[at] ^= 1 << prng.random_range(0..8_u64);
+        drop(read(&corrupted));
     }
 }
 
 #[test]
 fn confined_ranges_are_in_order_and_the_evidence_makes_sense() {
-    type Bend = fn(&mut pb::Job);
-    let cases: [(Bend, &str); 4] = [
+    type Corrupt = fn(&mut pb::Job);
+    let cases: [(Corrupt, &str); 4] = [
         (|m| m.confined.swap(0, 1), "jobs[0].confined: 0000000000000000..0000000000000009 is out"),
         (|m| m.confined[0].crashes[0].session = 0, "jobs[0].confined[0].crashes[0].session: is"),
         (|m| m.confined[0].slice = None, "jobs[0].confined[0].slice: is missing"),
         (|m| m.believed[0] = 0, "jobs[0].believed[0]: is zero"),
     ];
-    for (bend, message) in cases {
+    for (corrupt, message) in cases {
         let mut state = pb::State::from(&state());
-        bend(&mut state.jobs[0]);
+        corrupt(&mut state.jobs[0]);
         let error = ClusterState::try_from(state).unwrap_err().to_string();
         assert!(error.starts_with(message), "{error}");
     }
@@ -489,7 +489,7 @@ fn confined_ranges_are_in_order_and_the_evidence_makes_sense() {
 #[test]
 fn commands_come_back() {
     for command in commands() {
-        survives(&command, pb::Command::from(&command), Command::try_from);
+        check_round_trip(&command, pb::Command::from(&command), Command::try_from);
         for by in [None, origin().by] {
             let origin = Some(EntryOrigin { by, ..origin() });
             let entry = LogEntry { command: command.clone(), origin };
@@ -501,7 +501,7 @@ fn commands_come_back() {
 
 #[test]
 fn the_state_comes_back() {
-    survives(&state(), pb::State::from(&state()), ClusterState::try_from);
+    check_round_trip(&state(), pb::State::from(&state()), ClusterState::try_from);
 }
 
 #[test]
@@ -517,16 +517,16 @@ fn pins_that_overlap_are_refused() {
 
 #[test]
 fn what_waits_for_a_task_is_in_order_and_not_nothing() {
-    type BendKept = fn(&mut pb::Kept);
-    let cases: [(BendKept, &str); 4] = [
+    type CorruptReserved = fn(&mut pb::Kept);
+    let cases: [(CorruptReserved, &str); 4] = [
         (|m| m.slices.swap(0, 1), "jobs[0].kept[0].slices: are out of order or overlap"),
         (|m| m.slices.clear(), "jobs[0].kept[0].slices: is missing"),
         (|m| m.session = 0, "jobs[0].kept[0].session: "),
         (|m| m.task.clear(), "jobs[0].kept[0].task: "),
     ];
-    for (bend, message) in cases {
+    for (corrupt, message) in cases {
         let mut state = pb::State::from(&state());
-        bend(&mut state.jobs[0].kept[0]);
+        corrupt(&mut state.jobs[0].kept[0]);
         let error = ClusterState::try_from(state).unwrap_err().to_string();
         assert!(error.starts_with(message), "{error}");
     }
@@ -550,7 +550,7 @@ fn reports_come_back() {
     let report = Report { hot: hot.to_vec(), texts, sizes, sockets, misrouting, ..report };
     let message = pb::Report::from(&report);
     let checked = CheckedReport::try_from(report).unwrap();
-    survives(&checked, message, |message| task::report(SessionId(4), message));
+    check_round_trip(&checked, message, |message| task::report(SessionId(4), message));
 }
 
 #[test]
@@ -583,8 +583,8 @@ fn an_older_node_takes_a_fixed_band_for_its_ratio() {
 
 #[test]
 fn specs_that_make_no_sense_are_named() {
-    type BendSpec = fn(&mut pb::JobSpec);
-    let cases: [(BendSpec, &str); 9] = [
+    type CorruptSpec = fn(&mut pb::JobSpec);
+    let cases: [(CorruptSpec, &str); 9] = [
         (|m| m.band_of = 9, "band_of: is unknown to this version"),
         (|m| m.max_load_hint = None, "spec: band is 2.5% of hint: give max_load_hint"),
         (|m| m.homes[1].slice = None, "homes[1].slice: is missing"),
@@ -595,9 +595,9 @@ fn specs_that_make_no_sense_are_named() {
         (|m| m.max_unavailable = Some(pb::Unavailable { of: None }), "max_unavailable.of: is miss"),
         (|m| m.lease_ms = Some(u64::MAX), "spec: lease is 18446744073709551.615s: give 2s"),
     ];
-    for (bend, message) in cases {
-        let mut spec = pb::JobSpec::from(&rich());
-        bend(&mut spec);
+    for (corrupt, message) in cases {
+        let mut spec = pb::JobSpec::from(&full_spec());
+        corrupt(&mut spec);
         let error = JobSpec::try_from(spec).unwrap_err().to_string();
         assert!(error.starts_with(message), "{error}");
     }
@@ -636,7 +636,7 @@ fn offers_come_back() {
     let job: mandoline_core::name::JobName = "kv".parse().unwrap();
     let message = task::caller_report_message(&job, &offer);
     let checked = CheckedCallerReport::try_from(offer).unwrap();
-    survives(&(job, checked), message, task::caller_report);
+    check_round_trip(&(job, checked), message, task::caller_report);
 }
 
 #[test]
@@ -661,17 +661,17 @@ fn offers_that_make_no_sense_are_named() {
     }
 }
 
-type Bend = fn(&mut pb::Assignment);
+type Corrupt = fn(&mut pb::Assignment);
 
 #[test]
 fn fields_that_make_no_sense_are_named() {
     let good = pb::Assignment::from(&assignment(3));
-    let bend = |bend: Bend| {
+    let corrupt = |corrupt: Corrupt| {
         let mut message = good.clone();
-        bend(&mut message);
+        corrupt(&mut message);
         Assignment::try_from(message).unwrap_err().to_string()
     };
-    let cases: [(Bend, &str); 9] = [
+    let cases: [(Corrupt, &str); 9] = [
         (|m| m.spill_cap = 900_000, "spill_cap: is 90%, but must be above 100%"),
         (|m| m.job = "a/b".into(), "job: the name \"a/b\" has '/'"),
         (|m| m.job = "x".repeat(64), "job: the name is 64 bytes long"),
@@ -689,7 +689,7 @@ fn fields_that_make_no_sense_are_named() {
         ),
     ];
     for (change, message) in cases {
-        let error = bend(change);
+        let error = corrupt(change);
         assert!(error.contains(message), "{error}");
     }
 }
@@ -808,11 +808,11 @@ fn an_owners_answer_arrives_unless_it_has_too_many_cuts() {
 
 #[test]
 fn a_hand_off_that_does_not_fit_its_slice_is_refused() {
-    let bent: [fn(&mut pb::Transit); 4] =
+    let corrupted: [fn(&mut pb::Transit); 4] =
         [|t| t.to = 1, |t| t.to = 9, |t| t.from = 2, |t| t.step = 0];
-    for bend in bent {
+    for corrupt in corrupted {
         let mut message = pb::Assignment::from(&owned());
-        bend(message.slices[0].assigned.as_mut().unwrap().transit.as_mut().unwrap());
+        corrupt(message.slices[0].assigned.as_mut().unwrap().transit.as_mut().unwrap());
         Assignment::try_from(message).unwrap_err();
     }
 }

@@ -306,8 +306,8 @@ impl Field<pb::PullRequest> for PullRequest {
 }
 
 impl From<PullReply> for pb::PullReply {
-    fn from(say: PullReply) -> Self {
-        let reply = match say {
+    fn from(message: PullReply) -> Self {
+        let reply = match message {
             PullReply::Begun { server, offset } => {
                 ReplyKind::Begun(pb::Begun { server: server.to_wire(), offset })
             }
@@ -402,19 +402,19 @@ mod tests {
             survives(&ask, &pb::PullRequest::from(&ask));
         }
         let end = PassEnd { hand_off: id(), pass: Pass::Last, length: 5, checksum: u64::MAX };
-        let mut said = vec![
+        let mut messages = vec![
             PullReply::Begun { server: party(1), offset: 9 },
             PullReply::Chunk { offset: 9, bytes: Bytes::from_static(b"state") },
             PullReply::End(end),
         ];
         let codes = (1..).map_while(|code| pb::PullRefusedCode::try_from(code).ok());
-        said.extend(codes.map(|code| {
+        messages.extend(codes.map(|code| {
             let code = RefusalCode::from_wire(code.into()).unwrap();
             PullReply::Refused(PullRefusal { code, message: "no".to_owned() })
         }));
-        assert_eq!(said.len(), 14, "each kind of refusal is known");
-        for say in said {
-            survives(&say, &pb::PullReply::from(say.clone()));
+        assert_eq!(messages.len(), 14, "each kind of refusal is known");
+        for message in messages {
+            survives(&message, &pb::PullReply::from(message.clone()));
         }
     }
 

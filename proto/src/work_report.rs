@@ -23,7 +23,7 @@ message!(Losses = Losses { keys, answers, harmed; age = age_ms });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
 message!(WorkReport = WorkReport { pending, loaded_keys, losses, server });
 
-/// Returns the place of the report in a request, if it has one.
+/// Returns the field for the report in a request, if it has one.
 pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {
     match &mut request.request {
         Some(

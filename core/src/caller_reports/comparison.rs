@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::assignment::Assignment;
-use crate::caller_reports::{CallerReport, TELLING, requests};
+use crate::caller_reports::{CallerReport, SIGNIFICANT_REQUESTS, requests};
 use crate::load::Load;
 use crate::load_table::{LoadTable, OfferedLoad};
 use crate::session_index::PerSession;
@@ -25,22 +25,22 @@ pub(super) struct OfferedSums {
 struct OfferedSum {
     load: Load,
     /// Whether a report covers several slices at once, so that its load cannot be attributed.
-    blurred: bool,
+    is_ambiguous: bool,
 }
 
 impl OfferedSums {
     /// Adds up reports.
     pub(super) fn of<'a>(
         assignment: &Assignment,
-        offers: impl Iterator<Item = &'a CallerReport>,
+        reports: impl Iterator<Item = &'a CallerReport>,
     ) -> Self {
         let slices = vec![OfferedSum::default(); assignment.slices.count()];
         let load = Load::ZERO;
         let failed = Load::ZERO;
         let mut sums = Self { slices, load, failed, window: Duration::MAX };
-        for offer in offers {
-            sums.window = sums.window.min(offer.window);
-            for part in &offer.slices {
+        for report in reports {
+            sums.window = sums.window.min(report.window);
+            for part in &report.slices {
                 sums.load += part.load;
                 sums.failed += part.failed;
                 let first = assignment.slices.index_of(part.slice.first());
@@ -48,7 +48,7 @@ impl OfferedSums {
                     sums.slices[first].load += part.load;
                 } else {
                     let last = assignment.slices.index_of(part.slice.last());
-                    sums.slices[first..=last].iter_mut().for_each(|sum| sum.blurred = true);
+                    sums.slices[first..=last].iter_mut().for_each(|sum| sum.is_ambiguous = true);
                 }
             }
         }
@@ -60,7 +60,7 @@ impl OfferedSums {
         &'a self,
         assignment: &'a Assignment,
     ) -> impl Iterator<Item = OfferedLoad> {
-        let known = assignment.slices.iter().zip(&self.slices).filter(|(_, sum)| !sum.blurred);
+        let known = assignment.slices.iter().zip(&self.slices).filter(|(_, sum)| !sum.is_ambiguous);
         known.map(|((slice, assigned), sum)| {
             let replicas = assigned.replicas.as_slice();
             let each = sum.load.each_of(replicas.len());
@@ -86,11 +86,12 @@ impl OfferedSums {
                     continue;
                 };
                 let task = task.get_or_insert_default();
-                task.counts |= served > Load::ZERO;
-                if !sum.blurred {
+                task.has_counted |= served > Load::ZERO;
+                if !sum.is_ambiguous {
                     task.served += served;
                     task.offered += each;
-                    task.is_telling = requests(task.offered, self.window) >= TELLING;
+                    task.is_significant =
+                        requests(task.offered, self.window) >= SIGNIFICANT_REQUESTS;
                 }
             }
         }
@@ -106,9 +107,9 @@ struct LoadComparison {
     served: Load,
     offered: Load,
     /// Whether callers offered enough requests for a comparison.
-    is_telling: bool,
+    is_significant: bool,
     /// Whether the task counted anything on any of its slices.
-    counts: bool,
+    has_counted: bool,
 }
 
 /// The comparison for each task with a report.
@@ -116,21 +117,21 @@ pub(super) struct LoadComparisons(BTreeMap<SessionId, LoadComparison>);
 
 impl LoadComparisons {
     /// Returns whether at least half of the tasks that count agree with their callers within a
-    /// quarter. Only tasks with enough requests have a say. Returns `None` if there is no such
+    /// quarter. Only tasks with enough requests are considered. Returns `None` if there is no such
     /// task.
-    pub(super) fn count_alike(&self) -> Option<bool> {
-        let telling = || self.0.values().filter(|task| task.counts && task.is_telling);
-        let alike = telling().filter(|task| {
+    pub(super) fn units_agree(&self) -> Option<bool> {
+        let significant = || self.0.values().filter(|task| task.has_counted && task.is_significant);
+        let agreeing = significant().filter(|task| {
             let served = u128::from(task.served.milli());
             let offered = u128::from(task.offered.milli());
             served * 5 >= offered * 4 && served * 4 <= offered * 5
         });
-        telling().next().map(|_| alike.count() * 2 >= telling().count())
+        significant().next().map(|_| agreeing.count() * 2 >= significant().count())
     }
 
     /// Returns the tasks that count nothing.
     pub(super) fn silent(&self) -> BTreeSet<SessionId> {
-        self.sessions(|task| !task.counts)
+        self.sessions(|task| !task.has_counted)
     }
 
     /// Returns the tasks that report far more load than other tasks, and than callers offered to

@@ -19,9 +19,9 @@ const HOT_AT_LEAST: Load = Load::from_milli(4_000);
 #[derive(Clone, Debug, Default)]
 pub struct KeyCounts {
     keys: BTreeMap<SliceKey, Load>,
-    /// The load of further keys, by the first key of their slice.
-    further: BTreeMap<SliceKey, Load>,
-    /// The load of as many groups, by their first key.
+    /// The load of keys beyond `KEYS_MAX`, by the first key of their slice.
+    overflow: BTreeMap<SliceKey, Load>,
+    /// The load of up to `KEYS_MAX` groups, by their first key.
     groups: BTreeMap<SliceKey, Load>,
 }
 
@@ -31,7 +31,7 @@ impl KeyCounts {
         if self.keys.len() < KEYS_MAX || self.keys.contains_key(&key) {
             *self.keys.entry(key).or_default() += amount;
         } else {
-            *self.further.entry(assignment.get(key).0.first()).or_default() += amount;
+            *self.overflow.entry(assignment.get(key).0.first()).or_default() += amount;
         }
         let group = Slice::group_around(key).first();
         if self.groups.len() < KEYS_MAX || self.groups.contains_key(&group) {
@@ -49,15 +49,16 @@ impl KeyCounts {
     ) -> CallerReport {
         let rate = |amount: Load| amount.share(1_000, window.as_millis().max(1));
         let mut amounts: BTreeMap<usize, Load> = BTreeMap::new();
-        for (key, amount) in self.keys.iter().chain(&self.further) {
+        for (key, amount) in self.keys.iter().chain(&self.overflow) {
             *amounts.entry(assignment.slices.index_of(*key)).or_default() += *amount;
         }
         let total: Load = amounts.values().copied().sum();
-        let least = (total.share(1, HOT_MAX as u128) + Load::from_milli(1)).max(HOT_AT_LEAST);
-        let is_hot = |(_, amount): &(&SliceKey, &Load)| **amount >= least;
+        let hot_threshold =
+            (total.share(1, HOT_MAX as u128) + Load::from_milli(1)).max(HOT_AT_LEAST);
+        let is_hot = |(_, amount): &(&SliceKey, &Load)| **amount >= hot_threshold;
         let keys = self.keys.iter().filter(is_hot).map(|(key, it)| HotKey::new(*key, *it));
         let groups = self.groups.iter().filter(is_hot).map(|(key, it)| HotKey::group(*key, *it));
-        let mut hot = HotKey::list(keys.collect(), groups, least);
+        let mut hot = HotKey::list(keys.collect(), groups, hot_threshold);
         hot.iter_mut().for_each(|hot| hot.load = rate(hot.load));
         let part = |(index, amount)| CallerLoad {
             slice: assignment.slices.slice_at(index),
@@ -107,7 +108,7 @@ mod tests {
         for nth in 0..3 * KEYS_MAX as u64 {
             counts.add(&assignment, SliceKey(HALF.0 + nth), units(1));
         }
-        assert_eq!((counts.keys.len(), counts.further.len()), (KEYS_MAX, 1));
+        assert_eq!((counts.keys.len(), counts.overflow.len()), (KEYS_MAX, 1));
         let report = counts.report(CallerId(1), Duration::from_secs(1), &assignment);
         assert_eq!(report.slices[0].load, units(3 * KEYS_MAX as u64));
         assert_eq!(report.hot, [HotKey::group(HALF, units(3 * KEYS_MAX as u64))]);

@@ -10,8 +10,9 @@ use crate::report::{HotKey, keep_hottest, merge_by_key};
 /// A sum of reports. Its loads are amounts, not rates.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReportSum {
-    /// The number of reports without load. Their windows say nothing: that of an idle clerk also
-    /// covers the silence that follows it. So each counts as long as the longest other one.
+    /// The number of reports without load. Their windows are unusable, because the window of an
+    /// idle clerk also covers the silence that follows it. So each counts as long as the longest
+    /// other one.
     idle_reports: u32,
     /// The sum of the other windows, and the longest one.
     span: Duration,

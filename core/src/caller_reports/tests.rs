@@ -28,9 +28,9 @@ fn assignment(slices: u64) -> Assignment {
         let replicas = Replicas::One(replica);
         (SliceKey(nth * 100), SliceAssignment { replicas, ..SliceAssignment::default() })
     };
-    let mut made = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
-    made.slices = SliceMap::from_runs((0..slices).map(run).collect()).unwrap();
-    made
+    let mut assignment = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
+    assignment.slices = SliceMap::from_runs((0..slices).map(run).collect()).unwrap();
+    assignment
 }
 
 /// The tasks' reports of served load.

@@ -23,11 +23,11 @@ pub struct StoreId(pub(super) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Open,
-    /// It waits for lasting work, unless that is older than this.
+    /// The piece waits for lasting work that is younger than `timeout`.
     Closing {
-        patience: Duration,
+        timeout: Duration,
     },
-    /// Its remaining work is told to end by this time.
+    /// The remaining work must end by this time.
     Ending {
         until: Time,
     },
@@ -53,7 +53,7 @@ pub(super) struct Piece {
     /// The earliest time to close a key whose requests overlap.
     pub(super) next_window: Time,
     /// The keys that the last store has kept back.
-    pub(super) kept: Vec<StayingKey>,
+    pub(super) staying: Vec<StayingKey>,
 }
 
 impl Piece {
@@ -68,7 +68,7 @@ impl Piece {
             is_cut: false,
             had_sockets: false,
             next_window: now,
-            kept: Vec::new(),
+            staying: Vec::new(),
         }
     }
 
@@ -84,12 +84,12 @@ impl Piece {
     pub(super) fn split_off(&mut self, keys: &[SliceKey]) -> Vec<Self> {
         let ranges: Vec<Slice> = keys.iter().filter_map(|key| Slice::new(*key, *key)).collect();
         self.ranges = difference(&self.ranges, &ranges);
-        let mut kept = std::mem::take(&mut self.kept);
-        kept.sort_by_key(|it| it.key);
+        let mut staying = std::mem::take(&mut self.staying);
+        staying.sort_by_key(|it| it.key);
         let one = |range: Slice| {
-            let found = kept.binary_search_by_key(&range.first(), |it| it.key);
-            let kept = found.map(|index| kept[index].clone()).into_iter().collect();
-            Self { ranges: vec![range], kept, ..*self }
+            let found = staying.binary_search_by_key(&range.first(), |it| it.key);
+            let staying = found.map(|index| staying[index].clone()).into_iter().collect();
+            Self { ranges: vec![range], staying, ..*self }
         };
         ranges.into_iter().map(one).collect()
     }
@@ -106,7 +106,7 @@ impl Piece {
     }
 
     /// Returns true if the pause after the last failed attempt is over.
-    pub(super) fn has_paused(&self, now: Time, has_sockets: bool) -> bool {
+    pub(super) fn is_backoff_over(&self, now: Time, has_sockets: bool) -> bool {
         let Some(pauses) = self.failures.checked_sub(1) else { return true };
         let pause = match has_sockets {
             true => SOCKET_PAUSE * 3_u32.pow(pauses.min(3)),

@@ -58,9 +58,9 @@ impl Owner {
             "wait" => (0..numbers[0] * 10).for_each(|_| self.tick(100)),
             "ok" | "busy" | "fail" => {
                 let reason = if verb == "busy" { StayReason::Busy } else { StayReason::Unstored };
-                let kept = keys.map(|key| StayingKey { key, text: None, reason }).collect();
+                let staying = keys.map(|key| StayingKey { key, text: None, reason }).collect();
                 let mut out = Vec::new();
-                self.finisher.stored(self.now, self.stores.remove(0), kept, &mut out);
+                self.finisher.stored(self.now, self.stores.remove(0), staying, &mut out);
                 self.perform(out);
             }
             "error" => self.finisher.store_failed(self.now, self.stores.remove(0)),

@@ -16,7 +16,7 @@ pub struct WorkId {
 #[derive(Clone, Debug)]
 pub(super) struct Work {
     pub(super) began: Time,
-    /// The waits for the news that the key leaves.
+    /// The number of listeners that wait for `Demand::End`.
     pub(super) listeners: u32,
     pub(super) text: Option<KeyText>,
 }
@@ -52,11 +52,11 @@ impl WorkTable {
 
     /// Returns the work on the keys of these ranges.
     pub(super) fn within(&self, ranges: &[Slice]) -> impl Iterator<Item = (SliceKey, &Work)> {
-        let of = |range: &Slice| {
+        let in_range = |range: &Slice| {
             let first = WorkId { key: range.first(), number: 0 };
             self.work.range(first..=WorkId { key: range.last(), number: u64::MAX })
         };
-        ranges.iter().flat_map(of).map(|(id, work)| (id.key, work))
+        ranges.iter().flat_map(in_range).map(|(id, work)| (id.key, work))
     }
 
     /// Returns the work that a move has to wait for.
@@ -64,9 +64,13 @@ impl WorkTable {
         self.within(ranges).filter(|(_, work)| !work.is_interruptible())
     }
 
-    /// Returns the keys that have work of a kind, in order.
-    pub(super) fn keys_with(&self, ranges: &[Slice], is: impl Fn(&Work) -> bool) -> Vec<SliceKey> {
-        let matching = self.within(ranges).filter(|(_, work)| is(work));
+    /// Returns the keys that have work that matches `predicate`, in order.
+    pub(super) fn keys_with(
+        &self,
+        ranges: &[Slice],
+        predicate: impl Fn(&Work) -> bool,
+    ) -> Vec<SliceKey> {
+        let matching = self.within(ranges).filter(|(_, work)| predicate(work));
         let mut keys: Vec<SliceKey> = matching.map(|(key, _)| key).collect();
         keys.dedup();
         keys

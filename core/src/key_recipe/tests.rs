@@ -146,9 +146,10 @@ fn nothing_is_copied_when_there_is_nothing_to_decode() {
 
 #[test]
 fn a_recipe_says_in_words_where_it_looks() {
-    let said = "first(header:a, join(client:24, 'x'))".parse::<KeyRecipe>().unwrap().describe();
+    let description =
+        "first(header:a, join(client:24, 'x'))".parse::<KeyRecipe>().unwrap().describe();
     assert_eq!(
-        said,
+        description,
         "the value of the header a, or else the network of the client's address (24 bits, or 128 for IPv6) together with always \"x\""
     );
 }

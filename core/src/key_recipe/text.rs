@@ -58,9 +58,9 @@ impl fmt::Display for KeyRecipe {
             Self::Any(recipes) => list(f, "any", recipes),
             Self::Text(text) => write!(f, "'{text}'"),
             Self::Lower(recipe) => write!(f, "lower({recipe})"),
-            Self::Prefix(recipe, most) => match most % 1024 {
-                0 => write!(f, "prefix({recipe}, {}KiB)", most / 1024),
-                _ => write!(f, "prefix({recipe}, {most}B)"),
+            Self::Prefix(recipe, max_bytes) => match max_bytes % 1024 {
+                0 => write!(f, "prefix({recipe}, {}KiB)", max_bytes / 1024),
+                _ => write!(f, "prefix({recipe}, {max_bytes}B)"),
             },
             Self::First(recipes) => list(f, "first", recipes),
             Self::Join(recipes) => list(f, "join", recipes),
@@ -122,7 +122,7 @@ const DEPTH_MAX: usize = 8;
 ///
 /// `user` is left out because many sessions share it, and `x-correlation-id` and
 /// `previous_response_id` because they change with each request. If a field of the body is empty,
-/// `null`, of another type or there twice, the next place counts.
+/// `null`, of another type or there twice, the next source is used.
 pub const LLM_SESSION: &str = "any(
   hash(any(
     header:x-parent-session-id, json(/session_id, header:x-codex-turn-metadata),
@@ -175,9 +175,10 @@ fn read(text: &str, depth: usize) -> Result<KeyRecipe, RecipeError> {
         ("any", _) => arguments("any(..)", "two sources or more"),
         ("lower", [one]) => Ok(KeyRecipe::Lower(Box::new(read(one, depth - 1)?))),
         ("lower", _) => arguments("lower(..)", "one source"),
-        ("prefix", [one, most]) => {
-            let most = length(most).ok_or_else(|| RecipeError::Length((*most).to_owned()))?;
-            Ok(KeyRecipe::Prefix(Box::new(read(one, depth - 1)?), most))
+        ("prefix", [one, max_bytes]) => {
+            let max_bytes =
+                length(max_bytes).ok_or_else(|| RecipeError::Length((*max_bytes).to_owned()))?;
+            Ok(KeyRecipe::Prefix(Box::new(read(one, depth - 1)?), max_bytes))
         }
         ("prefix", _) => arguments("prefix(..)", "one source and a length, such as 2KiB"),
         ("first", [_, _, ..]) => all().map(KeyRecipe::First),
@@ -219,7 +220,7 @@ pub fn group_and_member(text: &str) -> Option<(&str, &str)> {
     Some((text[..at].trim(), text[at + 1..].trim()))
 }
 
-/// Returns the places of a separator outside of parentheses and quotes, and whether those are
+/// Returns the offsets of a separator outside of parentheses and quotes, and whether those are
 /// balanced.
 fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
     let mut found = Vec::new();
@@ -254,8 +255,8 @@ fn length(text: &str) -> Option<usize> {
 
 fn network(bits: &str) -> Result<AddressPrefix, RecipeError> {
     let bad = || RecipeError::Network(bits.to_owned());
-    let length = |text: &str, most: u8| {
-        parse_digits(text).filter(|length| (1..=most).contains(length)).ok_or_else(bad)
+    let length = |text: &str, max_bits: u8| {
+        parse_digits(text).filter(|length| (1..=max_bits).contains(length)).ok_or_else(bad)
     };
     match bits.split_once(':') {
         None => Ok(AddressPrefix { v4: length(bits, 32)?, v6: 128 }),
@@ -267,8 +268,8 @@ fn pattern(text: &str) -> Result<PathTemplate, RecipeError> {
     let bad = || RecipeError::Pattern(text.to_owned());
     let (path, is_open) = text.strip_suffix("/*").map_or((text, false), |path| (path, true));
     let names: Vec<&str> = path.strip_prefix('/').ok_or_else(bad)?.split('/').collect();
-    let places: Vec<usize> = (0..names.len()).filter(|n| names[*n] == "{key}").collect();
-    let [key] = places[..] else { return Err(bad()) };
+    let key_indexes: Vec<usize> = (0..names.len()).filter(|n| names[*n] == "{key}").collect();
+    let [key] = key_indexes[..] else { return Err(bad()) };
     let key = u8::try_from(key).map_err(|_| bad())?;
     let segments = names.into_iter().map(|name| match name {
         "{key}" | "{}" => Ok(None),

@@ -30,16 +30,16 @@ fn assignment(
     since: u64,
     transit: Option<Transit>,
 ) -> LeaseEvent {
-    let mut made = Assignment::exclusive("kv".parse().unwrap(), number(generation));
+    let mut assignment = Assignment::exclusive("kv".parse().unwrap(), number(generation));
     for session in [A, B] {
         let name: TaskName = format!("t{session}").parse().unwrap();
         let address: Address = format!("h:{}", session.0).parse().unwrap();
         let task = Task::new(session, TaskInfo::new(name, session.0, address));
         let task = Task { phase: TaskPhase::Serving, lease: Some(T), ..task };
-        made.tasks.insert(session, Arc::new(task));
+        assignment.tasks.insert(session, Arc::new(task));
     }
     let replica = Replica { session: owner, since: number(since) };
-    made.slices.set(
+    assignment.slices.set(
         Slice::FULL,
         SliceAssignment {
             replicas: Replicas::Owner(Some(replica)),
@@ -48,8 +48,8 @@ fn assignment(
             ..SliceAssignment::default()
         },
     );
-    assert_eq!(made.broken_slice(), None);
-    LeaseEvent::Assigned(Arc::new(made))
+    assert_eq!(assignment.broken_slice(), None);
+    LeaseEvent::Assigned(Arc::new(assignment))
 }
 
 fn transit(began: u64, from: SessionId, to: SessionId, step: HandOffPhase) -> Option<Transit> {
@@ -258,7 +258,7 @@ fn a_grant_gives_nothing_back() {
 
 #[test]
 fn what_was_prepared_is_used_only_if_the_slice_came_by_that_hand_off() {
-    for (owner, since, said) in [
+    for (owner, since, expected) in [
         (A, 4, "arrived 1.4; hold 1"),
         (A, 7, "discard 1.4; hold 1"),
         (B, 2, "discard 1.4; hold 0"),
@@ -274,7 +274,7 @@ fn what_was_prepared_is_used_only_if_the_slice_came_by_that_hand_off() {
             "prepare 1.4; hold 0; ready 1.4; fetch 1.4; hold 0; renew 2; ready 1.4"
         );
         scene.happen(500, assignment(8, owner, since, None));
-        assert_eq!(scene.did(), said);
+        assert_eq!(scene.did(), expected);
     }
 }
 
@@ -294,48 +294,48 @@ fn renewal(session: SessionId, request: u64) -> Renewal {
     Renewal { job: "kv".parse().unwrap(), session, request }
 }
 
-fn ledger() -> LeaseTable {
-    let mut ledger = LeaseTable::new(Margin::STANDARD);
-    ledger.admit(at(0), A, T);
-    ledger.admit(at(0), B, T);
-    ledger
+fn table() -> LeaseTable {
+    let mut table = LeaseTable::new(Margin::STANDARD);
+    table.admit(at(0), A, T);
+    table.admit(at(0), B, T);
+    table
 }
 
 #[test]
 fn the_leader_waits_longer_than_any_holder_serves() {
-    let mut ledger = ledger();
-    assert_eq!((ledger.is_over(at(5_049), A), ledger.is_over(at(5_050), A)), (false, true));
-    assert!(ledger.request(at(3_000), renewal(A, 1)));
-    assert_eq!(ledger.over_at(A), Some(at(8_050)), "also if the answer never leaves");
+    let mut table = table();
+    assert_eq!((table.is_over(at(5_049), A), table.is_over(at(5_050), A)), (false, true));
+    assert!(table.request(at(3_000), renewal(A, 1)));
+    assert_eq!(table.over_at(A), Some(at(8_050)), "also if the answer never leaves");
     // A new leader admits every session again. This one is already known.
-    ledger.admit(at(4_000), A, T);
-    assert_eq!(ledger.over_at(A), Some(at(8_050)));
-    assert!(ledger.is_over(at(0), SessionId(9)), "what never was is over");
+    table.admit(at(4_000), A, T);
+    assert_eq!(table.over_at(A), Some(at(8_050)));
+    assert!(table.is_over(at(0), SessionId(9)), "what never was is over");
 }
 
 #[test]
 fn one_confirmation_serves_all_that_waited_before_it_began() {
-    let mut ledger = ledger();
-    assert!(ledger.request(at(1), renewal(A, 1)));
+    let mut table = table();
+    assert!(table.request(at(1), renewal(A, 1)));
     // These renewals arrived after it began.
-    assert!(!ledger.request(at(2), renewal(B, 1)));
-    assert!(!ledger.request(at(3), renewal(A, 2)));
-    assert_eq!(ledger.confirmed(true), (vec![renewal(A, 1)], true));
-    assert_eq!(ledger.confirmed(true), (vec![renewal(B, 1), renewal(A, 2)], false));
-    assert!(ledger.request(at(4), renewal(A, 3)));
-    assert_eq!(ledger.confirmed(false), (vec![], false), "who is not known to lead grants nothing");
+    assert!(!table.request(at(2), renewal(B, 1)));
+    assert!(!table.request(at(3), renewal(A, 2)));
+    assert_eq!(table.confirmed(true), (vec![renewal(A, 1)], true));
+    assert_eq!(table.confirmed(true), (vec![renewal(B, 1), renewal(A, 2)], false));
+    assert!(table.request(at(4), renewal(A, 3)));
+    assert_eq!(table.confirmed(false), (vec![], false), "who is not known to lead grants nothing");
 }
 
 #[test]
 fn who_is_being_ended_is_granted_nothing() {
-    let mut ledger = ledger();
-    assert!(ledger.request(at(1), renewal(A, 1)));
-    ledger.deny(A);
-    assert_eq!(ledger.confirmed(true), (vec![], false));
-    assert!(!ledger.request(at(2), renewal(A, 2)));
-    assert_eq!(ledger.over_at(A), Some(at(5_051)), "nor does asking renew it");
-    ledger.forget(A);
-    assert!(ledger.is_over(at(0), A) && !ledger.is_over(at(0), B));
+    let mut table = table();
+    assert!(table.request(at(1), renewal(A, 1)));
+    table.deny(A);
+    assert_eq!(table.confirmed(true), (vec![], false));
+    assert!(!table.request(at(2), renewal(A, 2)));
+    assert_eq!(table.over_at(A), Some(at(5_051)), "nor does asking renew it");
+    table.forget(A);
+    assert!(table.is_over(at(0), A) && !table.is_over(at(0), B));
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub enum AdmissionStep {
 pub struct Admission {
     opening: Opening,
     /// The digest of the secret that the caller showed.
-    shown: Option<SecretDigest>,
+    secret_digest: Option<SecretDigest>,
     leader: Option<NodeId>,
     relay: Option<NodeId>,
     /// Steps that are decided already.
@@ -53,18 +53,18 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Begins at the node `leader`. `shown` is the digest of the secret that the caller showed, and
-    /// `relay` is the node that carries its messages.
+    /// Begins at the node `leader`. `secret_digest` is the digest of the secret that the caller
+    /// showed, and `relay` is the node that carries its messages.
     pub const fn new(
         opening: Opening,
-        shown: Option<SecretDigest>,
+        secret_digest: Option<SecretDigest>,
         leader: Option<NodeId>,
         relay: Option<NodeId>,
     ) -> Self {
         let queue = VecDeque::new();
         Self {
             opening,
-            shown,
+            secret_digest,
             leader,
             relay,
             queue,
@@ -153,7 +153,7 @@ impl Admission {
             }
             Some(None) if !self.is_confirmed => Ok(self.confirm()),
             // A session that is not there has ended. If it began before the registration is
-            // applied, the caller would speak for a session whose secret nobody has compared.
+            // applied, the caller could stop that session without a check of its secret.
             Some(None) | None => Ok(AdmissionStep::Register { info, stopped: None }),
         }
     }
@@ -183,7 +183,7 @@ impl Admission {
     /// Refuses a caller that speaks for a task without its secret. Tasks of earlier versions have
     /// none.
     fn check_secret(&self, task: &TaskInfo) -> Result<(), Refusal> {
-        if task.secret_digest.is_none() || task.secret_digest == self.shown {
+        if task.secret_digest.is_none() || task.secret_digest == self.secret_digest {
             return Ok(());
         }
         Err(invalid(format!(

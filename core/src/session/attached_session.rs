@@ -171,8 +171,8 @@ impl AttachedSession {
         }
     }
 
-    /// Returns the event for the end of the stream. A relay says so if its task has gone, so a
-    /// relayed stream that just breaks says nothing about the task.
+    /// Returns the event for the end of the stream. A relay sends `Disconnected` if its task has
+    /// gone, so a relayed stream that just breaks does not show that the task has failed.
     pub fn ended(&self, has_broken: bool) -> LeaderEvent {
         let job = self.job.clone();
         let session = self.id();

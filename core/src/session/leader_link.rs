@@ -36,7 +36,7 @@ struct Connection {
     assigner: Address,
     heartbeats: Heartbeats,
     /// Whether a heartbeat is overdue, so that the task looks for another way.
-    is_doubted: bool,
+    needs_detour: bool,
     /// When to try the leader itself again, if a node relays this connection.
     return_at: Option<Time>,
 }
@@ -97,7 +97,7 @@ impl LeaderLink {
 
     /// Begins an attempt if the task needs one. Pauses after a round of the assigners.
     pub(super) fn dial(&mut self, now: Time) -> Option<(StreamId, Attempt<Address>)> {
-        let attempt = match self.connection.as_mut().filter(|connection| !connection.is_doubted) {
+        let attempt = match self.connection.as_mut().filter(|connection| !connection.needs_detour) {
             Some(Connection { return_at, .. }) => {
                 *return_at.as_mut().filter(|at| **at <= now)? = now + RETURN_EVERY;
                 self.dialer.return_attempt()?
@@ -129,7 +129,7 @@ impl LeaderLink {
         let heartbeats = Heartbeats::new(last_heartbeat, now);
         let return_at = settings.relay.map(|_| now + RETURN_EVERY);
         self.connection =
-            Some(Connection { stream, assigner, heartbeats, is_doubted: false, return_at });
+            Some(Connection { stream, assigner, heartbeats, needs_detour: false, return_at });
         self.set_heartbeat(now, settings.heartbeat);
         if settings.lease.is_some() {
             // An owner serves nothing before its first grant.
@@ -196,10 +196,11 @@ impl LeaderLink {
         is_due
     }
 
-    /// Doubts a connection with an overdue heartbeat, and closes it one heartbeat later. Returns
-    /// true if it has closed the connection.
+    /// Looks for a detour if a heartbeat is overdue, and closes the connection one heartbeat later.
+    /// Returns true if it has closed the connection.
     pub(super) fn close_if_silent(&mut self, now: Time, out: &mut Actions) -> bool {
-        let Some(Connection { assigner, heartbeats, is_doubted, .. }) = &mut self.connection else {
+        let Some(Connection { assigner, heartbeats, needs_detour, .. }) = &mut self.connection
+        else {
             return false;
         };
         if heartbeats.are_unanswered(now, hang_up_after(self.heartbeat)) {
@@ -208,7 +209,7 @@ impl LeaderLink {
             return true;
         }
         let is_overdue = heartbeats.are_unanswered(now, detour_after(self.heartbeat));
-        if !std::mem::replace(is_doubted, is_overdue) && is_overdue {
+        if !std::mem::replace(needs_detour, is_overdue) && is_overdue {
             self.dialer.silent(assigner);
             self.paused_until = None;
             // An attempt at the leader itself gives way to the search for a relay.
@@ -230,9 +231,9 @@ impl LeaderLink {
     }
 
     pub(super) fn granted(&mut self, now: Time, request: u64) {
-        if let Some(Connection { heartbeats, is_doubted, .. }) = &mut self.connection {
+        if let Some(Connection { heartbeats, needs_detour, .. }) = &mut self.connection {
             heartbeats.granted(request, now);
-            *is_doubted &= heartbeats.are_unanswered(now, detour_after(self.heartbeat));
+            *needs_detour &= heartbeats.are_unanswered(now, detour_after(self.heartbeat));
         }
     }
 }

@@ -116,7 +116,7 @@ impl TaskSession {
                     self.take_assignment(now, next, None, out);
                 }
             }
-            SessionEvent::Prepared(id) => self.tell_holder(now, LeaseEvent::Prepared(id), out),
+            SessionEvent::Prepared(id) => self.notify_holder(now, LeaseEvent::Prepared(id), out),
             SessionEvent::Sealed(began, keys) => {
                 let answers = self.departures.seal(began, keys);
                 self.send_all(answers, out);
@@ -125,10 +125,10 @@ impl TaskSession {
                 let answers = self.departures.decline(began, range);
                 self.send_all(answers, out);
             }
-            SessionEvent::Released(id) => self.tell_holder(now, LeaseEvent::Released(id), out),
+            SessionEvent::Released(id) => self.notify_holder(now, LeaseEvent::Released(id), out),
             SessionEvent::LeaseFoundExpired => {
                 if let Some(session) = self.holder.session() {
-                    self.tell_holder(now, LeaseEvent::Ended, out);
+                    self.notify_holder(now, LeaseEvent::Ended, out);
                     self.lapsed(session, out);
                 }
             }
@@ -141,7 +141,7 @@ impl TaskSession {
     pub fn tick(&mut self, now: Time, out: &mut Vec<SessionAction>) {
         self.drive_holder(|holder, out| holder.tick(now, out), out);
         if self.link.take_due_heartbeat(now) {
-            self.beat(now, out);
+            self.send_heartbeat(now, out);
         }
         // A new session would get slices, which a task that has drained must not take.
         let has_left = self.drain == DrainStage::Done && self.id().is_none();
@@ -156,7 +156,7 @@ impl TaskSession {
         self.holder.deadline().map_or(link, |lease_end| lease_end.min(link))
     }
 
-    /// Says whether the application hangs. Meanwhile the task neither sends heartbeats nor
+    /// Sets whether the application hangs. Meanwhile the task neither sends heartbeats nor
     /// attaches, because both would claim that it is alive.
     pub const fn set_hung(&mut self, is_hung: bool) {
         self.is_hung = is_hung;
@@ -253,7 +253,7 @@ impl TaskSession {
                 StreamEvent::Message(LeaderMessage::Attached(settings)),
             ) => self.attached(now, assigner, settings, out),
             (StreamRole::Detour, event) => {
-                // A refusal does not count here: the connection will tell.
+                // Ignore a refusal here, because the connection will get it too.
                 if let StreamEvent::Message(LeaderMessage::Redirect(leader)) = event {
                     self.link.redirected(leader);
                 }
@@ -311,7 +311,7 @@ impl TaskSession {
         if lease.is_some() && before.session() != Some(session) {
             out.push(SessionAction::BeginLease(session));
         }
-        self.tell_holder(now, LeaseEvent::Connected { session, lease }, out);
+        self.notify_holder(now, LeaseEvent::Connected { session, lease }, out);
         if let DrainStage::Asked { hurry } = self.drain {
             self.send(TaskMessage::Drain { hurry }, out);
         }
@@ -322,7 +322,7 @@ impl TaskSession {
         let cause = match (refusal.code, self.id()) {
             (RefusalCode::NoSuchSession, Some(session)) => {
                 self.link.ask_next(by);
-                self.tell_holder(now, LeaseEvent::Ended, out);
+                self.notify_holder(now, LeaseEvent::Ended, out);
                 return self.end(SessionProblem::Ended(session), AfterSession::Release, out);
             }
             (RefusalCode::NameTaken, _) => RefusalCause::NameTaken,
@@ -367,7 +367,7 @@ impl TaskSession {
         messages.into_iter().for_each(|message| self.send(message, out));
     }
 
-    fn beat(&mut self, now: Time, out: &mut Actions) {
+    fn send_heartbeat(&mut self, now: Time, out: &mut Actions) {
         out.push(SessionAction::ProbeApplication);
         let (Some(assigner), Some(session)) = (self.link.assigner().cloned(), self.id()) else {
             return;
@@ -393,7 +393,7 @@ impl TaskSession {
                 self.link.granted(now, request);
                 if let (Some(session), Some(generation)) = (self.id(), generation) {
                     let granted = LeaseEvent::Granted { session, request, generation };
-                    self.tell_holder(now, granted, out);
+                    self.notify_holder(now, granted, out);
                 }
             }
             LeaderMessage::Drained { alone } if matches!(self.drain, DrainStage::Asked { .. }) => {
@@ -421,7 +421,7 @@ impl TaskSession {
         }
         self.known = Arc::clone(&next);
         out.push(SessionAction::Publish(Arc::clone(&next), delta));
-        self.tell_holder(now, LeaseEvent::Assigned(Arc::clone(&next)), out);
+        self.notify_holder(now, LeaseEvent::Assigned(Arc::clone(&next)), out);
         if !self.holder.has_lease() {
             out.push(SessionAction::Install(self.registration.served_session(), next));
         } else if let Some(me) = self.id().filter(|_| finish_within(&self.info).is_some()) {
@@ -431,7 +431,7 @@ impl TaskSession {
         }
     }
 
-    fn tell_holder(&mut self, now: Time, event: LeaseEvent, out: &mut Actions) {
+    fn notify_holder(&mut self, now: Time, event: LeaseEvent, out: &mut Actions) {
         self.drive_holder(|holder, out| holder.handle(now, event, out), out);
     }
 
@@ -459,12 +459,12 @@ impl TaskSession {
     // --- The end of a session.
 
     fn drain(&mut self, now: Time, hurry: bool, has_slices: bool, out: &mut Actions) {
-        let is_news = match self.drain {
+        let is_new_request = match self.drain {
             DrainStage::Serving => true,
             DrainStage::Asked { hurry: was_hurried } => hurry && !was_hurried,
             DrainStage::Done | DrainStage::NoTaker => false,
         };
-        if is_news {
+        if is_new_request {
             self.drain = DrainStage::Asked { hurry };
             self.send(TaskMessage::Drain { hurry }, out);
         }
@@ -473,7 +473,7 @@ impl TaskSession {
         if self.link.assigner().is_none() && !has_slices {
             self.drain = DrainStage::Done;
             self.link.hang_up(out);
-            self.tell_holder(now, LeaseEvent::Ended, out);
+            self.notify_holder(now, LeaseEvent::Ended, out);
             if self.registration.served_session().is_some() {
                 self.drop_slices(AfterSession::Release, out);
             }

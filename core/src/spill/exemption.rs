@@ -36,5 +36,5 @@ pub(crate) fn pins_label(pins: Vec<Slice>) -> String {
     ranges.iter().map(Slice::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// So many ranges fit into the value of a label.
+/// This many ranges fit into the value of a label.
 const RANGES_MAX: usize = 3;

@@ -7,29 +7,29 @@ use crate::time::Time;
 /// difference.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TaskGauge {
-    pub(super) seat: SpillTask,
+    pub(super) task: SpillTask,
     // The index of its region's totals.
     pub(super) region: usize,
-    // The requests of this caller without an answer yet.
+    // The requests of this caller without a response yet.
     pub(super) in_flight: u32,
     // The requests sent by this caller, now and when the window began.
     sent: u64,
     sent_before: u64,
-    // The requests of other callers according to the last answer, now and when the window began.
+    // The requests of other callers according to the last response, now and when the window began.
     others: u64,
     others_before: u64,
-    // The newest answer: its mark and its time.
-    heard: SentMark,
-    heard_at: Option<Time>,
-    // The requests in this window when that answer left the task: from this caller, and from all.
+    // The newest response: its mark and its time.
+    response_mark: SentMark,
+    response_at: Option<Time>,
+    // The requests in this window when that response left the task: from this caller, and from all.
     pub(super) known_own: u64,
     pub(super) known_load: u64,
 }
 
 impl TaskGauge {
     /// Starts without any information on a task.
-    pub(super) fn new(seat: SpillTask) -> Self {
-        Self { seat, ..Self::default() }
+    pub(super) fn new(task: SpillTask) -> Self {
+        Self { task, ..Self::default() }
     }
 
     /// Begins a window.
@@ -61,19 +61,19 @@ impl TaskGauge {
         SentMark(self.sent)
     }
 
-    /// Records an answer. `served` is the task's total for all callers.
+    /// Records a response. `served` is the task's total for all callers.
     pub(super) fn learn(&mut self, now: Time, window_began: Time, mark: SentMark, served: u64) {
-        // Answers can overtake each other, and an answer to another caller's request means nothing
-        // here.
-        if mark < self.heard || mark.0 > self.sent {
+        // Responses can overtake each other, and a response to another caller's request means
+        // nothing here.
+        if mark < self.response_mark || mark.0 > self.sent {
             return;
         }
         let others = served.saturating_sub(mark.0);
-        match self.heard_at {
-            // Before the first answer, the time of these requests is unknown, so they do not count
-            // for this window.
+        match self.response_at {
+            // Before the first response, the time of these requests is unknown, so they do not
+            // count for this window.
             None => self.others_before = others,
-            // Some of the requests since the last answer came before the window began.
+            // Some of the requests since the last response came before the window began.
             Some(last) if last < window_began => {
                 let share = window_began.since(last).as_secs_f64() / now.since(last).as_secs_f64();
                 let more = others.saturating_sub(self.others) as f64;
@@ -82,8 +82,8 @@ impl TaskGauge {
             Some(_) => {}
         }
         self.others = others;
-        self.heard = mark;
-        self.heard_at = Some(now);
+        self.response_mark = mark;
+        self.response_at = Some(now);
         self.known_own = mark.0.saturating_sub(self.sent_before);
         self.known_load = self.known_own + self.others();
     }

@@ -16,7 +16,7 @@ pub(super) struct SpillMemory {
 #[derive(Clone, Copy, Debug)]
 struct MemorySlot {
     key: SliceKey,
-    seat: u32,
+    task_index: u32,
     // When the key first and last went to this task.
     since: Time,
     last: Time,
@@ -25,15 +25,19 @@ struct MemorySlot {
 impl SpillMemory {
     /// Creates a memory for this many keys.
     pub(super) fn new(slots: usize) -> Self {
-        let empty =
-            MemorySlot { key: SliceKey::MIN, seat: NOBODY, since: Time::ZERO, last: Time::ZERO };
+        let empty = MemorySlot {
+            key: SliceKey::MIN,
+            task_index: NO_TASK,
+            since: Time::ZERO,
+            last: Time::ZERO,
+        };
         Self { slots: vec![empty; slots] }
     }
 
     fn slot(&mut self, key: SliceKey) -> &mut MemorySlot {
         // Keys of one task lie together, so mix their bits first.
-        let place = mix(key.0) as usize % self.slots.len();
-        &mut self.slots[place]
+        let index = mix(key.0) as usize % self.slots.len();
+        &mut self.slots[index]
     }
 
     /// Returns the last task of a key and since when it is used, unless that is more than two
@@ -45,8 +49,9 @@ impl SpillMemory {
         round: Duration,
     ) -> Option<(u32, Time)> {
         let slot = self.slot(key);
-        let is_warm = slot.seat != NOBODY && slot.key == key && now.since(slot.last) <= 2 * round;
-        is_warm.then_some((slot.seat, slot.since))
+        let is_warm =
+            slot.task_index != NO_TASK && slot.key == key && now.since(slot.last) <= 2 * round;
+        is_warm.then_some((slot.task_index, slot.since))
     }
 
     /// Records that a key went to its last task again.
@@ -55,17 +60,17 @@ impl SpillMemory {
     }
 
     /// Records that a key went to another task.
-    pub(super) fn note(&mut self, key: SliceKey, seat: u32, now: Time) {
-        *self.slot(key) = MemorySlot { key, seat, since: now, last: now };
+    pub(super) fn note(&mut self, key: SliceKey, task_index: u32, now: Time) {
+        *self.slot(key) = MemorySlot { key, task_index, since: now, last: now };
     }
 
     /// Replaces old task indexes by new ones.
     pub(super) fn follow(&mut self, moved: &[u32]) {
         for slot in &mut self.slots {
-            slot.seat = moved.get(slot.seat as usize).copied().unwrap_or(NOBODY);
+            slot.task_index = moved.get(slot.task_index as usize).copied().unwrap_or(NO_TASK);
         }
     }
 }
 
 /// The index of no task.
-pub(super) const NOBODY: u32 = u32::MAX;
+pub(super) const NO_TASK: u32 = u32::MAX;

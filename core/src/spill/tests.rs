@@ -5,13 +5,13 @@ use super::*;
 const CAP: Ratio = Ratio::percent(115);
 const ROUND: Duration = Duration::from_secs(10);
 
-fn seat(number: u64) -> SpillTask {
+fn task(number: u64) -> SpillTask {
     SpillTask { session: number, name: mix(number), capacity: 1.0, region: 0, is_open: true }
 }
 
 fn overflow(tasks: u64) -> SpillRouter {
     let mut overflow = SpillRouter::new(CAP, ROUND, 1);
-    overflow.set_tasks(&(1..=tasks).map(seat).collect::<Vec<_>>());
+    overflow.set_tasks(&(1..=tasks).map(task).collect::<Vec<_>>());
     overflow
 }
 
@@ -30,7 +30,7 @@ fn drive(
 }
 
 fn counts(choices: &[SpillChoice], tasks: usize) -> Vec<usize> {
-    let count = |seat| choices.iter().filter(|choice| choice.seat == seat).count();
+    let count = |index| choices.iter().filter(|choice| choice.seat == index).count();
     (0..tasks as u32).map(count).collect()
 }
 
@@ -52,8 +52,8 @@ fn only_what_is_above_the_cap_goes_elsewhere_and_to_one_place_a_key() {
     };
     drive(&mut overflow, 0..10, draw);
     let choices = drive(&mut overflow, 10..30, draw);
-    let most = *counts(&choices, 4).iter().max().unwrap();
-    assert!((5_300..=5_800).contains(&most), "{:?}", counts(&choices, 4));
+    let busiest = *counts(&choices, 4).iter().max().unwrap();
+    assert!((5_300..=5_800).contains(&busiest), "{:?}", counts(&choices, 4));
     let spilled = choices.iter().filter(|choice| choice.spilled).count();
     assert!((2_000..3_000).contains(&spilled), "{spilled}");
     // There are seven keys. If they had changed tasks over time, there would be up to 21 pairs.
@@ -102,7 +102,7 @@ fn among_those_that_hold_a_key_the_less_loaded_serves_it_and_nobody_else() {
 #[test]
 fn a_task_of_twice_the_capacity_takes_twice_as_much() {
     let mut overflow = SpillRouter::new(CAP, ROUND, 1);
-    overflow.set_tasks(&[seat(1), seat(2), SpillTask { capacity: 2.0, ..seat(3) }]);
+    overflow.set_tasks(&[task(1), task(2), SpillTask { capacity: 2.0, ..task(3) }]);
     let choices = drive(&mut overflow, 0..30, |n| (SliceKey(mix(n)), (n % 2) as u32));
     let counts = counts(&choices, 3);
     // The mean is 7,500 per unit of capacity. The two holders keep 1.15 of it each.
@@ -117,7 +117,7 @@ fn tasks_come_and_go_and_what_is_known_of_the_others_stays() {
     overflow.memory.note(SliceKey(1), 2, now);
     overflow.memory.note(SliceKey(2), 0, now);
     let load = overflow.gauges[2].load();
-    overflow.set_tasks(&[seat(3), seat(9), seat(2)]);
+    overflow.set_tasks(&[task(3), task(9), task(2)]);
     assert_eq!(overflow.gauges[0].load(), load);
     assert_eq!(overflow.gauges[1].load(), 0);
     assert_eq!(overflow.memory.recall(SliceKey(1), now, ROUND), Some((0, now)));
@@ -131,8 +131,8 @@ fn tasks_come_and_go_and_what_is_known_of_the_others_stays() {
 #[test]
 fn keys_spill_within_their_region_and_never_to_a_task_that_is_about_to_stop() {
     let mut overflow = SpillRouter::new(CAP, ROUND, 1);
-    let far = SpillTask { region: 7, ..seat(3) };
-    overflow.set_tasks(&[seat(1), SpillTask { is_open: false, ..seat(2) }, far, seat(4)]);
+    let far = SpillTask { region: 7, ..task(3) };
+    overflow.set_tasks(&[task(1), SpillTask { is_open: false, ..task(2) }, far, task(4)]);
     let choices = drive(&mut overflow, 0..20, |n| (SliceKey(n), 0));
     let counts = counts(&choices, 4);
     assert!(counts[1] == 0 && counts[2] == 0 && counts[3] > 4_000, "{counts:?}");
@@ -199,12 +199,12 @@ fn through_queues(service_millis: [u64; 4], replicas: u64, counts_in_flight: boo
     let mut spilled = 0;
     for _ in 0..REQUESTS {
         now += (-25.0 * (1.0 - prng.random::<f64>()).ln()).round() as u64;
-        for (seat, ends) in (0..).zip(&mut queues) {
+        for (index, ends) in (0..).zip(&mut queues) {
             ends.retain(|end| *end > now);
-            router.set_in_flight(seat, if counts_in_flight { ends.len() as u32 } else { 0 });
+            router.set_in_flight(index, if counts_in_flight { ends.len() as u32 } else { 0 });
         }
         let key = prng.random_range(0..1_000);
-        let holders: Vec<u32> = (key..key + replicas).map(|seat| (seat % 4) as u32).collect();
+        let holders: Vec<u32> = (key..key + replicas).map(|index| (index % 4) as u32).collect();
         let choice = router.choose(Time::from_millis(now), SliceKey(mix(key)), &holders, 1);
         spilled += u32::from(choice.spilled);
         let ends = &mut queues[choice.seat as usize];
@@ -245,7 +245,7 @@ fn requests_that_meet_by_chance_rarely_spill() {
 fn requests_under_way_are_compared_within_a_region() {
     let mut router = SpillRouter::new(CAP, ROUND, 1);
     let tasks =
-        [0, 0, 1, 1].into_iter().zip(1..).map(|(region, n)| SpillTask { region, ..seat(n) });
+        [0, 0, 1, 1].into_iter().zip(1..).map(|(region, n)| SpillTask { region, ..task(n) });
     router.set_tasks(&tasks.collect::<Vec<_>>());
     router.set_in_flight(0, 50);
     router.set_in_flight(1, 40);

@@ -13,7 +13,7 @@ pub(super) struct LoadWindow {
     ends: Time,
     // When to update `noise` and `share`. They change slowly, so a thousand times per window is
     // enough.
-    stale: Time,
+    refresh_at: Time,
     // The requests in this window: sent by this caller, and by all callers as far as known.
     pub(super) own: u64,
     pub(super) load: u64,
@@ -51,7 +51,7 @@ impl LoadWindow {
             *self = self.next(now, self.load as f64 * per_capacity, longest, cost);
         }
         self.mean = self.load as f64 * per_capacity;
-        if now >= self.stale {
+        if now >= self.refresh_at {
             self.refresh(now, cost);
         }
         is_over
@@ -69,7 +69,8 @@ impl LoadWindow {
         let passed = now.since(self.began).as_nanos() / self.length.as_nanos().max(1);
         let rate = mean / passed.max(1) as f64 / self.length.as_secs_f64();
         let mut length = longest;
-        while length >= 2 * WINDOW_MIN && rate * length.as_secs_f64() / 2.0 >= ENOUGH * cost as f64
+        while length >= 2 * WINDOW_MIN
+            && rate * length.as_secs_f64() / 2.0 >= WINDOW_REQUESTS * cost as f64
         {
             length /= 2;
         }
@@ -79,24 +80,24 @@ impl LoadWindow {
         let own_before = self.own;
         let load_before = self.load;
         let ends = began + length;
-        let stale = began;
+        let refresh_at = began;
         let first = Self::first(length);
-        Self { began, ends, stale, mean_before, own_before, load_before, ..first }
+        Self { began, ends, refresh_at, mean_before, own_before, load_before, ..first }
     }
 
     fn refresh(&mut self, now: Time, cost: u64) {
         let left = 1.0 - now.since(self.began).as_secs_f64() / self.length.as_secs_f64();
-        let most = (self.mean_before.max(self.mean) * cost as f64).sqrt();
-        self.noise = NOISE * most * left.max(0.0);
+        let deviation = (self.mean_before.max(self.mean) * cost as f64).sqrt();
+        self.noise = NOISE_DEVIATIONS * deviation * left.max(0.0);
         let load = self.load + self.load_before;
         self.share =
             if load == 0 { 1.0 } else { (self.own + self.own_before) as f64 / load as f64 };
-        self.stale = now + self.length / 1_024;
+        self.refresh_at = now + self.length / 1_024;
     }
 }
 
 /// A window with more requests per task than this can be shortened. The counting noise is 5 % then.
-const ENOUGH: f64 = 400.0;
+const WINDOW_REQUESTS: f64 = 400.0;
 /// How far a task may exceed the cap early in a window, in standard deviations of its count at the
 /// window's end. On seven traces, churn hardly falls for values above 3.
-const NOISE: f64 = 3.0;
+const NOISE_DEVIATIONS: f64 = 3.0;

@@ -39,12 +39,12 @@ impl Job {
             }
         }
         cuts.retain(|slice, _| !changed.contains_key(slice));
-        let mut room = SLICES_MAX.saturating_sub(self.assignment.slices.count());
+        let mut slices_left = SLICES_MAX.saturating_sub(self.assignment.slices.count());
         for (slice, cuts) in cuts {
             let (_, old) = self.assignment.get(slice.first());
-            match room.checked_sub(cuts.len()) {
+            match slices_left.checked_sub(cuts.len()) {
                 Some(left) => {
-                    room = left;
+                    slices_left = left;
                     changed.extend(divide(slice, old, cuts));
                 }
                 // The owner's sealed keys would otherwise wait for the division.

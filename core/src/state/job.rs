@@ -20,9 +20,9 @@ use crate::state::records::{MoveHistory, SpecHistory, SpecVersion};
 use crate::state::{Applied, ApplyResult, CommandError, CommandReply};
 use crate::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 
-/// How many departed tasks to remember. More do not restart at once, and removed tasks do not come
-/// back.
-const GONE_MAX: usize = 100;
+/// How many departed tasks to remember. No more tasks than this restart at once, and removed tasks
+/// do not come back.
+const DEPARTED_MAX: usize = 100;
 
 /// The replicated state of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,9 +78,9 @@ impl Job {
         }
         // Pins are sorted and do not overlap, so only the pin at this position can overlap the new
         // one.
-        let place = self.pins.partition_point(|pin| pin.slice.last() < slice.first());
+        let index = self.pins.partition_point(|pin| pin.slice.last() < slice.first());
         let full = self.pins.len() >= PINS_MAX;
-        match self.pins.get_mut(place) {
+        match self.pins.get_mut(index) {
             Some(pin) if pin.slice == slice => pin.task = task,
             Some(pin) if pin.slice.overlap(slice).is_some() => {
                 let pinned = pin.slice;
@@ -88,7 +88,7 @@ impl Job {
                 return Err(CommandError::Pinned { slice, pinned, task });
             }
             _ if full => return Err(CommandError::Limit { what: "pins of a job", max: PINS_MAX }),
-            _ => self.pins.insert(place, Pin { slice, task }),
+            _ => self.pins.insert(index, Pin { slice, task }),
         }
         let are_apart = |one: &Pin, next: &Pin| one.slice.last() < next.slice.first();
         debug_assert!(self.pins.is_sorted_by(are_apart), "pins are in order, without overlap");
@@ -96,10 +96,10 @@ impl Job {
     }
 
     pub(super) fn unpin(&mut self, slice: Slice) -> Applied {
-        let place = self.pins.iter().position(|pin| pin.slice == slice);
+        let index = self.pins.iter().position(|pin| pin.slice == slice);
         let job = &self.spec.name;
-        let place = place.ok_or_else(|| CommandError::NoSuchPin(job.clone(), slice))?;
-        self.pins.remove(place);
+        let index = index.ok_or_else(|| CommandError::NoSuchPin(job.clone(), slice))?;
+        self.pins.remove(index);
         Ok(CommandReply::Done.into())
     }
 
@@ -123,8 +123,8 @@ impl Job {
         let mut after = self.quarantines.clone();
         for slice in slices {
             let evidence = crashes.iter().take(CRASHES_MAX).cloned();
-            let place = after.partition_point(|known| known.slice.last() < slice.first());
-            match after.get_mut(place) {
+            let index = after.partition_point(|known| known.slice.last() < slice.first());
+            match after.get_mut(index) {
                 Some(known) if known.slice == *slice => {
                     known.task = task.clone();
                     if !crashes.is_empty() {
@@ -135,7 +135,7 @@ impl Job {
                     return Err(CommandError::QuarantineOverlap(*slice));
                 }
                 _ => after.insert(
-                    place,
+                    index,
                     Quarantine { slice: *slice, task: task.clone(), crashes: evidence.collect() },
                 ),
             }
@@ -153,10 +153,10 @@ impl Job {
     }
 
     pub(super) fn end_quarantine(&mut self, slice: Slice) -> Applied {
-        let place = self.quarantines.iter().position(|known| known.slice == slice);
+        let index = self.quarantines.iter().position(|known| known.slice == slice);
         let job = &self.spec.name;
-        let place = place.ok_or_else(|| CommandError::NotQuarantined(job.clone(), slice))?;
-        self.quarantines.remove(place);
+        let index = index.ok_or_else(|| CommandError::NotQuarantined(job.clone(), slice))?;
+        self.quarantines.remove(index);
         Ok(CommandReply::Done.into())
     }
 
@@ -230,13 +230,13 @@ impl Job {
         );
         let stopped = stopped.filter(|session| self.assignment.tasks.contains_key(session));
         let gone = stopped.map(TaskChange::Gone);
-        let kept = self.reserved.remove(&task.info.name);
-        let kept = stopped.and_then(|session| self.reservable_slices(session)).or(kept);
+        let reserved = self.reserved.remove(&task.info.name);
+        let reserved = stopped.and_then(|session| self.reservable_slices(session)).or(reserved);
         if stopped.is_none() {
             self.note_arrival(&task.info.name);
         }
         let left = stopped.map_or_else(Vec::new, |session| self.without(session));
-        let slices = self.give_back(left, kept.as_ref(), task.session);
+        let slices = self.give_back(left, reserved.as_ref(), task.session);
         self.step(gone.into_iter().chain([TaskChange::Set(Arc::new(task))]).collect(), slices)
     }
 
@@ -266,10 +266,10 @@ impl Job {
 
     /// Reserves the slices of a session that is about to end for its task.
     pub(super) fn reserve_slices(&mut self, session: SessionId) {
-        let Some(kept) = self.reservable_slices(session) else { return };
+        let Some(reserved) = self.reservable_slices(session) else { return };
         let name = self.assignment.tasks[&session].info.name.clone();
         if self.reserved.len() < TASKS_MAX {
-            self.reserved.insert(name, kept);
+            self.reserved.insert(name, reserved);
         }
     }
 
@@ -295,12 +295,12 @@ impl Job {
     pub(super) fn give_back(
         &self,
         left: Vec<(Slice, SliceAssignment)>,
-        kept: Option<&ReservedSlices>,
+        reserved: Option<&ReservedSlices>,
         session: SessionId,
     ) -> Vec<(Slice, SliceAssignment)> {
         let token = self.assignment.generation.next();
         let mut slices: BTreeMap<Slice, SliceAssignment> = left.into_iter().collect();
-        for slice in kept.into_iter().flat_map(|kept| &kept.slices) {
+        for slice in reserved.into_iter().flat_map(|reserved| &reserved.slices) {
             let (whole, known) = self.assignment.get(slice.first());
             let old = slices.get(slice).unwrap_or(known);
             let to = Replica { session, since: token };
@@ -313,7 +313,7 @@ impl Job {
 
     /// Releases the slices reserved for a task.
     pub(super) fn release_reserved(&mut self, task: &TaskName, session: SessionId) -> Applied {
-        if self.reserved.get(task).is_none_or(|kept| kept.session != session) {
+        if self.reserved.get(task).is_none_or(|reserved| reserved.session != session) {
             return Err(CommandError::NoSuchSession { job: self.spec.name.clone(), session });
         }
         self.reserved.remove(task);
@@ -347,20 +347,20 @@ impl Job {
 
     /// Returns all reserved slices.
     pub fn reserved_slices(&self) -> BTreeSet<Slice> {
-        self.reserved.values().flat_map(|kept| kept.slices.iter().copied()).collect()
+        self.reserved.values().flat_map(|reserved| reserved.slices.iter().copied()).collect()
     }
 
     /// Records that a task has joined. If task names are random, as in a Kubernetes Deployment, it
     /// counts as the return of the one that has been gone longest.
     fn note_arrival(&mut self, task: &TaskName) {
-        let place = self.departed.iter().position(|gone| gone == task).unwrap_or(0);
-        self.departed.remove(place);
+        let index = self.departed.iter().position(|gone| gone == task).unwrap_or(0);
+        self.departed.remove(index);
     }
 
     pub(super) fn end_session(&mut self, session: SessionId) -> Delta {
         let left = self.without(session);
         self.departed.push_back(self.assignment.tasks[&session].info.name.clone());
-        self.departed.drain(..self.departed.len().saturating_sub(GONE_MAX));
+        self.departed.drain(..self.departed.len().saturating_sub(DEPARTED_MAX));
         self.step(vec![TaskChange::Gone(session)], left)
     }
 
@@ -446,8 +446,8 @@ impl Job {
         } else if is_exclusive {
             for task in self.assignment.tasks.values() {
                 let slices = self.assignment.of(task.session).map(|(slice, _)| slice).collect();
-                let kept = ReservedSlices::new(task.session, slices);
-                self.reserved.extend(kept.map(|kept| (task.info.name.clone(), kept)));
+                let reserved = ReservedSlices::new(task.session, slices);
+                self.reserved.extend(reserved.map(|reserved| (task.info.name.clone(), reserved)));
             }
         }
         let mut assignment = self.assignment.as_ref().clone();
@@ -534,7 +534,7 @@ impl Job {
         );
         // Without overlap, so that each slice is in the delta only once.
         let touched = union(touched);
-        self.reserved.retain(|_, kept| kept.release(&touched));
+        self.reserved.retain(|_, reserved| reserved.release(&touched));
         let changed = touched.into_iter().flat_map(|range| slices.touching(range));
         let changed = changed.map(|(slice, assigned)| (slice, assigned.clone())).collect();
         let delta = self.step(vec![], changed);

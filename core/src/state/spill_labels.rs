@@ -71,7 +71,8 @@ impl Job {
     }
 }
 
-/// Returns a task with this value of the label, unless it has the value already, or no room for it.
+/// Returns a task with this value of the label, unless it has the value already, or too many
+/// labels.
 fn relabel(task: &Task, value: Option<&String>) -> Option<Arc<Task>> {
     if task.info.labels.get(NO_SPILL) == value {
         return None;

@@ -29,11 +29,11 @@ impl LagDetector {
         sources: usize,
     ) -> bool {
         let wanted = self.wanted.map(|(wanted, _)| wanted);
-        let is_news = Some(generation) > known.max(wanted);
-        if is_news {
+        let is_newer = Some(generation) > known.max(wanted);
+        if is_newer {
             self.wanted = Some((generation, sources));
         }
-        is_news
+        is_newer
     }
 
     /// Returns until when the current source may lag behind, if a generation is wanted.

@@ -1,5 +1,5 @@
-//! Whether a leader stands behind the watcher's source. A source without one has the last
-//! assignment, but no news.
+//! Tracks whether the watcher's source is in contact with a leader. A leaderless source has the
+//! last assignment, but gets no updates.
 
 use crate::time::Time;
 use crate::watch::StreamId;
@@ -11,7 +11,7 @@ pub(super) struct LeaderContact {
     pub(super) lost_at: Option<Time>,
     /// Since when no source at all is connected.
     pub(super) ended_at: Option<Time>,
-    /// The latest stream whose source has said that it hears no leader, and that source.
+    /// The latest stream whose source has reported that it is leaderless, and that source.
     leaderless: Option<(StreamId, usize)>,
 }
 
@@ -21,7 +21,7 @@ impl LeaderContact {
         Self { lost_at: Some(now), ended_at: None, leaderless: None }
     }
 
-    /// Records that the source of a stream hears no leader.
+    /// Records that the source of a stream is leaderless.
     pub(super) fn note_leaderless(&mut self, now: Time, stream: StreamId, source: usize) {
         self.lost_at.get_or_insert(now);
         self.leaderless = Some((stream, source));

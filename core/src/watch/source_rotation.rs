@@ -8,7 +8,7 @@ use rand_xoshiro::SplitMix64;
 use crate::backoff::Backoff;
 use crate::watch::{BACKOFF_FIRST, BACKOFF_MAX};
 
-/// The turn among sources and peers.
+/// The rotation through sources and peers.
 #[derive(Clone, Debug)]
 pub(super) struct SourceRotation {
     /// The number of sources. `count` includes the peers.

@@ -1,7 +1,8 @@
 //! The policy of a router that gets all turns of its sessions.
 //!
-//! It knows what is cached. A new session has nothing to lose, so it leaves its owner soon. The
-//! session then stays with its server, until the cache there has forgotten it or its slice moves.
+//! A *turn* is one request of a session. This router knows which server has cached a session. A new
+//! session has nothing to lose, so it leaves its owner soon. The session then stays with its
+//! server, until the cache there has forgotten it or its slice moves.
 //!
 //! Only this router knows where it has placed a session. So a session that is away from its owner
 //! loses its cache if a turn reaches another router.
@@ -15,7 +16,7 @@ pub(crate) struct CachedAt {
     pub(crate) tokens: u64,
 }
 
-/// Chooses the server for a prompt of so many tokens.
+/// Chooses the server for a prompt of `tokens` tokens.
 pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64, cached: Option<CachedAt>) -> usize {
     match cached {
         Some(at) if queues.is_worth_waiting(at.server, cap, at.tokens.min(tokens)) => at.server,

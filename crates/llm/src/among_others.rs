@@ -1,11 +1,11 @@
 //! The policy of a router that is one of several.
 //!
-//! Another router may have sent the earlier turns of a session. So this one takes each prompt for
-//! cached at its owner, and remembers nothing. All routers then agree.
+//! Another router may have sent the earlier turns of a session. So this router assumes that each
+//! prompt is cached at its owner, and remembers nothing. All routers then agree.
 
 use crate::queues::{OWNER, Queues};
 
-/// Chooses the server for a prompt of so many tokens.
+/// Chooses the server for a prompt of `tokens` tokens.
 pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64) -> usize {
     match queues.is_worth_waiting(OWNER, cap, tokens) {
         true => OWNER,

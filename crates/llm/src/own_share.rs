@@ -22,9 +22,9 @@ impl OwnShare {
     }
 }
 
-/// A router with this share of all requests is alone. Each of two has a half.
+/// A router with this share of all requests is alone. With two routers, each has about half.
 const ALONE_SHARE: f64 = 0.75;
-/// The reports that are needed to tell.
+/// The minimum number of reports for a guess.
 const REPORTS_MIN: f64 = 30.0;
 /// The last two hundred reports count.
 const DECAY: f64 = 0.995;

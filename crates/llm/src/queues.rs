@@ -42,17 +42,17 @@ impl Queues {
         equal[turn % equal.len()]
     }
 
-    fn first_within(&self, most: f64) -> usize {
-        self.loads.iter().position(|load| *load <= most).unwrap_or(OWNER)
+    fn first_within(&self, max_load: f64) -> usize {
+        self.loads.iter().position(|load| *load <= max_load).unwrap_or(OWNER)
     }
 }
 
-/// The place of the key's owner among the servers.
+/// The index of the key's owner among the servers.
 pub(crate) const OWNER: usize = 0;
 /// A difference between queues that is no reason to leave a server: a quarter of a second of a
 /// usual server's work.
 const SLACK_TOKENS: f64 = 2_000.0;
-/// So much of a prompt is computed again in a moment. The hosted APIs do not cache a shorter one.
+/// A prompt of this length is cheap to compute again. The hosted APIs do not cache a shorter one.
 const CHEAP_TOKENS: u64 = 1_024;
 /// The tokens that may wait for each cached one. With less, overloaded servers have fewer hits in
 /// `sim llm` than with a ring.

@@ -34,7 +34,7 @@ pub struct LlmRouter {
     turn: usize,
 }
 
-/// A request to a model, as far as a router knows it before the answer.
+/// A request to a model, as far as a router knows it before the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prompt {
     /// The key of its session.
@@ -52,7 +52,7 @@ pub enum Affinity {
     None,
     /// The cache. Another server is slower, but can answer.
     Cache,
-    /// What the server stores for later requests of the session. Another server cannot answer
+    /// State that the server stores for later requests of the session. Another server cannot answer
     /// these.
     Storage,
 }
@@ -173,7 +173,7 @@ impl LlmRouter {
         }
     }
 
-    /// Records that a server has taken a request for invalid. Several in a row count as
+    /// Records that a server has rejected a request as invalid. Several in a row count as
     /// [`Self::refused`], since the server may have a shorter context than the others.
     pub fn rejected(&mut self, now: Time, call: &mut LlmCall) {
         if let Some(state) = self.dequeue(call) {
@@ -204,7 +204,7 @@ impl LlmRouter {
         }
     }
 
-    /// Records what a server says of its load.
+    /// Records a server's load report.
     pub fn report(&mut self, now: Time, server: SessionId, load: ServerLoad) {
         let state = self.servers.entry(server).or_default();
         state.report(now, load);

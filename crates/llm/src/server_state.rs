@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mandoline_core::time::Time;
 
-/// What a model server says of its load, for all routers together.
+/// The load that a model server reports, for all routers together.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ServerLoad {
     /// The requests in its queue.
@@ -36,9 +36,9 @@ pub(crate) struct ServerState {
     others_waiting: u64,
     others_in_flight: u64,
     report_ends: Time,
-    /// Its last answer was an error, which counts until then.
+    /// If the last response was an error, the server counts as failing until this time.
     failing_until: Time,
-    /// The requests in a row that it has taken for invalid.
+    /// The requests in a row that it has rejected as invalid.
     rejections: u32,
     /// The requests in a row that it could not serve.
     failures: u32,
@@ -120,7 +120,7 @@ impl ServerState {
     }
 }
 
-/// What a request counts for beside its prompt, since it makes all answers of its server slower.
+/// The load of a request in addition to its prompt, since it slows all responses of its server.
 const REQUEST_TOKENS: u64 = 500;
 /// The cache of a server that does not name its size: a mid-size model on one large GPU.
 const USUAL_CACHE_TOKENS: u64 = 1 << 19;

@@ -131,9 +131,9 @@ fn number(number: u64) -> Generation {
 
 /// Returns an assignment in which session 7 has the name and the address of the task.
 fn assignment(generation: u64) -> Arc<Assignment> {
-    let mut made = Assignment::new(kv(), number(generation));
-    made.tasks.insert(SessionId(7), Arc::new(Task::new(SessionId(7), info(4))));
-    Arc::new(made)
+    let mut assignment = Assignment::new(kv(), number(generation));
+    assignment.tasks.insert(SessionId(7), Arc::new(Task::new(SessionId(7), info(4))));
+    Arc::new(assignment)
 }
 
 fn settings(session: u64, lease: Option<Duration>) -> SessionSettings {

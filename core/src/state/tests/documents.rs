@@ -91,10 +91,10 @@ fn large_documents_displace_old_versions_and_nothing_else() {
     let error = DocumentError::TooLarge(DOCUMENT_MAX_BYTES + 1);
     assert_eq!(refused(&mut state, too_large), error);
 
-    let room = DOCUMENTS_MAX_BYTES / DOCUMENT_MAX_BYTES;
+    let capacity = DOCUMENTS_MAX_BYTES / DOCUMENT_MAX_BYTES;
     apply(&mut state, edit("old", Some(&large("x"))));
     apply(&mut state, edit("old", Some("small")));
-    for number in 2..room {
+    for number in 2..capacity {
         apply(&mut state, edit(&format!("n{number}"), Some(&large("x"))));
     }
     let numbers = |state: &ClusterState| -> Vec<u64> {

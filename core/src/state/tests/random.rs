@@ -33,7 +33,7 @@ fn whatever_is_asked_no_owner_loses_a_slice_that_it_was_not_told_to_release() {
             let came =
                 matches!(command, Command::Register { .. }) && !old.tasks.contains_key(&newest);
             seen.back += u64::from(came && new.of(newest).next().is_some());
-            owners_were_told(&command, old, new, &mut seen, seed);
+            check_releases(&command, old, new, &mut seen, seed);
             sessions_are_new(&before, &scene.state, seed);
             if prng.random_range(0..200_u64) == 0 {
                 restore(&mut prng, &mut scene);
@@ -166,7 +166,7 @@ fn step(
 
 /// Checks each owner that lost a key. Its session has ended, or it was releasing exactly this slice
 /// to the new owner. In the latter case it has acknowledged the release or its time is over.
-fn owners_were_told(
+fn check_releases(
     command: &Command,
     old: &Assignment,
     new: &Assignment,
