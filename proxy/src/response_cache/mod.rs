@@ -3,6 +3,7 @@
 //! `mandoline_http_cache` has the rules of HTTP. This module has the memory: a limit for all
 //! responses, and one request at a time for a response that is missing.
 
+mod stored_response;
 pub(crate) mod fetch;
 mod purge;
 
@@ -13,16 +14,16 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use http::HeaderMap;
 use mandoline_distributor::lock::lock;
-use mandoline_http_cache::stored_head::{Arrival, StoredHead};
+use mandoline_http_cache::stored_head::Arrival;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use tokio::time::Instant;
 
 use crate::response_cache::fetch::FetchUnderWay;
 use crate::response_cache::purge::SeenPurges;
+pub(crate) use crate::response_cache::stored_response::StoredResponse;
 
 /// The limits of the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,94 +224,5 @@ impl ResponseCache {
 impl fmt::Debug for ResponseCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ResponseCache").field("limits", &self.0.limits).finish_non_exhaustive()
-    }
-}
-
-/// A stored response.
-pub(crate) struct StoredResponse {
-    pub(crate) head: StoredHead,
-    /// Where it comes from. Others may treat the same target in another way.
-    source: [Box<str>; 3],
-    body: Bytes,
-    /// The body in the codings that clients have asked for. `None`: it is being encoded.
-    encoded: Mutex<Vec<(&'static str, Option<Bytes>)>>,
-}
-
-/// The longest body that is encoded while its client waits. It takes some milliseconds at most.
-const ENCODE_INLINE_BYTES: usize = 16 << 10;
-
-impl StoredResponse {
-    /// Begins a response without its body.
-    pub(crate) fn new(head: StoredHead, source: ResponseSource<'_>) -> Self {
-        let source = source.map(Into::into);
-        Self { head, source, body: Bytes::new(), encoded: Mutex::default() }
-    }
-
-    pub(super) fn with_body(self, body: Bytes) -> Self {
-        Self { body, ..self }
-    }
-
-    /// Returns the response after the task has confirmed it.
-    pub(crate) fn confirmed(&self, head: StoredHead) -> Self {
-        let source = self.source.clone();
-        let body = self.body.clone();
-        let mut encoded = self.encoded().clone();
-        encoded.retain(|(_, body)| body.is_some());
-        Self { head, source, body, encoded: Mutex::new(encoded) }
-    }
-
-    pub(super) fn answers(&self, source: ResponseSource<'_>, request: &HeaderMap) -> bool {
-        self.source() == source && self.head.answers(request)
-    }
-
-    pub(super) fn source(&self) -> ResponseSource<'_> {
-        self.source.each_ref().map(|name| &**name)
-    }
-
-    pub(crate) fn body(&self) -> Bytes {
-        self.body.clone()
-    }
-
-    /// Returns the body in a coding. A long body is encoded beside the requests. Until that is
-    /// done, this returns `None`.
-    pub(crate) fn encoded_body(
-        self: &Arc<Self>,
-        coding: &'static str,
-        encode: impl FnOnce(&[u8]) -> Bytes + Send + 'static,
-    ) -> Option<Bytes> {
-        let mut encoded = self.encoded();
-        if let Some((_, body)) = encoded.iter().find(|(known, _)| *known == coding) {
-            return body.clone();
-        }
-        if self.body.len() <= ENCODE_INLINE_BYTES {
-            let body = encode(&self.body);
-            encoded.push((coding, Some(body.clone())));
-            return Some(body);
-        }
-        encoded.push((coding, None));
-        drop(encoded);
-        let stored = Arc::clone(self);
-        drop(tokio::task::spawn_blocking(move || {
-            let body = encode(&stored.body);
-            let mut encoded = stored.encoded();
-            if let Some((_, place)) = encoded.iter_mut().find(|(known, _)| *known == coding) {
-                *place = Some(body);
-            }
-        }));
-        None
-    }
-
-    fn encoded(&self) -> MutexGuard<'_, Vec<(&'static str, Option<Bytes>)>> {
-        lock(&self.encoded)
-    }
-
-    /// Returns the memory of the response. The compressed forms together may take as much as the
-    /// body.
-    pub(super) fn weight(&self) -> u64 {
-        let line = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
-            name.as_str().len() + value.len() + 64
-        };
-        let headers: usize = self.head.headers.iter().map(line).sum();
-        OVERHEAD_BYTES + (headers + 2 * self.body.len()) as u64
     }
 }
