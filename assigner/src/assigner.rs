@@ -2,8 +2,6 @@
 //! file also has the order of the shutdown.
 
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,14 +9,11 @@ use futures_util::future::BoxFuture;
 use mandoline_control_port::access_config::connector;
 use mandoline_control_port::admission::PortRoutes;
 use mandoline_control_port::autosharding::Autosharding;
-use mandoline_control_port::certificates::{CertificateError, ServerTls};
+use mandoline_control_port::certificates::CertificateError;
 use mandoline_control_port::connections::PortKind;
-use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::job_access::{HubSource, JobAccess};
 use mandoline_control_port::load_relay::LoadRelay;
 use mandoline_control_port::port::{PortSecurity, ServeError, job_routes, serve};
-use mandoline_control_port::process_metrics::with_process_metrics;
-use mandoline_core::command::ClusterId;
 use mandoline_core::feature::Feature;
 use mandoline_core::task::Address;
 use mandoline_distributor::hub::Hub;
@@ -36,20 +31,21 @@ use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmCollector};
 use crate::api::admin::{AdminService, is_change};
 use crate::api::proxies::ProxyService;
-use crate::api::restart_gate;
+use crate::api::restart_check;
 use crate::api::task::TaskService;
 use crate::api::web_page::{self, WebPage};
 use crate::config::{AssignerConfig, AssignerConfigError, StartMode};
 use crate::heat_recorder::HeatRecorder;
 use crate::leader_loop::{LeaderHandle, UnseenChanges, apply_listener};
-use crate::metrics::{AssignerMetrics, BrakeReading, JobReading, NodeReading};
+use crate::metrics::AssignerMetrics;
+use crate::node_pages::NodePages;
 use crate::peer_transport::peer_transport;
 use crate::raft::config::{Bootstrap, RaftConfig, SnapshotSchedule, Timings};
 use crate::raft::disk::Storage;
 use crate::raft::types::ClusterMember;
 use crate::raft::{self, Consensus, RaftRole};
 use crate::sessions::Sessions;
-use crate::status_pages::{self, ReadinessCheck, StatusPages};
+use crate::status_pages;
 
 /// The sockets of a node. The starting program binds them, because it can best explain what to do
 /// about a port that is taken.
@@ -238,7 +234,7 @@ impl Assigner {
             has_tls: entrance.tls.is_some(),
             stop: closing.clone(),
         });
-        let api = restart_gate::routes(admin, entrance.guard()).merge(feed).merge(page);
+        let api = restart_check::routes(admin, entrance.guard()).merge(feed).merge(page);
         let for_clients = PortRoutes { calls, api, pages: status_pages::routes(pages) };
         let calls = Routes::new(consensus.service())
             .add_service(tasks.server(PortKind::Peers))
@@ -386,98 +382,6 @@ fn raft_config(config: &AssignerConfig, seat: &NodeAddress) -> RaftConfig {
             None => Feature::ALL,
         },
         access_file: config.access.callers.clone(),
-    }
-}
-
-/// The data behind the pages of a node.
-struct NodePages {
-    consensus: Consensus,
-    hub: Hub,
-    node: LeaderHandle,
-    sessions: Sessions,
-    tls: Option<Arc<ServerTls>>,
-    guard: AccessGuard,
-    metrics: AssignerMetrics,
-    alarms: AlarmBoard,
-    /// The file with the log and the snapshot.
-    database: PathBuf,
-}
-
-impl StatusPages for NodePages {
-    fn checks(&self) -> Vec<ReadinessCheck> {
-        let status = self.consensus.status();
-        let member = ReadinessCheck {
-            name: "member",
-            passed: status.node.is_some(),
-            detail: status.node.map_or_else(
-                || "has not joined a cluster yet".to_owned(),
-                |node| format!("{node} of {} members", status.members.len()),
-            ),
-        };
-        let leader = match &status.role {
-            RaftRole::Leader { term } => Ok(format!("this node leads, term {term}")),
-            RaftRole::Follower { leader: Some(leader) } if self.consensus.hears_leader() => {
-                Ok(format!("follows {leader}"))
-            }
-            RaftRole::Follower { leader: Some(leader) } => {
-                Err(format!("{leader} leads, but this node hears nothing from it"))
-            }
-            RaftRole::Follower { leader: None } => Err("the cluster has no leader".to_owned()),
-        };
-        let applied = ReadinessCheck {
-            name: "applied",
-            passed: status.applied.is_some(),
-            detail: format!(
-                "{} of {} log entries",
-                status.applied.unwrap_or_default(),
-                status.last_log.unwrap_or_default(),
-            ),
-        };
-        let good = leader.is_ok();
-        let detail = leader.unwrap_or_else(|why| why);
-        vec![member, ReadinessCheck { name: "leader", passed: good, detail }, applied]
-    }
-
-    fn cluster(&self) -> Option<ClusterId> {
-        self.consensus.state().cluster
-    }
-
-    fn metrics(&self) -> String {
-        let status = self.consensus.status();
-        let state = self.consensus.state();
-        let node = NodeReading {
-            leading: matches!(status.role, RaftRole::Leader { .. }),
-            leaderless_for: self.hub.leader_contact().lost_for(),
-            term: status.term,
-            features: state.features.len(),
-            last_log: status.last_log.unwrap_or_default(),
-            applied: status.applied.unwrap_or_default(),
-            members: status.members.len(),
-            // The database doubles the length of a full file, but the new half takes no space yet.
-            disk_bytes: std::fs::metadata(&self.database).map_or(0, |file| file.blocks() * 512),
-            watchers: self.hub.watchers(),
-            watchers_opened: self.hub.watchers_opened(),
-            lagging_watchers: self.hub.lagging_watchers().len(),
-            sessions: self.sessions.count(),
-            pauses: state.flags.pauses.len(),
-            refused_calls: self.guard.counts().refused(),
-            certificate_days: self.tls.as_ref().map(|tls| tls.days_left().unwrap_or_default()),
-        };
-        let mut callers = self.node.caller_totals();
-        let brakes = self.node.brakes();
-        let rounds = self.node.rounds();
-        let jobs = state.jobs.iter().map(|(name, job)| JobReading {
-            job,
-            round: rounds.get(name).copied().unwrap_or_default(),
-            brake: brakes.get(name).map(|brake| BrakeReading {
-                missing: brake.hold.missing.len(),
-                held_for: brake.held_for(),
-            }),
-            callers: callers.remove(name).unwrap_or_default(),
-            incidents: self.consensus.incidents().counts(name),
-            losses: self.node.work.counts(name),
-        });
-        with_process_metrics(&self.metrics.page(&node, jobs, &self.alarms.alarms()))
     }
 }
 

@@ -17,4 +17,5 @@ pub mod heat_recorder;
 pub mod metrics;
 pub mod api;
 pub mod status_pages;
+mod node_pages;
 pub mod assigner;

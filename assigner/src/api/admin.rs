@@ -28,6 +28,7 @@ mod documents;
 mod members;
 mod snapshots;
 mod cluster_status;
+mod job_page;
 mod page_data;
 mod explain;
 

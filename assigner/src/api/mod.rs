@@ -4,5 +4,5 @@ mod relay;
 pub mod task;
 pub mod proxies;
 pub mod admin;
-pub mod restart_gate;
+pub mod restart_check;
 pub(crate) mod web_page;

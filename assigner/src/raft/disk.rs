@@ -7,21 +7,26 @@
 //! compared, and the log is checked for holes. Any problem is a [`DiskError`] with the file and the
 //! place. No repair ever leaves data out.
 
-use std::io;
+mod error;
+mod decode;
+
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use mandoline_core::feature::Feature;
-use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
+use mandoline_proto::pb;
+use redb::{Builder, Database, DatabaseError, ReadableDatabase, TableDefinition};
 
 use crate::raft::data_dir;
-use crate::raft::record::{self, DiskRecordError, RecordKind};
+use crate::raft::disk::decode::{read_entry, read_head, read_identity, read_log, read_vote, show};
+use crate::raft::disk::error::{DiskProblem, problem_in};
+use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, RaftEntry, Vote};
 use crate::raft::wire::{self, NodeIdentity, SnapshotHeader};
-use mandoline_proto::pb;
+
+pub use crate::raft::disk::error::DiskError;
 
 /// The file in the data directory.
 pub(crate) const FILE: &str = "raft.redb";
@@ -60,83 +65,6 @@ pub enum Storage {
 }
 
 type OpenDatabase = Box<dyn FnOnce(&Builder) -> Result<Database, DatabaseError> + Send>;
-
-/// A reason why a node's file cannot be used. The file was not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum DiskError {
-    /// The directory cannot be created, or the file in it cannot be opened.
-    #[error("{file}: {source}: check that the directory exists and belongs to this user")]
-    Open {
-        /// The file.
-        file: String,
-        /// The error of the system.
-        source: io::Error,
-    },
-    /// Another process, or another node in this one, has the file open.
-    #[error(
-        "{file}: another process has the file open: stop that process, or use another --data-dir"
-    )]
-    InUse {
-        /// The file.
-        file: String,
-    },
-    /// A newer version wrote the file, or a part of it.
-    #[error(
-        "{file}: {what} has format {found}, but this version reads formats up to {known}: start the version that \
-         wrote it, or let the node join anew from an empty directory"
-    )]
-    Newer {
-        /// The file.
-        file: String,
-        /// The part of the file.
-        what: String,
-        /// The format of that part.
-        found: u64,
-        /// The newest format that this version reads.
-        known: u64,
-    },
-    /// The file, or a part of it, is damaged.
-    #[error(
-        "{file}: {what} is damaged: {problem}. Keep a copy of the file, check the disk, and let the node join anew \
-         from an empty directory (`mandoline assigner --join`). The other members have everything that was \
-         acknowledged. At another address, also remove the old node: `mandoline cluster remove`"
-    )]
-    Damaged {
-        /// The file.
-        file: String,
-        /// The part of the file, such as `log entry 17`.
-        what: String,
-        /// The damage.
-        problem: String,
-    },
-    /// Reading or writing failed. The node stops, because the content of the disk is uncertain
-    /// after a failed sync.
-    #[error("{file}: {source}: free some space or replace the disk, then restart the node")]
-    Io {
-        /// The file.
-        file: String,
-        /// The error of the system.
-        source: io::Error,
-    },
-    /// The file was closed, because the node is stopping.
-    #[error("{file}: closed, because the node is stopping")]
-    Closed {
-        /// The file.
-        file: String,
-    },
-}
-
-impl From<DiskError> for io::Error {
-    fn from(error: DiskError) -> Self {
-        let kind = match &error {
-            DiskError::Open { source, .. } | DiskError::Io { source, .. } => source.kind(),
-            DiskError::Newer { .. } | DiskError::Damaged { .. } => io::ErrorKind::InvalidData,
-            DiskError::InUse { .. } => io::ErrorKind::ResourceBusy,
-            DiskError::Closed { .. } => io::ErrorKind::BrokenPipe,
-        };
-        Self::new(kind, error)
-    }
-}
 
 /// The content of the file when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -441,127 +369,4 @@ fn open_in(dir: &Path) -> Result<(String, Database), DiskError> {
     std::fs::rename(&unfinished, &path).map_err(failed)?;
     data_dir::sync(dir).map_err(failed)?;
     Ok((file, db))
-}
-
-fn read_log(
-    log: &impl ReadableTable<u64, &'static [u8]>,
-    purged: Option<LogId>,
-) -> Result<Option<LogId>, DiskProblem> {
-    let mut last = purged;
-    for row in log.iter()? {
-        let (index, record) = row?;
-        let index = index.value();
-        let due = last.map_or(index, |last| last.index + 1);
-        let entry = read_entry(index, record.value())?;
-        if index != due {
-            let problem = format!("entry {due} is missing: the next one is {index}");
-            return Err(DiskProblem::Damaged("the log".to_owned(), problem));
-        }
-        if last.is_some_and(|last| entry.log_id <= last) {
-            let problem = format!("{} comes after {}", entry.log_id, show(last));
-            return Err(DiskProblem::Damaged(format!("log entry {index}"), problem));
-        }
-        last = Some(entry.log_id);
-    }
-    Ok(last)
-}
-
-fn read_entry(index: u64, record: &[u8]) -> Result<RaftEntry, DiskProblem> {
-    let what = || format!("log entry {index}");
-    let wire: pb::RaftEntry =
-        record::open_as(RecordKind::Entry, index, record).map_err(problem_in(what))?;
-    if let Some(feature) = wire::unknown_feature(&wire) {
-        let known = Feature::ALL.iter().map(|known| known.number()).max().unwrap_or_default();
-        return Err(DiskProblem::Newer(what(), u64::from(feature), u64::from(known)));
-    }
-    let entry =
-        wire::entry(wire).map_err(|error| DiskProblem::Damaged(what(), error.to_string()))?;
-    if entry.log_id.index == index {
-        Ok(entry)
-    } else {
-        Err(DiskProblem::Damaged(what(), format!("its own index is {}", entry.log_id.index)))
-    }
-}
-
-fn read_identity(record: &[u8]) -> Result<NodeIdentity, DiskProblem> {
-    let what = || "the node's identity".to_owned();
-    let wire = record::open_as(RecordKind::Identity, 0, record).map_err(problem_in(what))?;
-    wire::identity(wire).map_err(|error| DiskProblem::Damaged(what(), error.to_string()))
-}
-
-fn read_vote(record: &[u8]) -> Result<Vote, DiskProblem> {
-    record::open_as(RecordKind::Vote, 0, record)
-        .map(wire::vote)
-        .map_err(problem_in(|| "the vote".to_owned()))
-}
-
-fn read_head(record: &[u8]) -> Result<SnapshotHeader, DiskProblem> {
-    let what = || "the snapshot".to_owned();
-    let wire = record::open_as(RecordKind::SnapshotHead, 0, record).map_err(problem_in(what))?;
-    let head = wire::head(wire).map_err(|error| DiskProblem::Damaged(what(), error.to_string()))?;
-    if head.format > SNAPSHOT_FORMAT {
-        return Err(DiskProblem::Newer(what(), u64::from(head.format), u64::from(SNAPSHOT_FORMAT)));
-    }
-    Ok(head)
-}
-
-fn show(id: Option<LogId>) -> String {
-    id.map_or_else(|| "nothing".to_owned(), |id| id.to_string())
-}
-
-fn problem_in(what: impl FnOnce() -> String) -> impl FnOnce(DiskRecordError) -> DiskProblem {
-    move |error| match error {
-        DiskRecordError::Newer { found } => {
-            DiskProblem::Newer(what(), u64::from(found), u64::from(record::FORMAT))
-        }
-        DiskRecordError::Damaged(problem) => DiskProblem::Damaged(what(), problem),
-    }
-}
-
-/// A problem of the disk, before the name of the file is added.
-enum DiskProblem {
-    InUse,
-    Closed,
-    Newer(String, u64, u64),
-    Damaged(String, String),
-    Io(io::Error),
-}
-
-impl DiskProblem {
-    fn damaged(problem: impl Into<String>) -> Self {
-        Self::Damaged("the file".to_owned(), problem.into())
-    }
-
-    fn in_file(self, file: &str) -> DiskError {
-        let file = file.to_owned();
-        match self {
-            Self::InUse => DiskError::InUse { file },
-            Self::Closed => DiskError::Closed { file },
-            Self::Newer(what, found, known) => DiskError::Newer { file, what, found, known },
-            Self::Damaged(what, problem) => DiskError::Damaged { file, what, problem },
-            Self::Io(source) => DiskError::Io { file, source },
-        }
-    }
-}
-
-impl<E: Into<redb::Error>> From<E> for DiskProblem {
-    fn from(error: E) -> Self {
-        match error.into() {
-            redb::Error::DatabaseAlreadyOpen => Self::InUse,
-            redb::Error::Corrupted(problem) => Self::damaged(problem),
-            redb::Error::Io(source)
-                if matches!(
-                    source.kind(),
-                    io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-                ) =>
-            {
-                Self::damaged(source.to_string())
-            }
-            redb::Error::Io(source) => Self::Io(source),
-            other @ (redb::Error::TableDoesNotExist(_) | redb::Error::TableTypeMismatch { .. }) => {
-                Self::damaged(other.to_string())
-            }
-            other => Self::Io(io::Error::other(other)),
-        }
-    }
 }

@@ -3,36 +3,31 @@
 //! A silent connection costs a descriptor, so silence has a timeout. If all slots are taken, a new
 //! connection replaces the one with the longest idle time (`core::connection_slots`).
 
+mod slot;
+mod stream;
+
 use std::io;
-use std::net::{IpAddr, TcpListener};
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::task::{Context, Poll};
+use std::net::TcpListener;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use mandoline_distributor::accept::Acceptor;
 use mandoline_distributor::log_throttle::LogThrottle;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, MissedTickBehavior, Sleep, interval, sleep, timeout};
-use tokio_rustls::server::TlsStream;
-use tokio_util::either::Either;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::transport::server::Connected;
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
 use crate::access_file::AccessFile;
 use crate::certificates::ServerTls;
-use crate::client_certificate::ClientNames;
-use crate::connection_slots::{AllConnectionsBusy, ConnectionSlots, SlotId};
+use crate::connections::stream::handshake;
 
-/// The timeout for a client's TLS handshake, and again for its first request or HTTP/2 preface.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub use crate::connections::slot::{ConnectionSlot, PortConnections, RequestInProgress};
+pub use crate::connections::stream::ClientConnection;
+
 /// The timeout for a client that does not read an answer. The kernel then closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients
@@ -41,9 +36,6 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKLOG: i32 = 65_535;
 /// The interval between two checks of the certificate's files.
 const CERTIFICATE_RELOAD_EVERY: Duration = Duration::from_secs(10);
-/// The length of the HTTP/2 preface. Once a connection has sent that much, pings watch over it.
-const HTTP2_PREFACE_BYTES: usize = 24;
-
 /// The clients of a port. They decide its limit of connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
@@ -158,251 +150,16 @@ fn reject(stream: &TcpStream, in_clear: bool) {
     }
 }
 
-async fn handshake(
-    stream: TcpStream,
-    slot: ConnectionSlot,
-    tls: Option<(Arc<ServerTls>, PortKind)>,
-) -> io::Result<ClientConnection> {
-    let mut certificate_ends: Option<BoxFuture<'static, ()>> = None;
-    let tls = match tls {
-        Some((_, PortKind::Gate)) if !begins_with_tls(&stream, &slot).await? => None,
-        tls => tls,
-    };
-    let stream = match tls {
-        None => Either::Left(stream),
-        Some((tls, port)) => tokio::select! {
-            done = timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)) => {
-                let stream = done.map_err(|_| silence_error())??;
-                if let Some(names) = tls.client_names(&stream) {
-                    if names.is_ok() {
-                        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                        // Nodes stay connected if their certificates expire. Otherwise the cluster
-                        // would stop at once.
-                        let may_expire = port != PortKind::Peers;
-                        let ends = Arc::clone(&tls).until_invalid(chain.to_vec(), may_expire);
-                        certificate_ends = Some(Box::pin(ends));
-                    }
-                    let _first = slot.0.client_names.set(names);
-                }
-                Either::Right(Box::new(stream))
-            }
-            () = slot.0.gone.cancelled() => return Err(displaced_error()),
-        },
-    };
-    Ok(ClientConnection { certificate_ends, ..ClientConnection::new(stream, slot) })
-}
-
-/// Waits for a client's first byte. No HTTP request begins like a TLS handshake.
-async fn begins_with_tls(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool> {
-    let mut first = [0];
-    let peeked =
-        slot.0.gone.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)));
-    peeked.await.ok_or_else(displaced_error)?.map_err(|_| silence_error())??;
-    Ok(first[0] == u8::from(rustls::ContentType::Handshake))
-}
-
-fn silence_error() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "the client sent no handshake or request in time")
-}
-
-fn displaced_error() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::ConnectionAborted,
-        "the connection was idle and was closed to make room for another",
-    )
-}
-
-/// The connection slots of a port.
-#[derive(Clone)]
-pub struct PortConnections(Arc<Mutex<ConnectionSlots<CancellationToken>>>);
-
-impl PortConnections {
-    /// Allows this many connections at a time.
-    pub fn new(most: usize) -> Self {
-        Self(Arc::new(Mutex::new(ConnectionSlots::new(most))))
-    }
-
-    /// Takes a slot for a connection from `peer`, if need be that of the connection with the
-    /// longest idle time.
-    pub fn acquire(&self, peer: IpAddr) -> Result<ConnectionSlot, AllConnectionsBusy> {
-        let gone = CancellationToken::new();
-        let (id, displaced) = self.lock().take(gone.clone())?;
-        displaced.inspect(CancellationToken::cancel);
-        let client_names = OnceLock::new();
-        let slot = ConnectionSlotInner { slots: self.clone(), id, gone, peer, client_names };
-        Ok(ConnectionSlot(Arc::new(slot)))
-    }
-
-    fn evict_idle(&self) {
-        let displaced = self.lock().evict_idle();
-        displaced.inspect(CancellationToken::cancel);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ConnectionSlots<CancellationToken>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The slot of a connection. The requests of the connection share it.
-#[derive(Clone)]
-pub struct ConnectionSlot(Arc<ConnectionSlotInner>);
-
-struct ConnectionSlotInner {
-    slots: PortConnections,
-    id: SlotId,
-    gone: CancellationToken,
-    peer: IpAddr,
-    client_names: OnceLock<ClientNames>,
-}
-
-impl ConnectionSlot {
-    /// Returns the address of the client.
-    pub fn peer(&self) -> IpAddr {
-        self.0.peer
-    }
-
-    /// Returns the names in the client's certificate, if it showed one.
-    pub fn client_names(&self) -> Option<&ClientNames> {
-        self.0.client_names.get()
-    }
-
-    /// Waits until another connection needs the slot.
-    pub async fn displaced(&self) {
-        self.0.gone.cancelled().await;
-    }
-
-    /// Protects the connection from eviction until the result is dropped.
-    pub fn begin_request(&self) -> RequestInProgress {
-        self.0.slots.lock().begin(self.0.id);
-        RequestInProgress(self.clone())
-    }
-}
-
-impl Drop for ConnectionSlotInner {
-    fn drop(&mut self) {
-        self.slots.lock().leave(self.id);
-    }
-}
-
-/// A request in progress.
-pub struct RequestInProgress(ConnectionSlot);
-
-impl Drop for RequestInProgress {
-    fn drop(&mut self) {
-        self.0.0.slots.lock().end(self.0.0.id);
-    }
-}
-
-/// A client's connection, with TLS or without.
-pub struct ClientConnection {
-    stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    slot: ConnectionSlot,
-    displaced: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Ready when the client's certificate is no longer valid. The client then has to connect
-    /// again. `None`: the client has proved no name by a certificate.
-    certificate_ends: Option<BoxFuture<'static, ()>>,
-    // Set until the client has sent its first bytes.
-    first_request_timeout: Option<Pin<Box<Sleep>>>,
-    received_bytes: usize,
-}
-
-impl ClientConnection {
-    fn new(stream: Either<TcpStream, Box<TlsStream<TcpStream>>>, slot: ConnectionSlot) -> Self {
-        let displaced = Box::pin(slot.0.gone.clone().cancelled_owned());
-        let patience = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
-        let first_request_timeout = patience;
-        let certificate_ends = None;
-        let received_bytes = 0;
-        Self { stream, slot, displaced, certificate_ends, first_request_timeout, received_bytes }
-    }
-
-    /// Returns true if the connection has TLS.
-    pub const fn is_tls(&self) -> bool {
-        matches!(self.stream, Either::Right(_))
-    }
-}
-
-impl Connected for ClientConnection {
-    type ConnectInfo = ConnectionSlot;
-
-    fn connect_info(&self) -> ConnectionSlot {
-        self.slot.clone()
-    }
-}
-
-impl AsyncRead for ClientConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if let Some(ends) = &mut self.certificate_ends
-            && ends.as_mut().poll(context).is_ready()
-        {
-            self.certificate_ends = None;
-            self.slot.0.gone.cancel();
-            let why = "the certificate of the client is no longer valid";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::PermissionDenied, why)));
-        }
-        if self.displaced.as_mut().poll(context).is_ready() {
-            return Poll::Ready(Err(displaced_error()));
-        }
-        let before = into.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.received_bytes += into.filled().len() - before;
-        // For HTTP/1, hyper has its own timeout for each head, from the first byte that does not
-        // belong to HTTP/2.
-        if self.received_bytes >= HTTP2_PREFACE_BYTES {
-            self.first_request_timeout = None;
-        }
-        if read.is_pending()
-            && let Some(patience) = &mut self.first_request_timeout
-            && patience.as_mut().poll(context).is_ready()
-        {
-            return Poll::Ready(Err(silence_error()));
-        }
-        read
-    }
-}
-
-impl AsyncWrite for ClientConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, bytes)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
     use std::path::Path;
 
     use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, RootCertStore};
     use tokio::io::AsyncReadExt as _;
+    use tonic::transport::server::Connected as _;
 
     use super::*;
     use crate::access_config::{ClusterTls, ClusterTlsFiles};

@@ -1,0 +1,279 @@
+//! The JSON for the web page of one job: its tasks, hot keys, rounds and moves.
+
+use std::collections::BTreeMap;
+
+use mandoline_core::balance::{RoundPreview, preview};
+use mandoline_core::generation::Generation;
+use mandoline_core::hot_keys::HotRange;
+use mandoline_core::leader::NextRound;
+use mandoline_core::load::Load;
+use mandoline_core::plan::{Move, Reason};
+use mandoline_core::slice::Slice;
+use mandoline_core::spec::Ratio;
+use mandoline_core::state::{Job, PastMove};
+use mandoline_core::task::{SessionId, TaskPhase};
+use mandoline_proto::pb;
+use serde_json::{Value, json};
+
+use crate::api::admin::job_history::move_record;
+use crate::leader_loop::TaskMeasurement;
+
+/// The rows of the tables of tasks, rounds and moves.
+const TASKS_SHOWN: usize = 50;
+const ROUNDS_SHOWN: usize = 20;
+const MOVES_SHOWN: usize = 50;
+/// The points of the curve with the load of all tasks.
+const CURVE_POINTS: usize = 200;
+
+/// Describes a job: its tasks against the band, and its moves.
+pub(super) fn describe(
+    job: &Job,
+    next: Option<&NextRound>,
+    measured: &BTreeMap<SessionId, TaskMeasurement>,
+    slices: &[(Slice, Load)],
+) -> Value {
+    let tasks = &job.assignment.tasks;
+    let mut counts: BTreeMap<SessionId, usize> = BTreeMap::new();
+    for (_, assigned) in job.assignment.slices.iter() {
+        for replica in assigned.replicas.as_slice() {
+            *counts.entry(replica.session).or_default() += 1;
+        }
+    }
+    let key_shares: BTreeMap<&SessionId, f64> =
+        tasks.keys().zip(job.assignment.key_shares()).collect();
+    let round_ahead = next.and_then(|next| next.round.as_ref());
+    let planned = round_ahead.map(preview);
+    // The loads before the round are the reason for its moves. Without moves, they stay as they
+    // are.
+    let moves = planned.as_ref().map_or(0, |planned| planned.plan.moves().count());
+    let before =
+        round_ahead.filter(|_| moves > 0).map(|it| preview(&it.clone().emergencies_only()));
+    let before = before.as_ref().or(planned.as_ref());
+    let of_mean = |session: SessionId| {
+        let task = before.and_then(|before| before.task(session));
+        task.map_or(0.0, |task| times(task.of_mean))
+    };
+    let mut order: Vec<(f64, SessionId)> = tasks.keys().map(|it| (of_mean(*it), *it)).collect();
+    order.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let points = if planned.is_some() { order.len().min(CURVE_POINTS) } else { 0 };
+    // The first and the last task are always among the points.
+    let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
+    let task = |(ratio, session): &(f64, SessionId)| {
+        let task = &tasks[session];
+        let known = measured.get(session);
+        json!({
+            "name": task.info.name.as_str(),
+            "address": task.info.address.as_str(),
+            "zone": task.info.labels.get("zone"),
+            "revision": task.info.revision,
+            "began": job.began.get(session).map(|began| began.as_millis()),
+            "slices": counts.get(session).copied().unwrap_or_default(),
+            "keys": round(key_shares[session]),
+            "load": known.map(|known| round(known.load.units())),
+            "of_mean": planned.as_ref().map(|_| round(*ratio)),
+            "draining": task.phase == TaskPhase::Draining,
+            "connected": known.is_none_or(|known| known.connected),
+            "avoided_by": known.map_or(0, |known| known.avoided_by),
+            "limited": known.and_then(|known| Some(known.performance.limit?.to_string())),
+        })
+    };
+    let total: Load = slices.iter().map(|(_, load)| *load).sum();
+    json!({
+        "name": job.spec.name.as_str(),
+        "version": job.version,
+        "generation": job.assignment.generation.to_string(),
+        "tasks": tasks.len(),
+        "slices": slices.len(),
+        "unserved": unserved(job),
+        "frozen": job.frozen,
+        "load": round(total.units()),
+        "hold": next.and_then(|next| next.hold).map(|hold| hold.to_string()),
+        "next_moves": planned.as_ref().map(|_| moves),
+        "next_reasons": planned.as_ref().zip(before).map(|(planned, before)| next_reasons(job, planned, before)),
+        "ceiling": planned.as_ref().map(|planned| times(planned.ceiling)),
+        "curve": (0..points).map(point).collect::<Value>(),
+        "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
+        "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
+        "moves": job.history.iter().rev().take(MOVES_SHOWN).map(|it| past_move(job, it)).collect::<Value>(),
+        "rounds": past_rounds(job),
+        "move_marks": move_marks(job),
+    })
+}
+
+/// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.
+pub(super) fn hot_keys(job: &Job, (hottest, total): &(Vec<HotRange>, Load)) -> Value {
+    let row = |hot: &HotRange| {
+        let hash = || format!("@{}", hot.slice.first());
+        let key = match &hot.text {
+            Some(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
+            None if hot.slice.width() == 1 => hash(),
+            None if hot.slice == Slice::group_around(hot.slice.first()) => {
+                format!("group {}", hot.slice)
+            }
+            None => return None,
+        };
+        let tasks = hot.tasks.iter().filter_map(|session| job.assignment.tasks.get(session));
+        Some(json!({
+            "key": key,
+            "redacted": hot.text.as_ref().filter(|text| text.is_private()).map(|_| hash()),
+            "load": round(hot.load.units()),
+            "share": round(hot.load.milli() as f64 / total.milli().max(1) as f64),
+            "tasks": tasks.map(|task| task.info.name.as_str()).collect::<Value>(),
+        }))
+    };
+    hottest.iter().filter_map(row).collect()
+}
+
+pub(super) fn unserved(job: &Job) -> usize {
+    let slices = job.assignment.slices.iter();
+    slices.filter(|(_, assigned)| assigned.replicas.as_slice().is_empty()).count()
+}
+
+/// Counts the moves of the next round by reason.
+fn next_reasons(job: &Job, planned: &RoundPreview, before: &RoundPreview) -> Value {
+    let reason = |step: &Move| {
+        let from = step.from.and_then(|from| before.task(from));
+        // A task within the limit gives slices away for another metric, such as memory.
+        let is_within = from.is_some_and(|from| from.of_mean <= planned.ceiling);
+        match step.reason {
+            Reason::Load if is_within && !job.spec.metrics.is_empty() => "metric".to_owned(),
+            _ => reason_name(step),
+        }
+    };
+    counts(planned.plan.moves().map(reason))
+}
+
+/// Returns the newest rounds that moved slices. Each made one generation.
+fn past_rounds(job: &Job) -> Value {
+    let history: Vec<&PastMove> = job.history.iter().collect();
+    let rounds = history.chunk_by(|a, b| a.generation == b.generation).rev().take(ROUNDS_SHOWN);
+    let summary = |moves: &[&PastMove]| {
+        let first = move_record(job, moves[0]);
+        let load: Load = moves.iter().map(|past| past.step.load).sum();
+        json!({
+            "generation": moves[0].generation.to_string(),
+            "at": first.at_ms,
+            "by": first.by,
+            "moves": moves.len(),
+            "reasons": counts(moves.iter().map(|past| reason_name(&past.step))),
+            "load": round(load.units()),
+        })
+    };
+    rounds.map(summary).collect()
+}
+
+/// Returns the name of a move's reason. Slices without load move to even out the number of keys.
+fn reason_name(step: &Move) -> String {
+    match step.reason {
+        Reason::Load | Reason::Fill if step.load == Load::ZERO => "spread".to_owned(),
+        reason => reason.to_string(),
+    }
+}
+
+/// Returns each reason with its number.
+fn counts(reasons: impl Iterator<Item = String>) -> Value {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for reason in reasons {
+        *counts.entry(reason).or_default() += 1;
+    }
+    counts.into_iter().map(|(reason, count)| json!([reason, count])).collect()
+}
+
+fn past_move(job: &Job, past: &PastMove) -> Value {
+    move_json(&move_record(job, past))
+}
+
+/// Returns a move for the page.
+pub(super) fn move_json(step: &pb::MoveRecord) -> Value {
+    let slice = step.slice.and_then(|slice| Slice::try_from(slice).ok());
+    json!({
+        "at": step.at_ms,
+        "by": step.by,
+        "generation": step.generation.map(|it| Generation::from(it).to_string()),
+        "slice": slice.map_or_else(String::new, |slice| slice.to_string()),
+        "from": step.from_task,
+        "to": step.to_task,
+        "reason": step.reason,
+        "load": round(Load::from_milli(step.load).units()),
+    })
+}
+
+/// Returns the number of recent moves for each minute and reason.
+fn move_marks(job: &Job) -> Value {
+    let mut marks: BTreeMap<(u64, String), usize> = BTreeMap::new();
+    for past in job.history.iter() {
+        if let Some(origin) = &past.origin {
+            *marks.entry((origin.at.as_millis() / 60_000, reason_name(&past.step))).or_default() +=
+                1;
+        }
+    }
+    marks.into_iter().map(|((minute, reason), count)| json!([minute, reason, count])).collect()
+}
+
+pub(super) fn times(ratio: Ratio) -> f64 {
+    f64::from(ratio.millionths()) / 1e6
+}
+
+/// Rounds a number to three digits after the point, to keep the page's data short.
+pub(super) fn round(value: f64) -> f64 {
+    (value * 1e3).round() / 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use mandoline_core::balance::{self, BalancePolicy, Round};
+    use mandoline_core::command::Command;
+    use mandoline_core::name::JobName;
+    use mandoline_core::spec::JobSpec;
+    use mandoline_core::state::ClusterState;
+    use mandoline_core::task::TaskInfo;
+
+    use super::*;
+
+    #[test]
+    fn a_round_is_explained_by_the_loads_before_it() {
+        let kv: JobName = "kv".parse().unwrap();
+        let spec = JobSpec::new(kv.clone());
+        let policy = || BalancePolicy::from(&spec);
+        let mut state = ClusterState::default();
+        state.apply(Command::ApplyJob { spec: spec.clone(), if_version: None }).unwrap();
+        for id in 1..=3 {
+            let name = format!("kv-{id}").parse().unwrap();
+            let info = TaskInfo::new(name, id, format!("h:{id}").parse().unwrap());
+            state.apply(Command::Register { job: kv.clone(), info, stopped: None }).unwrap();
+        }
+        let assignment = Arc::clone(&state.jobs[&kv].assignment);
+        let loads = vec![Load::ZERO; assignment.slices.count()];
+        let first = Round { fresh: true, ..Round::new(assignment, loads, policy()) };
+        let plan = balance::plan(&first);
+        let placed = plan.moves().count();
+        state.apply(Command::ApplyPlan { job: kv.clone(), plan }).unwrap();
+
+        let job = &state.jobs[&kv];
+        let hot = *job.assignment.tasks.keys().next().unwrap();
+        let load = |(_, assigned): (_, &mandoline_core::assignment::SliceAssignment)| {
+            Load::from_milli(if assigned.replicas.of(hot).is_some() { 3_000 } else { 1_000 })
+        };
+        let loads = job.assignment.slices.iter().map(load).collect();
+        let round = Round::new(Arc::clone(&job.assignment), loads, policy());
+        let next =
+            NextRound { round: Some(round), hold: None, due: Duration::ZERO, limits: vec![] };
+        let page = describe(job, Some(&next), &BTreeMap::new(), &[]);
+
+        let busiest = &page["busiest"][0];
+        assert_eq!(busiest["name"], "kv-1");
+        assert!(busiest["of_mean"].as_f64() > page["ceiling"].as_f64(), "{busiest}");
+        assert!((0.3..0.36).contains(&busiest["keys"].as_f64().unwrap()), "{busiest}");
+        assert!(page["idlest"]["of_mean"].as_f64() < Some(0.7), "{page}");
+        assert!(page["next_moves"].as_u64() > Some(0));
+        assert_eq!(page["next_reasons"], json!([["load", page["next_moves"]]]));
+        // The first plan is one round, however many slices it placed.
+        let rounds = page["rounds"].as_array().unwrap();
+        assert_eq!(rounds.len(), 1, "{rounds:?}");
+        assert_eq!(rounds[0]["reasons"], json!([["first", placed]]));
+        assert_eq!(page["moves"][0]["generation"], rounds[0]["generation"]);
+    }
+}
