@@ -1,11 +1,16 @@
 //! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast
 //! error.
 
+mod smoothing;
+mod accuracy;
+
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
+use crate::forecast::accuracy::{TaskLoads, errors};
+use crate::forecast::smoothing::Estimate;
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::{HotKey, load_within};
@@ -14,6 +19,8 @@ use crate::slice::Slice;
 use crate::slice_map::{SliceCursor, SliceMap};
 use crate::spec::Ratio;
 use crate::task::SessionId;
+
+pub use smoothing::Smoothing;
 
 /// The expected load of each slice in the next round, and the recent forecast error.
 #[derive(Clone, Debug)]
@@ -35,64 +42,6 @@ pub struct Forecast {
     surprises: VecDeque<u32>,
     /// Whether any load was ever measured.
     measured: bool,
-}
-
-/// How measurements become estimates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Smoothing {
-    /// The minimum weight of a new measurement, as a percentage. The first measurements of an
-    /// estimate have equal weights.
-    pub gain: u32,
-    /// The threshold for replacing an estimate by a new measurement, in tenths of standard
-    /// deviations of counting noise. It comes on top of the deviation that the unluckiest slice has
-    /// by chance.
-    pub news: u32,
-    /// How strongly measurement errors beyond counting noise widen the band: an exponent for their
-    /// ratio to the noise, as a percentage. At 100 the band of a bursty job is as wide as its
-    /// bursts, and nothing is evened out.
-    pub excess: u32,
-    /// The long-run load rises by this fraction (1/n) of the difference to a higher measurement.
-    pub rise: u32,
-    /// The long-run load falls by this fraction (1/n) of the difference to a lower measurement. It
-    /// falls slowly, because hot slices tend to return.
-    pub fall: u32,
-}
-
-impl Smoothing {
-    /// The values used for every job.
-    pub const STANDARD: Self = Self { gain: 5, news: 8, excess: 50, rise: 16, fall: 128 };
-}
-
-/// The estimated load of one slice.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Estimate {
-    /// The load in millionths of a unit a second. A slice of a quiet job has a few thousandths, and
-    /// rounding those in each round would wear them away.
-    micro: u64,
-    /// The long-run load. It rises slowly, and falls more slowly still.
-    usual: Load,
-    /// The number of measurements in the estimate, up to 255.
-    age: u8,
-}
-
-impl Estimate {
-    const fn new(load: Load, usual: Load, age: u8) -> Self {
-        Self { micro: load.milli().saturating_mul(1_000), usual, age }
-    }
-
-    const fn load(&self) -> Load {
-        Load::from_milli(self.micro.saturating_add(500) / 1_000)
-    }
-}
-
-/// The sums over the slices of one task, at an update.
-#[derive(Clone, Copy, Debug, Default)]
-struct TaskLoads {
-    /// The forecast before the update.
-    expected: Load,
-    measured: Load,
-    /// The forecast after the update.
-    forecast: Load,
 }
 
 /// How many rounds of surprises to remember. Their median ignores single events.
@@ -361,78 +310,6 @@ const HOT_SHARE: u64 = 1_000;
 fn any(estimate: &SliceMap<Estimate>) -> bool {
     estimate.values().any(|estimate| estimate.load() > Load::ZERO)
 }
-
-impl Smoothing {
-    /// Returns how many measurements an estimate is worth. In the long run this is (2 - gain) /
-    /// gain.
-    fn measurements(self, age: u8) -> f64 {
-        let gain = f64::from(self.gain) / 100.0;
-        f64::from(age.max(1)).min((2.0 - gain) / gain)
-    }
-
-    /// Returns how many standard deviations a measurement of one of `slices` may be off by chance.
-    fn news_above(self, slices: usize) -> f64 {
-        // Of n slices the unluckiest is sqrt(2 ln n) deviations off.
-        (2.0 * (slices.max(2) as f64).ln()).sqrt() + f64::from(self.news) / 10.0
-    }
-
-    /// Moves an estimate towards a measurement: all the way if it is over `news` deviations off,
-    /// and else a little.
-    fn blend(self, old: Estimate, new: Load, window: Duration, news: f64) -> Estimate {
-        // Counts one unit as one request. Twice the root of a count has a standard deviation of
-        // one, whatever the count (Anscombe, 1948). So a few more requests for a cold slice are not
-        // significant.
-        let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
-        let stable = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
-        let deviations = (stable(new) - stable(old.load())).abs();
-        if deviations > news {
-            return Estimate::new(new, old.usual, 1);
-        }
-        let age = old.age.saturating_add(1);
-        let gain = u64::from(self.gain.max(100 / u32::from(age)));
-        let kept = old.micro - old.micro.saturating_mul(gain).div_ceil(100);
-        Estimate { micro: kept.saturating_add(new.milli().saturating_mul(10 * gain)), age, ..old }
-    }
-
-    /// Moves the long-run load towards a measurement.
-    fn drift(self, usual: Load, new: Load) -> Load {
-        let usual = usual.milli();
-        let new = new.milli();
-        let rounds = |rounds: u32| u64::from(rounds.max(1));
-        Load::from_milli(if new > usual {
-            usual + (new - usual) / rounds(self.rise)
-        } else {
-            usual - (usual - new).div_ceil(rounds(self.fall))
-        })
-    }
-}
-
-/// Returns the typical error and the worst surprise, in millionths of the mean.
-///
-/// The typical error is the median over the tasks, so one outlier has little weight. For a normal
-/// distribution a standard deviation is 1.48 medians. Of n tasks the unluckiest is sqrt(2 ln n)
-/// deviations off by chance; anything beyond that is a surprise.
-fn errors(tasks: &PerSession<Option<TaskLoads>>) -> (u32, u32) {
-    let tasks = tasks.iter().filter_map(|(_, loads)| *loads);
-    let tasks: Vec<(Load, Load)> = tasks.map(|task| (task.expected, task.measured)).collect();
-    let total: u64 = tasks.iter().map(|(_, measured)| measured.milli()).sum();
-    let count = tasks.len() as u64;
-    let mean = u128::from((total / count.max(1)).max(1));
-    let mut errors: Vec<u64> = tasks.iter().map(|(e, m)| e.milli().abs_diff(m.milli())).collect();
-    errors.sort_unstable();
-    let median = errors.get(errors.len() / 2).copied().unwrap_or(0);
-    let above = tasks.iter().map(|(e, m)| m.milli().saturating_sub(e.milli()));
-    let worst = u128::from(above.max().unwrap_or(0)) * 1_000_000 / mean;
-    let deviation = u128::from(median) * 1_480_000 / mean;
-    // ln n = 0.693 log2 n; the root in thousandths.
-    let unluckiest = (2 * 693 * 1_000 * u64::from(count.max(2).ilog2())).isqrt();
-    let by_chance = deviation * u128::from(unluckiest) / 1_000;
-    let bounded = |millionths: u128| millionths.min(MOST) as u32;
-    (bounded(deviation), bounded(worst.saturating_sub(by_chance)))
-}
-
-/// An error counts as one mean load at most, in millionths.
-const MOST: u128 = 1_000_000;
 
 #[cfg(test)]
 mod tests {
