@@ -7,6 +7,9 @@
 mod command_error;
 mod records;
 mod job;
+mod sessions;
+mod pins;
+mod plans;
 mod hand_off_steps;
 mod spill_labels;
 mod restore;

@@ -1,11 +1,17 @@
 //! Both ends of the lease, as transcripts of events and actions.
 
 use std::fmt::Write;
+use std::sync::Arc;
 
 use super::*;
-use crate::assignment::Replicas;
+use crate::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use crate::generation::Generation;
+use crate::hand_off::{HandOffId, HandOffPhase, Transit};
+use crate::key_hash::SliceKey;
 use crate::name::TaskName;
-use crate::task::{Address, Task, TaskInfo, TaskPhase};
+use crate::slice::Slice;
+use crate::task::{Address, SessionId, Task, TaskInfo, TaskPhase};
+use crate::time::Time;
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);

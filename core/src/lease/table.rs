@@ -1,0 +1,113 @@
+//! The leader's end of the lease: which renewals to grant, and when each lease is certainly over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::lease::Margin;
+use crate::name::JobName;
+use crate::task::SessionId;
+use crate::time::Time;
+
+/// A renewal that waits for a confirmation of leadership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Renewal {
+    /// The job.
+    pub job: JobName,
+    /// The session.
+    pub session: SessionId,
+    /// The number of the renewal.
+    pub request: u64,
+}
+
+/// The leader's end of the lease: it knows when each session's lease is certainly over.
+#[derive(Clone, Debug)]
+pub struct LeaseTable {
+    margin: Margin,
+    leases: BTreeMap<SessionId, Lease>,
+    /// Renewals that arrived after the current confirmation began, and so wait for the next one.
+    waiting: Vec<Renewal>,
+    confirming: Option<Vec<Renewal>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    length: Duration,
+    /// When the last renewal arrived that may have been granted.
+    renewed: Time,
+    /// Whether the end of the session was proposed. It is granted nothing after that, whatever
+    /// happens to the proposal.
+    denied: bool,
+}
+
+impl LeaseTable {
+    /// Creates an empty table.
+    pub const fn new(margin: Margin) -> Self {
+        Self { margin, leases: BTreeMap::new(), waiting: Vec::new(), confirming: None }
+    }
+
+    /// Adds a session as if it had just renewed its lease, because the previous leader may have
+    /// granted it a renewal just now.
+    pub fn admit(&mut self, now: Time, session: SessionId, length: Duration) {
+        self.leases.entry(session).or_insert(Lease { length, renewed: now, denied: false });
+    }
+
+    /// Removes a session that has ended.
+    pub fn forget(&mut self, session: SessionId) {
+        self.leases.remove(&session);
+    }
+
+    /// Adds a renewal, unless the session is being ended. Returns true if leadership must be
+    /// confirmed.
+    pub fn request(&mut self, now: Time, renewal: Renewal) -> bool {
+        let Some(lease) = self.leases.get_mut(&renewal.session).filter(|lease| !lease.denied)
+        else {
+            return false;
+        };
+        lease.renewed = now;
+        // Only the newest renewal of a session counts.
+        self.waiting.retain(|other| other.session != renewal.session);
+        self.waiting.push(renewal);
+        self.begin()
+    }
+
+    /// Takes the result of a confirmation. Returns the renewals to grant, and true if another
+    /// confirmation must begin.
+    pub fn confirmed(&mut self, leads: bool) -> (Vec<Renewal>, bool) {
+        let mut granted = self.confirming.take().unwrap_or_default();
+        granted.retain(|renewal| {
+            leads && self.leases.get(&renewal.session).is_some_and(|lease| !lease.denied)
+        });
+        (granted, self.begin())
+    }
+
+    fn begin(&mut self) -> bool {
+        if self.confirming.is_some() || self.waiting.is_empty() {
+            return false;
+        }
+        self.confirming = Some(std::mem::take(&mut self.waiting));
+        true
+    }
+
+    /// Returns true if a session's lease is certainly over. An unknown session has none.
+    pub fn is_over(&self, now: Time, session: SessionId) -> bool {
+        self.over_at(session).is_none_or(|over| over <= now)
+    }
+
+    /// Returns when a session's lease is over, unless it is renewed.
+    pub fn over_at(&self, session: SessionId) -> Option<Time> {
+        let lease = self.leases.get(&session)?;
+        Some(lease.renewed + self.margin.leader_lease(lease.length))
+    }
+
+    /// Returns true if a session is denied renewals.
+    pub fn is_denied(&self, session: SessionId) -> bool {
+        self.leases.get(&session).is_some_and(|lease| lease.denied)
+    }
+
+    /// Denies further renewals to a session, before its end is proposed.
+    pub fn deny(&mut self, session: SessionId) {
+        if let Some(lease) = self.leases.get_mut(&session) {
+            lease.denied = true;
+        }
+    }
+}
