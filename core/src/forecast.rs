@@ -1,16 +1,21 @@
-//! Forecasts the load for the next round from smoothed measurements, and tracks the recent forecast
-//! error.
+//! Forecasts the load of the next round from smoothed measurements.
+//!
+//! - An *estimate* is the moving average of a slice's load (`smoothing`).
+//! - *Counting noise* is the random variation of a count of n requests: about sqrt(n).
+//! - The *error* is how far the estimated load of a task is typically off.
+//! - A *surprise* is load that exceeds a task's forecast by more than chance explains (`accuracy`).
+//!
+//! The planner widens its band by errors and surprises, so that they move no slices.
 
 mod smoothing;
 mod accuracy;
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
-use crate::forecast::accuracy::{TaskLoads, errors};
-use crate::forecast::smoothing::Estimate;
+use crate::forecast::accuracy::{ErrorHistory, RoundErrors, TaskLoads};
+use crate::forecast::smoothing::{Estimate, to_f64};
 use crate::load::Load;
 use crate::load_table::LoadTable;
 use crate::report::{HotKey, load_within};
@@ -29,23 +34,17 @@ pub struct Forecast {
     /// The loads of the tasks that had slices at the last update.
     tasks: PerSession<Option<TaskLoads>>,
     smoothing: Smoothing,
-    // Hot keys in order, except those with a slice of their own. Each is included in the estimate
-    // of its slice.
+    /// Hot keys in order, except those with a slice of their own. Each is included in the estimate
+    /// of its slice.
     hot: Vec<HotKey>,
-    // The typical difference between a task's measured and forecast load, in millionths of the mean
-    // load.
-    seen: u32,
+    history: ErrorHistory,
+    /// The typical error of a task's estimated load, relative to the mean.
     error: Ratio,
-    // Below this load, the estimate of a task rests on too few requests.
-    telling_load: Load,
-    // The surprises of the last rounds, the newest last.
-    surprises: VecDeque<u32>,
+    /// Below this load, the estimate of a task rests on too few requests.
+    min_significant_load: Load,
     /// Whether any load was ever measured.
-    measured: bool,
+    has_measurements: bool,
 }
-
-/// How many rounds of surprises to remember. Their median ignores single events.
-const SURPRISES: usize = 9;
 
 impl Forecast {
     /// Starts from the loads stored with the assignment.
@@ -63,13 +62,16 @@ impl Forecast {
             let once = mean.share(if replicas > 1 { replicas as u128 } else { 0 }, REPLICA_SHARE);
             Estimate::new(assigned.load, assigned.load.max(once), 1)
         });
-        let measured = any(&estimate);
-        let hot = Vec::new();
-        let error = Ratio::from_millionths(0);
-        let surprises = VecDeque::new();
-        let tasks = assignment.per_task();
-        let telling_load = Load::ZERO;
-        Self { estimate, tasks, smoothing, hot, seen: 0, error, telling_load, surprises, measured }
+        Self {
+            has_measurements: has_load(&estimate),
+            estimate,
+            tasks: assignment.per_task(),
+            smoothing,
+            hot: Vec::new(),
+            history: ErrorHistory::new(),
+            error: Ratio::percent(0),
+            min_significant_load: Load::ZERO,
+        }
     }
 
     /// Takes the measurements since the last round.
@@ -100,7 +102,7 @@ impl Forecast {
             if !longest.is_zero() {
                 let sure = at_least(sum, longest);
                 let usual = smoothing.drift(estimate.usual, sure);
-                *estimate = match self.measured {
+                *estimate = match self.has_measurements {
                     true => Estimate { usual, ..smoothing.blend(*estimate, sum, longest, news) },
                     false => Estimate::new(sum, sure, 1),
                 };
@@ -112,13 +114,13 @@ impl Forecast {
             }
         }
         self.hot = self.hot_in(table, window);
-        let (seen, surprise) = errors(&tasks);
+        let errors = RoundErrors::of(&tasks);
         self.tasks = tasks;
         // Without measurements there was no forecast to compare with.
-        if self.measured {
-            self.seen = if self.seen == 0 { seen } else { self.seen / 10 * 8 + seen / 10 * 2 };
+        if self.has_measurements {
+            self.history.note_deviation(errors.deviation);
         }
-        self.measured = self.measured || any(&self.estimate);
+        self.has_measurements = self.has_measurements || has_load(&self.estimate);
         let measurements = self.measurements_behind();
         // An early round may have no reports. That makes the estimates no more certain.
         if !window.is_zero() {
@@ -126,23 +128,22 @@ impl Forecast {
             let seconds = window.as_secs_f64() * measurements;
             self.telling_load = Load::from_milli((TELLING * 1_000.0 / seconds).ceil() as u64);
         }
-        self.surprises.push_back(surprise);
-        self.surprises.drain(..self.surprises.len().saturating_sub(SURPRISES));
+        self.history.note_surprise(errors.surprise);
     }
 
     /// Returns the typical error of a task's estimated load. It is the counting noise after
     /// averaging, scaled up if measurements were off by more than counting noise.
     fn uncertainty(&self, assignment: &Assignment, window: Duration, measurements: f64) -> Ratio {
         let total: Load = self.estimate.values().map(Estimate::load).sum();
-        let once = total.units() * window.as_secs_f64();
-        let averaged = once / measurements;
+        let requests = total.units() * window.as_secs_f64();
+        // The variance of a count equals the count, and averaging divides it.
+        let variance = requests / measurements;
         let tasks = assignment.tasks.len().max(1) as f64;
-        let mean = (once / tasks).max(1.0);
-        let chance = (once / tasks).sqrt() / mean;
-        let more = (f64::from(self.seen) / 1e6 / chance.max(1e-9))
-            .max(1.0)
-            .powf(f64::from(self.smoothing.excess) / 100.0);
-        let error = (averaged / tasks).sqrt() / mean * more;
+        let mean = (requests / tasks).max(1.0);
+        let noise = (requests / tasks).sqrt() / mean;
+        let burstiness = (to_f64(self.history.deviation()) / noise.max(1e-9)).max(1.0);
+        let widening = burstiness.powf(to_f64(self.smoothing.burst_exponent()));
+        let error = (variance / tasks).sqrt() / mean * widening;
         Ratio::from_millionths((error * 1e6).min(1e6) as u32)
     }
 
@@ -266,7 +267,7 @@ impl Forecast {
 
     /// Returns true if no load was ever measured.
     pub const fn is_fresh(&self) -> bool {
-        !self.measured
+        !self.has_measurements
     }
 
     /// Returns the recent error of estimated task loads, relative to the mean task load.
@@ -277,12 +278,7 @@ impl Forecast {
     /// Returns how far the worst task's load exceeded its forecast beyond chance, relative to the
     /// mean task load. This is the median of the last rounds.
     pub fn surprise(&self) -> Ratio {
-        // Missing rounds count as zero, because the first measurements of a job are always a
-        // surprise.
-        let mut sorted = [0; SURPRISES];
-        sorted.iter_mut().zip(&self.surprises).for_each(|(slot, seen)| *slot = *seen);
-        sorted.sort_unstable();
-        Ratio::from_millionths(sorted[SURPRISES / 2])
+        self.history.median_surprise()
     }
 }
 
@@ -296,8 +292,8 @@ fn at_least(load: Load, window: Duration) -> Load {
 /// The assumed load of a replica when it was added: the mean task load divided by this.
 const REPLICA_SHARE: u128 = 12;
 
-/// The load of a task says something from this many requests on. Chance still changes it by a fifth
-/// then.
+/// The load of a task is significant from this many requests on. Counting noise is still a fifth of
+/// the load then.
 const TELLING: f64 = 20.0;
 
 /// A key can be hot from this many requests in a round on. That is three standard deviations of
@@ -307,7 +303,7 @@ const COUNTS_MIN: f64 = 9.0;
 /// A hot key is forgotten when its load falls below that of its slice divided by this.
 const HOT_SHARE: u64 = 1_000;
 
-fn any(estimate: &SliceMap<Estimate>) -> bool {
+fn has_load(estimate: &SliceMap<Estimate>) -> bool {
     estimate.values().any(|estimate| estimate.load() > Load::ZERO)
 }
 

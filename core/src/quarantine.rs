@@ -97,13 +97,30 @@ pub struct CrashHistory {
     generations: BTreeMap<Generation, Time>,
     /// When each task first joined and when it was last seen. A crashed task that returns under its
     /// name counts as the same.
-    joined: BTreeMap<TaskName, (Time, Time)>,
+    lifetimes: BTreeMap<TaskName, TaskLifetime>,
     crashes: VecDeque<CrashRecord>,
 }
 
-/// Crashes by index, each with the time that the task had held the ranges; and the ranges they have
-/// in common.
-type Suspect = (Vec<(usize, Duration)>, Vec<Slice>);
+#[derive(Clone, Debug)]
+struct TaskLifetime {
+    joined_at: Time,
+    last_seen: Time,
+}
+
+/// Ranges that the same tasks held when they crashed.
+struct SuspectRanges {
+    /// The oldest is first.
+    crashes: Vec<SuspectCrash>,
+    slices: Vec<Slice>,
+}
+
+/// The crash of a task that held suspect ranges.
+struct SuspectCrash {
+    /// The index in `CrashHistory::crashes`.
+    index: usize,
+    /// The longest time that the task had held one of the ranges.
+    held: Duration,
+}
 
 #[derive(Clone, Debug)]
 struct CrashRecord {
@@ -123,8 +140,8 @@ impl CrashHistory {
     /// Creates a history without crashes.
     pub fn new(now: Time, assignment: &Assignment) -> Self {
         let generations = BTreeMap::new();
-        let joined = BTreeMap::new();
-        let mut record = Self { began: now, generations, joined, crashes: VecDeque::new() };
+        let lifetimes = BTreeMap::new();
+        let mut record = Self { began: now, generations, lifetimes, crashes: VecDeque::new() };
         record.sync(now, assignment);
         record.generations.clear();
         record
@@ -137,21 +154,29 @@ impl CrashHistory {
             self.generations.pop_first();
         }
         for task in assignment.tasks.values() {
-            self.joined.entry(task.info.name.clone()).or_insert((now, now)).1 = now;
+            let new = TaskLifetime { joined_at: now, last_seen: now };
+            self.lifetimes.entry(task.info.name.clone()).or_insert(new).last_seen = now;
         }
-        self.joined.retain(|_, (_, last)| now.since(*last) < RETURNS_WITHIN);
+        self.lifetimes.retain(|_, lifetime| now.since(lifetime.last_seen) < RETURNS_WITHIN);
     }
 
     /// Records the crash of a session with its current slices. Repeated calls have no effect.
     /// `grain` is the precision of the times.
-    pub fn note_crash(&mut self, at: Time, session: SessionId, of: &Assignment, grain: Duration) {
-        let Some(task) = of.tasks.get(&session) else { return };
+    pub fn note_crash(
+        &mut self,
+        at: Time,
+        session: SessionId,
+        assignment: &Assignment,
+        grain: Duration,
+    ) {
+        let Some(task) = assignment.tasks.get(&session) else { return };
         if self.crashes.iter().any(|crash| crash.session == session) {
             return;
         }
-        let known = self.joined.entry(task.info.name.clone()).or_insert((self.began, at));
-        let joined = known.0;
-        known.1 = at;
+        let new = TaskLifetime { joined_at: self.began, last_seen: at };
+        let lifetime = self.lifetimes.entry(task.info.name.clone()).or_insert(new);
+        lifetime.last_seen = at;
+        let joined = lifetime.joined_at;
         let since = |generation: Generation| {
             let known = self.generations.range(generation..).next();
             match known {
@@ -160,15 +185,16 @@ impl CrashHistory {
             }
             .max(joined)
         };
-        let held =
-            of.of(session).map(|(slice, replica)| (slice, at.since(since(replica.since)) + grain));
+        let held = assignment
+            .of(session)
+            .map(|(slice, replica)| (slice, at.since(since(replica.since)) + grain));
         let noted = CrashRecord {
             session,
             task: task.info.name.clone(),
             incarnation: task.info.incarnation,
             at,
             lived: at.since(joined) + grain,
-            tasks: of.serving_tasks().count(),
+            tasks: assignment.serving_tasks().count(),
             held: held.take(HELD_MAX).collect(),
         };
         self.crashes.push_back(noted);
@@ -209,13 +235,15 @@ impl CrashHistory {
             return None;
         }
         let suspects = self.suspects();
-        let worth = suspects.into_iter().filter(|(crashes, slices)| {
+        let worth = suspects.into_iter().filter(|SuspectRanges { crashes, slices }| {
             crashes.len() >= (after as usize).max(2) && self.is_beyond_chance(now, crashes, slices)
         });
-        let (crashes, slices) = worth.max_by(|(a, left), (b, right)| {
-            a.len().cmp(&b.len()).then_with(|| width(right).cmp(&width(left)))
+        // The most crashes win, and then the fewest keys.
+        let SuspectRanges { crashes, slices } = worth.max_by(|a, b| {
+            let by_crashes = a.crashes.len().cmp(&b.crashes.len());
+            by_crashes.then_with(|| width(&b.slices).cmp(&width(&a.slices)))
         })?;
-        let evidence = |(place, held): &(usize, Duration)| {
+        let evidence = |SuspectCrash { index, held }: &SuspectCrash| {
             let CrashRecord { session, task, at, .. } = &self.crashes[*place];
             Crash { session: *session, task: task.clone(), before: now.since(*at), held: *held }
         };
@@ -223,9 +251,8 @@ impl CrashHistory {
         Some(QuarantineProposal { slices, crashes: evidence })
     }
 
-    /// Returns the ranges that several crashed tasks held. Each comes with the indexes of the
-    /// crashes, and the longest time that each task had held the range.
-    fn suspects(&self) -> Vec<Suspect> {
+    /// Returns the ranges that several crashed tasks held.
+    fn suspects(&self) -> Vec<SuspectRanges> {
         let mut edges = BTreeSet::new();
         for (slice, _) in self.crashes.iter().flat_map(|crash| &crash.held) {
             edges.insert(slice.first());
@@ -251,7 +278,9 @@ impl CrashHistory {
         suspects
             .into_iter()
             .map(|(places, (times, slices))| {
-                (places.into_iter().zip(times).collect(), union(slices))
+                let crashes = places.into_iter().zip(times);
+                let crashes = crashes.map(|(index, held)| SuspectCrash { index, held }).collect();
+                SuspectRanges { crashes, slices: union(slices) }
             })
             .collect()
     }
@@ -269,9 +298,9 @@ impl CrashHistory {
 
     /// Returns true if the crashes on a range are beyond chance. They must also involve several
     /// tasks, and the range must be at most half of the last task's keys.
-    fn is_beyond_chance(&self, now: Time, crashes: &[(usize, Duration)], slices: &[Slice]) -> bool {
+    fn is_beyond_chance(&self, now: Time, crashes: &[SuspectCrash], slices: &[Slice]) -> bool {
         debug_assert!(crashes.len() > 1, "one crash is no pattern");
-        let noted = |(place, _): &(usize, Duration)| &self.crashes[*place];
+        let noted = |crash: &SuspectCrash| &self.crashes[crash.index];
         let first = noted(&crashes[0]);
         let last = noted(&crashes[crashes.len() - 1]);
         let names: BTreeSet<&TaskName> = crashes.iter().map(|crash| &noted(crash).task).collect();
@@ -284,14 +313,14 @@ impl CrashHistory {
         let watched = now.since(self.began).min(REMEMBERED).as_secs_f64().max(1.0);
         let mut hits = first.held.len() as f64;
         let mut soon = 1.0;
-        for (place, held) in &crashes[1..] {
+        for SuspectCrash { index, held } in &crashes[1..] {
             let CrashRecord { lived, tasks, .. } = &self.crashes[*place];
             hits /= (*tasks).max(1) as f64;
             let held = held.as_secs_f64();
             soon *= (held / lived.as_secs_f64().max(held)).max(others / watched * held).min(1.0);
         }
         // All crashes from the first to the last of these, with or without the range.
-        let all = crashes[crashes.len() - 1].0 - crashes[0].0 + 1;
+        let all = crashes[crashes.len() - 1].index - crashes[0].index + 1;
         hits.min(1.0) * soon * binomial(all - 1, crashes.len() - 1) <= UNLIKELY
     }
 }

@@ -8,23 +8,23 @@
 //! All times are soft state. A new leader starts as if missing tasks had just left. It refuses
 //! restarts until all permissions of its predecessor have been used or have expired.
 
+mod absences;
+mod permits;
+mod grace_periods;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::name::TaskName;
+use crate::restart::absences::Absences;
+use crate::restart::grace_periods::GracePeriods;
+use crate::restart::permits::Permits;
 use crate::slice::Slice;
 use crate::spec::Consistency;
 use crate::state::Job;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
-/// How long to wait for a task to come back. After that it counts as removed.
-const AWAY_FOR: Duration = Duration::from_secs(120);
-/// How long a permission to restart is valid. The task is expected to stop soon, because the same
-/// script that stops it asks for the permission.
-const PERMITTED_FOR: Duration = Duration::from_secs(10);
-/// When to propose the end of a grace period again, if the proposal has failed.
-const FORGET_AGAIN: Duration = Duration::from_millis(100);
 /// How many tasks to name in a refusal.
 const NAMED_MAX: usize = 5;
 
@@ -33,14 +33,9 @@ const NAMED_MAX: usize = 5;
 pub struct Restarts {
     /// The tasks at the last update.
     known_tasks: BTreeMap<TaskName, KnownTask>,
-    /// Tasks that are not back, each with the time when it left.
-    away: BTreeMap<TaskName, Time>,
-    /// Tasks that may restart but are still there, each with the end of its permission.
-    permitted: BTreeMap<TaskName, (SessionId, Time)>,
-    /// Reserved slices by task, each with the end of the grace period.
-    graces: BTreeMap<TaskName, (SessionId, Time)>,
-    /// Until when permissions of the previous leader may still be in use.
-    unknown_until: Option<Time>,
+    absences: Absences,
+    permits: Permits,
+    grace_periods: GracePeriods,
 }
 
 #[derive(Clone, Debug)]
@@ -102,82 +97,48 @@ impl Restarts {
     /// Starts with the current tasks of a job.
     pub fn new(now: Time, job: &Job) -> Self {
         let has_tasks = !job.assignment.tasks.is_empty();
-        let unknown_until = has_tasks.then_some(now + PERMITTED_FOR);
-        let mut restarts = Self { unknown_until, ..Self::default() };
+        let mut restarts = Self { permits: Permits::new(now, has_tasks), ..Self::default() };
         restarts.sync(now, job);
-        restarts.away = job.departed.iter().map(|name| (name.clone(), now)).collect();
+        restarts.absences.note_departures(now, job.departed.iter().cloned());
         restarts
     }
 
     /// Updates the tasks after a change of the job.
     pub fn sync(&mut self, now: Time, job: &Job) {
         self.expire(now);
-        self.sync_graces(now, job);
+        self.grace_periods.sync(now, job);
         let tasks = job.assignment.tasks.values().map(|task| {
             let leaves = task.phase == TaskPhase::Draining;
             (task.info.name.clone(), KnownTask { session: task.session, leaves })
         });
         let before = std::mem::replace(&mut self.known_tasks, tasks.collect());
-        self.note_arrivals(&before);
         let tasks = &self.known_tasks;
-        let left = before.into_keys().filter(|name| !tasks.contains_key(name));
-        self.away.extend(left.map(|name| (name, now)));
-        self.permitted.retain(|name, (session, _)| {
-            tasks.get(name).is_some_and(|seen| seen.session == *session && !seen.leaves)
+        for name in tasks.keys().filter(|name| !before.contains_key(*name)) {
+            self.absences.note_arrival(name);
+        }
+        let departed = before.into_keys().filter(|name| !tasks.contains_key(name));
+        self.absences.note_departures(now, departed);
+        self.permits.remove_used(|name, session| {
+            tasks.get(name).is_some_and(|task| task.session == session && !task.leaves)
         });
     }
 
-    /// Ends one absence for each task that has joined.
-    fn note_arrivals(&mut self, before: &BTreeMap<TaskName, KnownTask>) {
-        for name in self.known_tasks.keys().filter(|name| !before.contains_key(*name)) {
-            // If task names are random, as in a Kubernetes Deployment, a new task counts as the
-            // return of the one that has been away longest.
-            let longest = || self.away.iter().min_by_key(|(_, since)| **since);
-            if let Some((returned, _)) = self.away.get_key_value(name).or_else(longest) {
-                self.away.remove(&returned.clone());
-            }
-        }
-    }
-
-    /// Updates the grace periods. Each begins when the reserved slices are first seen.
-    fn sync_graces(&mut self, now: Time, job: &Job) {
-        if job.spec.local_disks.is_some() {
-            return self.graces.clear();
-        }
-        let kept = |name: &TaskName| job.reserved.get(name).map(|kept| kept.session);
-        self.graces.retain(|name, (session, _)| kept(name) == Some(*session));
-        for (name, kept) in &job.reserved {
-            let grace = (kept.session, now + job.spec.grace);
-            self.graces.entry(name.clone()).or_insert(grace);
-        }
-    }
-
-    /// Removes expired entries.
     fn expire(&mut self, now: Time) {
-        self.away.retain(|_, left| now.since(*left) < AWAY_FOR);
-        self.permitted.retain(|_, (_, until)| now < *until);
-        self.unknown_until = self.unknown_until.filter(|until| now < *until);
+        self.absences.expire(now);
+        self.permits.expire(now);
     }
 
     /// Returns the expired grace periods. Each is returned again until its end was applied.
     pub fn expired_graces(&mut self, now: Time) -> Vec<(TaskName, SessionId)> {
-        let mut over = Vec::new();
-        for (name, (session, until)) in &mut self.graces {
-            if *until <= now {
-                *until = now + FORGET_AGAIN;
-                over.push((name.clone(), *session));
-            }
-        }
-        over
+        self.grace_periods.poll_expired(now)
     }
 
     /// Returns when to call `expired_graces` next.
     pub fn deadline(&self) -> Option<Time> {
-        self.graces.values().map(|(_, until)| *until).min()
+        self.grace_periods.deadline()
     }
 
-    /// Checks if a task may restart now. If so, it counts as unavailable from then on. `hears`
-    /// tells which tasks are connected.
+    /// Checks if a task may restart now. If so, it counts as unavailable from then on.
     pub fn may_restart(
         &mut self,
         now: Time,
@@ -186,11 +147,11 @@ impl Restarts {
         hears: impl Fn(SessionId) -> bool,
     ) -> Result<(), RestartDenied> {
         self.expire(now);
-        if let Some(until) = self.unknown_until {
+        if let Some(until) = self.permits.unknown_until() {
             return Err(RestartDenied::Unknown(until.since(now)));
         }
-        let others = self.others(job, task, &hears);
-        let tasks = job.assignment.tasks.len() + self.away.len();
+        let others = self.other_unavailable_tasks(job, task, &hears);
+        let tasks = job.assignment.tasks.len() + self.absences.tasks().len();
         let limit = job.spec.max_unavailable.of(tasks);
         if others.len() >= limit {
             return Err(RestartDenied::Others { limit, others: others.into_iter().collect() });
@@ -200,7 +161,7 @@ impl Restarts {
             other.phase == TaskPhase::Serving
                 && other.info.name != *task
                 && hears(session)
-                && !self.permitted.contains_key(&other.info.name)
+                && !self.permits.contains(&other.info.name)
         };
         let replicated = job.spec.replicas.min > 1;
         let hands_off =
@@ -212,23 +173,23 @@ impl Restarts {
             return Err(RestartDenied::LastReplica(slice));
         }
         if let Some(seen) = self.known_tasks.get(task) {
-            self.permitted.insert(task.clone(), (seen.session, now + PERMITTED_FOR));
+            self.permits.grant(now, task.clone(), seen.session);
         }
         Ok(())
     }
 
     /// Returns the other unavailable tasks, each with the reason.
-    fn others(
+    fn other_unavailable_tasks(
         &self,
         job: &Job,
         task: &TaskName,
         hears: impl Fn(SessionId) -> bool,
     ) -> BTreeMap<TaskName, Unavailability> {
         let waited = job.reserved.keys().filter(|name| !self.known_tasks.contains_key(*name));
-        let away = self.away.keys().chain(waited).map(|name| (name, Unavailability::Away));
+        let away = self.absences.tasks().chain(waited).map(|name| (name, Unavailability::Away));
         let silent = self.known_tasks.iter().filter(|(_, seen)| !hears(seen.session));
         let silent = silent.map(|(name, _)| (name, Unavailability::Silent));
-        let told = self.permitted.keys().map(|name| (name, Unavailability::Permitted));
+        let told = self.permits.tasks().map(|name| (name, Unavailability::Permitted));
         let leaving = self.known_tasks.iter().filter(|(_, seen)| seen.leaves);
         let leaving = leaving.map(|(name, _)| (name, Unavailability::Leaves));
         let all = away.chain(silent).chain(told).chain(leaving).filter(|(name, _)| *name != task);

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::load::Load;
+use crate::spec::Ratio;
 
 /// How measurements become estimates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,21 +33,34 @@ impl Smoothing {
     /// The values used for every job.
     pub const STANDARD: Self = Self { gain: 5, news: 8, excess: 50, rise: 16, fall: 128 };
 
+    const fn min_gain(self) -> Ratio {
+        Ratio::percent(self.gain)
+    }
+
+    /// Returns the margin of the change threshold, relative to a standard deviation.
+    const fn change_margin(self) -> Ratio {
+        Ratio::percent(self.news * 10)
+    }
+
+    pub(super) const fn burst_exponent(self) -> Ratio {
+        Ratio::percent(self.excess)
+    }
+
     /// Returns how many measurements an estimate is worth. In the long run this is (2 - gain) /
     /// gain.
     pub(super) fn measurements(self, age: u8) -> f64 {
-        let gain = f64::from(self.gain) / 100.0;
+        let gain = to_f64(self.min_gain());
         f64::from(age.max(1)).min((2.0 - gain) / gain)
     }
 
     /// Returns how many standard deviations a measurement of one of `slices` may be off by chance.
     pub(super) fn news_above(self, slices: usize) -> f64 {
         // Of n slices the unluckiest is sqrt(2 ln n) deviations off.
-        (2.0 * (slices.max(2) as f64).ln()).sqrt() + f64::from(self.news) / 10.0
+        (2.0 * (slices.max(2) as f64).ln()).sqrt() + to_f64(self.change_margin())
     }
 
-    /// Moves an estimate towards a measurement: all the way if it is over `news` deviations off,
-    /// and else a little.
+    /// Moves an estimate a little towards a measurement. If the two are more than `threshold`
+    /// standard deviations apart, the measurement replaces the estimate.
     pub(super) fn blend(self, old: Estimate, new: Load, window: Duration, news: f64) -> Estimate {
         // Counts one unit as one request. Twice the root of a count has a standard deviation of
         // one, whatever the count (Anscombe, 1948). So a few more requests for a cold slice are not
@@ -58,9 +72,11 @@ impl Smoothing {
             return Estimate::new(new, old.usual, 1);
         }
         let age = old.age.saturating_add(1);
-        let gain = u64::from(self.gain.max(100 / u32::from(age)));
-        let kept = old.micro - old.micro.saturating_mul(gain).div_ceil(100);
-        Estimate { micro: kept.saturating_add(new.milli().saturating_mul(10 * gain)), age, ..old }
+        let gain_percent = u64::from(self.gain.max(100 / u32::from(age)));
+        let old_part = old.micro - old.micro.saturating_mul(gain_percent).div_ceil(100);
+        // One percent of a thousandth is ten millionths.
+        let new_part = new.milli().saturating_mul(10 * gain_percent);
+        Estimate { micro: old_part.saturating_add(new_part), age, ..old }
     }
 
     /// Moves the long-run load towards a measurement.
@@ -96,4 +112,9 @@ impl Estimate {
     pub(super) const fn load(&self) -> Load {
         Load::from_milli(self.micro.saturating_add(500) / 1_000)
     }
+}
+
+/// Returns a ratio as a factor: 100 % is 1.0.
+pub(super) fn to_f64(ratio: Ratio) -> f64 {
+    f64::from(ratio.millionths()) / 1e6
 }

@@ -14,16 +14,23 @@ const STAYS_FOR: Duration = Duration::from_secs(600);
 /// The same for a task that drains. An owner that declines at once must not fill the log.
 const STAYS_IN_DRAIN: Duration = Duration::from_secs(5);
 
-/// The declined moves of a job with their times, the oldest first.
+/// The declined moves of a job, the oldest first.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DeclinedMoves(VecDeque<(Time, Slice, SessionId)>);
+pub(super) struct DeclinedMoves(VecDeque<DeclinedMove>);
+
+#[derive(Clone, Debug)]
+struct DeclinedMove {
+    at: Time,
+    slice: Slice,
+    owner: SessionId,
+}
 
 impl DeclinedMoves {
     /// Records that an owner keeps a slice.
     pub(super) fn note(&mut self, now: Time, slice: Slice, owner: SessionId) {
-        let expired = self.0.partition_point(|(at, ..)| *at + STAYS_FOR <= now);
+        let expired = self.0.partition_point(|declined| declined.at + STAYS_FOR <= now);
         self.0.drain(..expired);
-        self.0.push_back((now, slice, owner));
+        self.0.push_back(DeclinedMove { at: now, slice, owner });
     }
 
     /// Returns the indexes of the slices that stay.
@@ -32,8 +39,9 @@ impl DeclinedMoves {
             Some(TaskPhase::Serving) => STAYS_FOR,
             _ => STAYS_IN_DRAIN,
         };
-        let recent = self.0.iter().filter(|(at, _, owner)| now < *at + stays_for(owner));
-        let parts = recent.flat_map(|(_, slice, owner)| {
+        let recent =
+            self.0.iter().filter(|DeclinedMove { at, owner, .. }| now < *at + stays_for(owner));
+        let parts = recent.flat_map(|DeclinedMove { slice, owner, .. }| {
             assignment.slices.touching(*slice).filter(|(_, it)| it.replicas.of(*owner).is_some())
         });
         parts.map(|(part, _)| assignment.slices.index_of(part.first()) as u32).collect()

@@ -1,8 +1,16 @@
 //! Finds the lost sessions of a job, and remembers which of them still have to be ended.
 //!
-//! Heartbeats decide first (`liveness`). If too many tasks are missing at once, the brake holds,
-//! and other evidence is needed: requests of callers that fail, an operator's declaration, or a new
-//! process that wants the task's name or address. In an affinity job a drain counts, too.
+//! - A session is *missing* if its heartbeats have timed out (see `liveness`).
+//! - It is *lost* once the leader decides to end it. Usually a missing session is lost at once.
+//! - The brake *holds* if too many sessions are missing together (see `brake`).
+//!
+//! While the brake holds, a missing session is lost only with a second piece of evidence:
+//!
+//! 1. Callers report that their requests to the task fail.
+//! 2. An operator declares the task lost.
+//! 3. There is a *name conflict*: another process wants to register under the task's name.
+//! 4. There is an *address conflict*: a new task of another job has the task's address.
+//! 5. The task is draining, and belongs to an affinity job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,9 +77,8 @@ impl FailureDetector {
     /// attaches soon, and requests for its keys would reach the wrong job.
     pub(super) fn yield_address(&mut self, now: Time, assignment: &Assignment, address: &Address) {
         let Some(hold) = self.liveness.hold() else { return };
-        let held = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
-        let there = held.filter(|task| task.info.address.is_same(address));
-        for task in there {
+        let missing = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
+        for task in missing.filter(|task| task.info.address.is_same(address)) {
             self.yielding.entry(task.session).or_insert(now);
         }
     }
@@ -94,14 +101,22 @@ impl FailureDetector {
         // A process that still wants the name asks again.
         self.contested.retain(|session| !self.liveness.is_connected(*session));
         self.yielding.retain(|session, _| !self.liveness.is_connected(*session));
-        let yielded = self.yielding.iter().filter(|(_, at)| now.since(**at) >= YIELD_AFTER);
+        let presumed_lost = self.presumed_lost(now, job);
+        self.liveness.tick(now, &presumed_lost)
+    }
+
+    /// Returns the sessions that are lost as soon as they are missing, even if the brake holds.
+    fn presumed_lost(&self, now: Time, job: &Job) -> BTreeSet<SessionId> {
+        let displaced = self
+            .yielding
+            .iter()
+            .filter(|(_, since)| now.since(**since) >= YIELD_AFTER)
+            .map(|(session, _)| *session);
         let tasks = job.assignment.tasks.values();
-        let leaving =
-            tasks.filter(|task| task.phase == TaskPhase::Draining && task.lease.is_none());
-        let believed = job.declared_lost.union(&self.contested).copied();
-        let believed = believed.chain(yielded.map(|(session, _)| *session));
-        let believed = believed.chain(leaving.map(|task| task.session)).collect();
-        self.liveness.tick(now, &believed)
+        let draining = tasks
+            .filter(|task| task.phase == TaskPhase::Draining && task.lease.is_none())
+            .map(|task| task.session);
+        job.declared_lost.union(&self.contested).copied().chain(displaced).chain(draining).collect()
     }
 
     /// Keeps a lost session to propose its end again later.

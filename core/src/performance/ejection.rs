@@ -21,15 +21,15 @@ enum Stage {
     #[default]
     Clear,
     /// The task has failed for this many periods, each counted by its share of failures.
-    Suspected(SessionId, f64),
+    Suspected { task: SessionId, periods: f64 },
     /// The task has this weight.
-    Ejected(SessionId, f64),
+    Ejected { task: SessionId, weight: f64 },
 }
 
 impl Ejection {
     /// Forgets a task that no longer serves.
     pub(super) fn sync(&mut self, assignment: &Assignment) {
-        if let Stage::Ejected(task, _) = self.stage
+        if let Stage::Ejected { task, .. } = self.stage
             && assignment.serving_tasks().all(|serving| serving.session != task)
         {
             self.stage = Stage::Clear;
@@ -38,10 +38,10 @@ impl Ejection {
 
     /// Takes the readings of a period that was `steps` times as long as usual.
     pub(super) fn judge(&mut self, readings: &[Reading], steps: f64) {
-        if let Stage::Ejected(task, weight) = self.stage {
+        if let Stage::Ejected { task, weight } = self.stage {
             let own = readings.iter().find(|reading| reading.task == task);
             let weight = own.map_or(1.0, |own| next_weight(weight, own, steps));
-            self.stage = if weight < 1.0 { Stage::Ejected(task, weight) } else { Stage::Clear };
+            self.stage = if weight < 1.0 { Stage::Ejected { task, weight } } else { Stage::Clear };
             return;
         }
         let accused = readings.iter().filter(|it| self.witnesses_against(it) >= KEYS_MIN);
@@ -49,21 +49,21 @@ impl Ejection {
         let before = std::mem::take(&mut self.stage);
         let Some(worst) = worst.filter(|worst| fails_alone(worst, readings)) else { return };
         let periods = match before {
-            Stage::Suspected(task, periods) if task == worst.task => periods + failing([worst]),
+            Stage::Suspected { task, periods } if task == worst.task => periods + failing([worst]),
             _ => failing([worst]),
         };
         if periods < HICCUP_PERIODS {
-            self.stage = Stage::Suspected(worst.task, periods);
+            self.stage = Stage::Suspected { task: worst.task, periods };
         } else {
             self.witnesses = Some((worst.task, worst.failing_keys.iter().copied().collect()));
-            self.stage = Stage::Ejected(worst.task, PROBE);
+            self.stage = Stage::Ejected { task: worst.task, weight: PROBE };
         }
     }
 
     /// Returns the part of a task's capacity that counts, if it is ejected.
     pub(super) fn weight_of(&self, session: SessionId) -> Option<f64> {
         match self.stage {
-            Stage::Ejected(task, weight) if task == session => Some(weight),
+            Stage::Ejected { task, weight } if task == session => Some(weight),
             _ => None,
         }
     }
