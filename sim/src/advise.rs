@@ -53,7 +53,7 @@ impl LoadSurvey {
 
     /// Begins to cut a load into intervals while it is read.
     pub fn gather() -> GrowingIntervals {
-        GrowingIntervals::new(&LENGTHS, INTERVALS_MANY)
+        GrowingIntervals::new(&LENGTHS, INTERVALS_MAX)
     }
 
     /// Returns the intervals of a load, with the right length for this number of tasks.
@@ -69,10 +69,10 @@ impl LoadSurvey {
         let span = self.span.as_secs();
         let enough = u128::from(span) * u128::from(tasks) * u128::from(REQUESTS_ENOUGH)
             / u128::from(self.requests.max(1));
-        let wanted = enough.min(u128::from(span / INTERVALS_FEW));
+        let wanted = enough.min(u128::from(span / INTERVALS_MIN));
         let fits = |seconds: u64| {
-            span / seconds < INTERVALS_MANY
-                && (u128::from(seconds) >= wanted || span / next_length(seconds) < INTERVALS_FEW)
+            span / seconds < INTERVALS_MAX
+                && (u128::from(seconds) >= wanted || span / next_length(seconds) < INTERVALS_MIN)
         };
         let found = LENGTHS.into_iter().find(|seconds| fits(*seconds));
         Duration::from_secs(found.unwrap_or(LENGTHS[LENGTHS.len() - 1]))
@@ -83,10 +83,10 @@ fn next_length(seconds: u64) -> u64 {
     LENGTHS.into_iter().find(|next| *next > seconds).unwrap_or(u64::MAX)
 }
 
-/// The most intervals: so few that all policies finish in seconds.
-const INTERVALS_MANY: u64 = 200;
-/// The fewest intervals: with fewer, the 99th percentile means little.
-const INTERVALS_FEW: u64 = 40;
+/// The maximum number of intervals: so few that all policies finish in seconds.
+const INTERVALS_MAX: u64 = 200;
+/// The minimum number of intervals: with fewer, the 99th percentile means little.
+const INTERVALS_MIN: u64 = 40;
 /// With this many requests, chance alone makes a task a tenth more or less busy, at twenty tasks.
 const REQUESTS_ENOUGH: u64 = 500;
 /// The possible lengths in seconds. A real job balances every 10 s.
@@ -175,7 +175,7 @@ impl Advice {
         if survey.span < Duration::from_secs(86_400) {
             warnings.push(format!(
                 "The log spans {}, less than a day: it does not show how the load shifts from day to night.",
-                in_words(survey.span)
+                format_duration(survey.span)
             ));
         }
         warnings
@@ -214,11 +214,11 @@ impl Advice {
             "{} requests for {} keys in {}; analysed in {count} intervals of {}.\n\nThe hottest keys:\n",
             survey.requests,
             survey.keys(),
-            in_words(survey.span),
-            in_words(length)
+            format_duration(survey.span),
+            format_duration(length)
         );
         for (key, share) in survey.hottest(HOTTEST) {
-            let _ = writeln!(text, "  {:>6.2} %  {}", share * 100.0, shown(key));
+            let _ = writeln!(text, "  {:>6.2} %  {}", share * 100.0, printable(key));
         }
         let Percentiles { p50, p99, .. } = self.hottest_share;
         let _ = writeln!(
@@ -312,7 +312,7 @@ impl Advice {
         let Some(ours) = p99("mandoline") else {
             return SpecChoice { replicas: self.replicas > 1, spill: false };
         };
-        let is_worth = |better: f64, than: f64| better < than * WORTH;
+        let is_worth = |better: f64, than: f64| better < than * REQUIRED_RATIO;
         let spill = p99("mandoline+spill")
             .is_some_and(|spilling| ours > SPILL_FROM && is_worth(spilling, ours));
         let replicas = self.replicas > 1
@@ -336,7 +336,7 @@ impl Advice {
         let (_, chosen) = all().find(|(name, _)| *name == chosen)?;
         let others = all().filter(|(name, _)| !name.starts_with("mandoline"));
         let best = others.min_by(|(_, a), (_, b)| a.p99.total_cmp(&b.p99))?;
-        (best.1.p99 < chosen.p99 * WORTH && best.1.p50 <= chosen.p50).then_some(best)
+        (best.1.p99 < chosen.p99 * REQUIRED_RATIO && best.1.p50 <= chosen.p50).then_some(best)
     }
 
     /// Writes a job spec to begin with.
@@ -375,9 +375,9 @@ struct SpecChoice {
 }
 
 /// A more complex spec must bring the imbalance below this part of the simpler one's.
-const WORTH: f64 = 0.97;
+const REQUIRED_RATIO: f64 = 0.97;
 /// Up to this ratio of the busiest task to the mean, a load counts as even: tasks usually have that
-/// much room.
+/// much headroom.
 const EVEN_ENOUGH: f64 = 1.5;
 /// The number of hottest keys to show.
 const HOTTEST: usize = 5;
@@ -385,7 +385,7 @@ const HOTTEST: usize = 5;
 /// the usual cap.
 const SPILL_FROM: f64 = 1.3;
 /// The length to which keys are cut.
-const SHOWN: usize = 60;
+const KEY_CHARS_MAX: usize = 60;
 
 /// Returns the number of tasks that the planner gives a key with this share of the load.
 fn replicas(share: f64, tasks: u32) -> u32 {
@@ -398,17 +398,17 @@ fn replicas(share: f64, tasks: u32) -> u32 {
 }
 
 /// Makes a key printable on one line.
-fn shown(key: &str) -> String {
+fn printable(key: &str) -> String {
     let plain: String = key.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
-    if plain.chars().count() <= SHOWN {
+    if plain.chars().count() <= KEY_CHARS_MAX {
         return plain;
     }
-    let cut: String = plain.chars().take(SHOWN).collect();
+    let cut: String = plain.chars().take(KEY_CHARS_MAX).collect();
     format!("{cut}...")
 }
 
 /// Formats a length of time in its largest whole unit.
-fn in_words(length: Duration) -> String {
+fn format_duration(length: Duration) -> String {
     let seconds = length.as_secs_f64();
     match seconds {
         ..120.0 => format!("{seconds:.0} s"),
@@ -453,9 +453,9 @@ mod tests {
         let advice = Advice::new(&survey, &intervals, Duration::from_secs(60), 10);
         assert_eq!((advice.tasks_bound, advice.replicas), (2, 10));
         assert_eq!(survey.hottest(1), [("k0", 0.51)]);
-        let said = advice.describe(&survey);
-        assert!(said.contains("with this key is 5.0 times as busy"), "{said}");
-        assert!(said.contains("  51.00 %  k0"), "{said}");
+        let description = advice.describe(&survey);
+        assert!(description.contains("with this key is 5.0 times as busy"), "{description}");
+        assert!(description.contains("  51.00 %  k0"), "{description}");
         assert_eq!(
             advice.spec("kv", &[]),
             "name: kv\n# The hottest key needs this many. Remove `replicas` if only one task may serve a key.\nreplicas: {min: 1, max: 10}\n"
@@ -484,20 +484,24 @@ mod tests {
         let hot = vec![interval(50, 50); 30];
         let survey = survey(50, 30_000, 100_000);
         let advice = Advice::new(&survey, &hot, Duration::from_secs(60), 10);
-        let check = |planner, one, spilling, ring, replicas, spill, answer: &str, said: &str| {
-            let outcomes = outcomes(&[
-                ("mandoline", planner),
-                ("mandoline, one task a key", one),
-                ("mandoline+spill", spilling),
-                ("ring", ring),
-            ]);
-            let spec = advice.spec("kv", &outcomes);
-            assert_eq!((spec.contains("replicas:"), spec.contains("spill:")), (replicas, spill));
-            let verdict = advice.verdict(&survey, &outcomes);
-            assert!(verdict.contains(&format!("help? {answer}")), "{verdict}");
-            let found = advice.compare(&outcomes);
-            assert!(found.contains(said), "{found}");
-        };
+        let check =
+            |planner, one, spilling, ring, replicas, spill, answer: &str, description: &str| {
+                let outcomes = outcomes(&[
+                    ("mandoline", planner),
+                    ("mandoline, one task a key", one),
+                    ("mandoline+spill", spilling),
+                    ("ring", ring),
+                ]);
+                let spec = advice.spec("kv", &outcomes);
+                assert_eq!(
+                    (spec.contains("replicas:"), spec.contains("spill:")),
+                    (replicas, spill)
+                );
+                let verdict = advice.verdict(&survey, &outcomes);
+                assert!(verdict.contains(&format!("help? {answer}")), "{verdict}");
+                let found = advice.compare(&outcomes);
+                assert!(found.contains(description), "{found}");
+            };
         check(2.0, 5.0, 1.2, 5.0, true, true, "Only if", "let callers spill");
         check(1.6, 5.0, 1.9, 5.0, true, false, "Only in part", "If each key may be served");
         check(
@@ -554,7 +558,7 @@ mod tests {
 
     #[test]
     fn keys_are_shown_on_a_line() {
-        assert_eq!(shown("a\nb"), "a\u{fffd}b");
-        assert_eq!(shown(&"é".repeat(100)).chars().count(), 63);
+        assert_eq!(printable("a\nb"), "a\u{fffd}b");
+        assert_eq!(printable(&"é".repeat(100)).chars().count(), 63);
     }
 }

@@ -97,7 +97,11 @@ impl Contest<'_> {
             series.iter_mut().zip(runs).for_each(|(points, run)| points.extend(run.points));
         }
         let warmup = self.scenario.warmup();
-        names.into_iter().zip(series).map(|(name, points)| judge(name, points, warmup)).collect()
+        names
+            .into_iter()
+            .zip(series)
+            .map(|(name, points)| summarize(name, points, warmup))
+            .collect()
     }
 
     fn run_seed(&self, seed: u64) -> Vec<PolicyRun> {
@@ -106,17 +110,22 @@ impl Contest<'_> {
             |make: &PolicyFactory<'_>| PolicyRun { seed, policy: make(seed), points: Vec::new() };
         let mut runs: Vec<PolicyRun> = self.policies.iter().map(make).collect();
         let mut intervals = self.scenario.intervals(seed);
-        let mut seen = None;
+        let mut previous = None;
         let mut next = intervals.next();
         let mut interval = 0;
         while let Some(now) = next {
             let members = &fleet.members(interval)[..];
             let silent = &fleet.silent(interval)[..];
-            let round =
-                PolicyRound { members, seen: seen.as_deref(), silent, next: &now, interval };
+            let round = PolicyRound {
+                members,
+                previous: previous.as_deref(),
+                silent,
+                next: &now,
+                interval,
+            };
             let forced = fleet.forced(interval);
             next = self.run_round(&mut runs, &round, forced, || intervals.next());
-            seen = Some(now);
+            previous = Some(now);
             interval += 1;
         }
         runs
@@ -141,9 +150,9 @@ impl Contest<'_> {
         };
         std::thread::scope(|scope| {
             (0..helpers).for_each(|_| drop(scope.spawn(work)));
-            let made = next();
+            let next_interval = next();
             work();
-            made
+            next_interval
         })
     }
 }
@@ -188,11 +197,11 @@ pub fn imbalance(
     let capacity: u64 = members.iter().map(|member| u64::from(member.capacity)).sum();
     let even = interval.total() as f64 / capacity as f64;
     let each = served.loads.iter().zip(members);
-    let most = each.map(|(load, member)| load / f64::from(member.capacity)).fold(0.0, f64::max);
-    (interval.total() > 0).then(|| most / even)
+    let max_load = each.map(|(load, member)| load / f64::from(member.capacity)).fold(0.0, f64::max);
+    (interval.total() > 0).then(|| max_load / even)
 }
 
-fn judge(policy: String, series: Vec<IntervalFigures>, warmup: usize) -> PolicyOutcome {
+fn summarize(policy: String, series: Vec<IntervalFigures>, warmup: usize) -> PolicyOutcome {
     let counted = || series.iter().filter(|point| point.interval >= warmup);
     let count = counted().count().max(1) as f64;
     let mean = |value: fn(&IntervalFigures) -> f64| counted().map(value).sum::<f64>() / count;
@@ -242,7 +251,7 @@ mod tests {
 
         fn plan(&mut self, round: &PolicyRound<'_>) {
             let half = |interval: &Interval| interval.by_slice(&self.layout());
-            self.swapped = round.seen.map(half).is_some_and(|loads| loads[0] > loads[1]);
+            self.swapped = round.previous.map(half).is_some_and(|loads| loads[0] > loads[1]);
         }
 
         fn layout(&self) -> Layout {
@@ -258,14 +267,14 @@ mod tests {
         // A clock that advances by 1 ms at each reading. It works with one thread only.
         let ticks = AtomicU64::new(0);
         let clock = || Duration::from_millis(ticks.fetch_add(1, Ordering::Relaxed));
-        let told = AtomicUsize::new(0);
+        let progress_calls = AtomicUsize::new(0);
         let progress = || {
-            told.fetch_add(1, Ordering::Relaxed);
+            progress_calls.fetch_add(1, Ordering::Relaxed);
         };
         let clock = &clock as CpuClock<'_>;
         let progress = &progress;
         let outcomes = Contest { scenario, policies, seeds, threads, clock, progress }.run();
-        assert_eq!(told.into_inner(), 2 * seeds.len() * scenario.count());
+        assert_eq!(progress_calls.into_inner(), 2 * seeds.len() * scenario.count());
         outcomes
     }
 

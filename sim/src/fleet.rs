@@ -9,7 +9,7 @@ use mandoline_core::task::{Capacity, CapacityError};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-/// The most tasks of a job (`docs`: limits).
+/// The maximum number of tasks of a job (`docs`: limits).
 pub const TASKS_MAX: u32 = 10_000;
 
 /// A task in one interval.
@@ -88,12 +88,12 @@ impl Fleet {
 
     /// Makes a fleet with this many tasks at the start.
     pub fn new(tasks: u32, events: FleetEvents) -> Result<Self, FleetError> {
-        let most = u64::from(tasks) * u64::from(events.scale.unwrap_or(1));
-        if most == 0 {
+        let peak_tasks = u64::from(tasks) * u64::from(events.scale.unwrap_or(1));
+        if peak_tasks == 0 {
             return Err(FleetError::NoTasks);
         }
-        if most > u64::from(TASKS_MAX) {
-            return Err(FleetError::TooMany(most));
+        if peak_tasks > u64::from(TASKS_MAX) {
+            return Err(FleetError::TooMany(peak_tasks));
         }
         let thousandths = |times: &f64| Capacity::new(*times).map(Capacity::thousandths);
         let mut capacities: Vec<u32> =
@@ -167,9 +167,9 @@ impl Fleet {
         let count = count.min(self.tasks - 1) as usize;
         let mut slots: Vec<u32> = (0..self.tasks).collect();
         let mut prng = SplitMix64::seed_from_u64(mix(self.seed, FAIL_STREAM));
-        for place in 0..count {
-            let other = place + prng.random_range(0..(slots.len() - place) as u64) as usize;
-            slots.swap(place, other);
+        for index in 0..count {
+            let other = index + prng.random_range(0..(slots.len() - index) as u64) as usize;
+            slots.swap(index, other);
         }
         slots.truncate(count);
         slots.sort_unstable();

@@ -13,7 +13,8 @@ use mandoline_core::slice_map::SliceMap;
 use crate::input_lines::InputError;
 use crate::timed_request::TimedRequest;
 
-/// The most intervals of a trace. A month by the second has 2.7 million, more than anyone reads.
+/// The maximum number of intervals of a trace. A month by the second has 2.7 million, more than
+/// anyone reads.
 pub const INTERVALS_MAX: usize = 1_000_000;
 
 /// The load of each key in one interval.
@@ -154,21 +155,21 @@ pub struct GrowingIntervals {
     lengths: &'static [u64],
     /// The index of the current length.
     length: usize,
-    /// The most intervals, unless the greatest length is reached.
-    many: u64,
+    /// The maximum number of intervals, unless the greatest length is reached.
+    max_intervals: u64,
     intervals: OpenIntervals,
 }
 
 impl GrowingIntervals {
     /// Begins with intervals of the first length, in seconds.
-    pub(crate) fn new(lengths: &'static [u64], many: u64) -> Self {
-        Self { lengths, length: 0, many, intervals: OpenIntervals::default() }
+    pub(crate) fn new(lengths: &'static [u64], max_intervals: u64) -> Self {
+        Self { lengths, length: 0, max_intervals, intervals: OpenIntervals::default() }
     }
 
     /// Adds a request. Requests come in order of time, the first at zero.
     pub fn take(&mut self, event: &TimedRequest) {
         let seconds = event.at.as_secs();
-        while seconds / self.lengths[self.length] >= self.many
+        while seconds / self.lengths[self.length] >= self.max_intervals
             && self.length + 1 < self.lengths.len()
         {
             self.grow();

@@ -102,21 +102,24 @@ pub fn churn(before: &Layout, after: &Layout, interval: &Interval) -> LayoutChur
         return LayoutChurn::default();
     }
     // Each run of keys lies within one slice of each layout.
-    let runs = before.iter().flat_map(|(old, held)| {
+    let runs = before.iter().flat_map(|(old, old_holders)| {
         let parts = after.touching(old);
-        parts.map(move |(new, holds)| (new.first().max(old.first()), (held, holds)))
+        parts.map(move |(new, new_holders)| {
+            (new.first().max(old.first()), (old_holders, new_holders))
+        })
     });
     let runs = SliceMap::from_runs(runs.collect()).expect("both layouts are in order");
     let mut load = 0.0;
     let mut keys = 0.0;
     let mut moves = 0;
-    for ((slice, (held, holds)), asked) in runs.iter().zip(interval.by_slice(&runs)) {
-        let came = holds.iter().filter(|id| held.binary_search(id).is_err()).count();
-        let gone = held.len() - (holds.len() - came);
-        moves += came.max(gone) as u64;
-        if came > 0 {
-            let share = came as f64 / holds.len() as f64;
-            load += asked as f64 * share;
+    for ((slice, (old_holders, new_holders)), run_load) in runs.iter().zip(interval.by_slice(&runs))
+    {
+        let added = new_holders.iter().filter(|id| old_holders.binary_search(id).is_err()).count();
+        let removed = old_holders.len() - (new_holders.len() - added);
+        moves += added.max(removed) as u64;
+        if added > 0 {
+            let share = added as f64 / new_holders.len() as f64;
+            load += run_load as f64 * share;
             keys += share_of(slice.first().0, slice.last().0) * share;
         }
     }

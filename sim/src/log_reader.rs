@@ -13,15 +13,15 @@ use crate::timeline::Timeline;
 
 pub use crate::timeline::{ReadingNotes, SkippedLines};
 
-/// The size of an answer and the server's time, if the log has them.
+/// The size of a response and the server's time, if the log has them.
 #[derive(Debug)]
-pub(crate) struct LoggedAnswer {
+pub(crate) struct LoggedResponse {
     pub(crate) bytes: Option<u64>,
     pub(crate) took: Option<Duration>,
 }
 
-/// The time of a request, the wanted part, and its answer.
-type LoggedPart<P> = (Duration, (<P as LogPart>::Value, LoggedAnswer));
+/// The time of a request, the wanted part, and its response.
+type LoggedPart<P> = (Duration, (<P as LogPart>::Value, LoggedResponse));
 
 /// Reads an access log, in order of time.
 pub(crate) struct LogReader<P: LogPart> {
@@ -29,7 +29,7 @@ pub(crate) struct LogReader<P: LogPart> {
     line: InputLine,
     parser: AccessLogParser<P>,
     read: u64,
-    timeline: Timeline<(P::Value, LoggedAnswer)>,
+    timeline: Timeline<(P::Value, LoggedResponse)>,
     at_end: bool,
 }
 
@@ -83,12 +83,12 @@ impl<P: LogPart> LogReader<P> {
             Ok(line) => match line.part {
                 Some(part) => {
                     notes.is_timeless |= line.at.is_none();
-                    let timeless = || TIMELESS * u32::try_from(self.read).unwrap_or(u32::MAX);
+                    let timeless = || DEFAULT_GAP * u32::try_from(self.read).unwrap_or(u32::MAX);
                     let at = line.at.unwrap_or_else(timeless);
                     self.timeline.push(
                         at,
                         self.line.number,
-                        (part, LoggedAnswer { bytes: line.bytes, took: line.took }),
+                        (part, LoggedResponse { bytes: line.bytes, took: line.took }),
                     );
                 }
                 None => notes.skipped.without_key += 1,
@@ -100,7 +100,7 @@ impl<P: LogPart> LogReader<P> {
                     notes.first_malformed = Some((self.line.number, problem));
                 }
                 // The first few lines may well be the odd ones.
-                if self.read >= JUDGE_LINES
+                if self.read >= MALFORMED_CHECK_AFTER
                     && let Some(error) = self.too_many_malformed()
                 {
                     return Err(error);
@@ -169,9 +169,9 @@ impl Iterator for RequestLog {
 }
 
 /// The number of lines before the share of malformed ones is checked.
-const JUDGE_LINES: u64 = 100;
+const MALFORMED_CHECK_AFTER: u64 = 100;
 /// The time between two requests of a log without times.
-const TIMELESS: Duration = Duration::from_millis(1);
+const DEFAULT_GAP: Duration = Duration::from_millis(1);
 
 /// Returns a line without its end. Bytes outside UTF-8 are replaced.
 pub(crate) fn text(line: &InputLine) -> Cow<'_, str> {

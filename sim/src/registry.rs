@@ -91,8 +91,8 @@ impl PolicyName {
             "mandoline" => planned(Mandoline::new(replicas_max)),
             "mandoline+spill" => {
                 let planner = Mandoline::new(replicas_max);
-                let network = CallerModel::default();
-                Box::new(SpillPolicy::new(planner, SPILL_CAP, network, seed))
+                let model = CallerModel::default();
+                Box::new(SpillPolicy::new(planner, SPILL_CAP, model, seed))
             }
             "clairvoyant" => planned(Mandoline::clairvoyant(replicas_max)),
             "slicer" => planned(slicer(None)),
@@ -116,9 +116,9 @@ mod tests {
         for (name, what) in ALL {
             assert_eq!(name.to_string().parse(), Ok(name));
             assert!(!what.is_empty());
-            let made = name.factory(None)(1).name();
+            let policy_name = name.factory(None)(1).name();
             // The name of a ring also has its number of virtual nodes.
-            assert!(made.starts_with(&name.to_string()), "{name}: {made}");
+            assert!(policy_name.starts_with(&name.to_string()), "{name}: {policy_name}");
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::access_log::{AccessLogFormat, AccessLogParser, KeyPart};
 use crate::input_lines::{InputError, InputLine, InputLines, InputProblem};
-use crate::log_reader::{LogReader, LoggedAnswer, ReadingNotes, text};
+use crate::log_reader::{LogReader, LoggedResponse, ReadingNotes, text};
 use crate::timed_request::TimedRequest;
 use crate::trace;
 
@@ -87,7 +87,7 @@ impl LoadReplay {
         let event = match &mut self.source {
             RequestReader::Trace(trace) => trace.read()?,
             RequestReader::Log(log) => {
-                log.read()?.map(|(at, (key, LoggedAnswer { bytes, took }))| TimedRequest {
+                log.read()?.map(|(at, (key, LoggedResponse { bytes, took }))| TimedRequest {
                     at,
                     key,
                     weight: 1,
@@ -360,10 +360,10 @@ mod tests {
             let time = format!("{day:02}/Oct/2000:13:55:36");
             log(&vec![(time.as_str(), "/a"); count])
         };
-        let said = error(format!("{}{}", day(10, 10), day(2, 20)).as_bytes());
+        let message = error(format!("{}{}", day(10, 10), day(2, 20)).as_bytes());
         assert!(
-            said.starts_with("FILE: 20 of 30 requests lie days") && said.contains("line 11"),
-            "{said}"
+            message.starts_with("FILE: 20 of 30 requests lie days") && message.contains("line 11"),
+            "{message}"
         );
     }
 
@@ -431,8 +431,8 @@ mod tests {
             SkippedLines { malformed: 2, without_key: 1, ..SkippedLines::default() }
         );
 
-        let most = format!("{good}{}", "junk\n".repeat(3));
-        assert!(error(most.as_bytes()).starts_with(
+        let mostly_junk = format!("{good}{}", "junk\n".repeat(3));
+        assert!(error(mostly_junk.as_bytes()).starts_with(
             "FILE: 3 of the first 4 lines are malformed, so this is not an access log in the format common; line 2:"
         ));
         let endless = format!("{good}{}", "junk\n".repeat(1_000));

@@ -37,11 +37,11 @@ use crate::interval::Interval;
 use crate::synthetic::{LoadShape, SyntheticLoad};
 use crate::workload::WorkloadError;
 
-/// The most keys of a synthetic scenario: at some 70 bytes a key, 1.4 GB.
+/// The maximum number of keys of a synthetic scenario: at some 70 bytes a key, 1.4 GB.
 pub const KEYS_MAX: u64 = 20_000_000;
-/// The most requests in an interval for each task.
+/// The maximum number of requests in an interval for each task.
 pub const RATE_MAX: f64 = 1e9;
-/// The most intervals of a synthetic scenario.
+/// The maximum number of intervals of a synthetic scenario.
 pub const INTERVALS_MAX: usize = 100_000;
 
 /// The words of a scenario, as an error lists them. Those from `fail` on are events.
@@ -114,16 +114,16 @@ pub enum ScenarioError {
     #[error("{0:?} takes no value: write the word alone")]
     Bare(String),
     /// A value is missing, not a number, or out of range.
-    #[error("{word}={value:?} is out of range: give a number from {least} to {most}")]
+    #[error("{word}={value:?} is out of range: give a number from {min} to {max}")]
     Number {
         /// The word.
         word: String,
         /// Its value.
         value: String,
         /// The least allowed value.
-        least: String,
+        min: String,
         /// The greatest allowed value.
-        most: String,
+        max: String,
     },
     /// No interval would count.
     #[error("no interval counts: warmup={warmup} must be less than intervals={intervals}")]
@@ -229,8 +229,8 @@ fn number<N: FromStr + PartialOrd + fmt::Display>(
     parsed.filter(|number| allowed.contains(number)).ok_or_else(|| ScenarioError::Number {
         word: word.to_owned(),
         value: value.unwrap_or_default().to_owned(),
-        least: allowed.start().to_string(),
-        most: allowed.end().to_string(),
+        min: allowed.start().to_string(),
+        max: allowed.end().to_string(),
     })
 }
 
@@ -258,7 +258,7 @@ pub struct Scenario {
 
 #[derive(Clone, Debug)]
 enum ScenarioLoad {
-    Made(LoadShape),
+    Synthetic(LoadShape),
     Recorded(Arc<[Interval]>),
 }
 
@@ -272,7 +272,7 @@ impl Scenario {
             name: recipe.to_string(),
             fleet,
             warmup: shape.warmup,
-            load: ScenarioLoad::Made(shape),
+            load: ScenarioLoad::Synthetic(shape),
         })
     }
 
@@ -300,7 +300,7 @@ impl Scenario {
     /// Returns the number of intervals.
     pub fn count(&self) -> usize {
         match &self.load {
-            ScenarioLoad::Made(shape) => shape.intervals,
+            ScenarioLoad::Synthetic(shape) => shape.intervals,
             ScenarioLoad::Recorded(intervals) => intervals.len(),
         }
     }
@@ -313,7 +313,9 @@ impl Scenario {
     /// Returns the intervals of a seed in order. Recorded ones are the same for all seeds.
     pub fn intervals(&self, seed: u64) -> Box<dyn Iterator<Item = Cow<'_, Interval>> + '_> {
         match &self.load {
-            ScenarioLoad::Made(shape) => Box::new(SyntheticLoad::new(*shape, seed).map(Cow::Owned)),
+            ScenarioLoad::Synthetic(shape) => {
+                Box::new(SyntheticLoad::new(*shape, seed).map(Cow::Owned))
+            }
             ScenarioLoad::Recorded(intervals) => Box::new(intervals.iter().map(Cow::Borrowed)),
         }
     }

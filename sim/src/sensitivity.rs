@@ -220,10 +220,9 @@ fn spreads(findings: &[VariantFigures], names: &[&str]) -> Vec<(String, String)>
         .into_iter()
         .map(|knob| {
             let of_knob = || findings.iter().filter(|finding| finding.knob == knob).chain(usual);
-            let spread = |of: fn(&Figures) -> f64, least: f64| {
+            let spread = |of: fn(&Figures) -> f64, min: f64| {
                 let on = |number: usize| {
-                    let values =
-                        || of_knob().map(|finding| of(&finding.outcomes[number]).max(least));
+                    let values = || of_knob().map(|finding| of(&finding.outcomes[number]).max(min));
                     values().fold(0.0, f64::max) / values().fold(f64::INFINITY, f64::min)
                 };
                 let widest = (0..names.len()).max_by(|a, b| on(*a).total_cmp(&on(*b)));
@@ -245,7 +244,7 @@ fn idle(findings: &[VariantFigures]) -> (Vec<&str>, Vec<&str>) {
     let changes = |finding: &VariantFigures| {
         let usual = usual.map_or(&[][..], |usual| &usual.outcomes);
         finding.outcomes.iter().zip(usual).any(|(now, usual)| {
-            let apart = |a: f64, b: f64, least: f64| a.max(b).max(least) / a.min(b).max(least);
+            let apart = |a: f64, b: f64, min: f64| a.max(b).max(min) / a.min(b).max(min);
             apart(now.p99, usual.p99, 1.0) > 1.03 || apart(now.churn, usual.churn, 1e-3) > 1.1
         })
     };
@@ -284,8 +283,8 @@ const BUDGETS: [(f64, f64); 3] = [(0.03, 0.003), (0.09, 0.01), (0.27, 0.03)];
 /// Multiples of the mean slice load.
 const SPLITS: [f64; 3] = [1.5, 2.0, 4.0];
 
-fn with_slices((least, most): (u32, u32), config: SlicerConfig) -> SlicerConfig {
-    SlicerConfig { slices_initial: least, slices_min: least, slices_max: most, ..config }
+fn with_slices((min, max): (u32, u32), config: SlicerConfig) -> SlicerConfig {
+    SlicerConfig { slices_initial: min, slices_min: min, slices_max: max, ..config }
 }
 
 fn slicer_grid() -> Vec<Variant> {
@@ -299,8 +298,8 @@ fn slicer_grid() -> Vec<Variant> {
                     split_factor,
                     ..SlicerConfig::default()
                 };
-                let (least, most) = slices;
-                let knob = format!("{least}-{most}, {} / {} %", moves * 100.0, merges * 100.0);
+                let (min, max) = slices;
+                let knob = format!("{min}-{max}, {} / {} %", moves * 100.0, merges * 100.0);
                 let value = format!("{split_factor} x");
                 variants.push(slicer(&knob, value, with_slices(slices, config)));
             }
@@ -313,9 +312,9 @@ fn slicer_others() -> Vec<Variant> {
     let base = SlicerConfig::default;
     let share = |part: f64| format!("{} %", part * 100.0);
     let mut variants = vec![slicer(USUAL, "as published".to_owned(), base())];
-    for (least, most) in SLICES.into_iter().filter(|slices| *slices != (50, 150)) {
-        let config = with_slices((least, most), base());
-        variants.push(slicer("slices a task", format!("{least}-{most}"), config));
+    for (min, max) in SLICES.into_iter().filter(|slices| *slices != (50, 150)) {
+        let config = with_slices((min, max), base());
+        variants.push(slicer("slices a task", format!("{min}-{max}"), config));
     }
     variants.extend([0.01, 0.03, 0.27].map(|move_budget| {
         slicer("budget for moves", share(move_budget), SlicerConfig { move_budget, ..base() })
@@ -373,19 +372,19 @@ fn ours() -> Vec<Variant> {
     let mut variants = vec![mandoline(USUAL, "standard".to_owned(), standard())];
     let factors = [(1, 2), (2, 1)];
     for (knob, field) in RATIOS {
-        for (times, over) in factors {
+        for (times, divisor) in factors {
             let mut set = standard();
             let ratio = field(&mut set);
-            *ratio = Ratio::from_millionths(ratio.millionths() / over * times);
+            *ratio = Ratio::from_millionths(ratio.millionths() / divisor * times);
             let value = ratio.to_string();
             variants.push(mandoline(knob, value, set));
         }
     }
     for (knob, field) in COUNTS {
-        for (times, over) in factors {
+        for (times, divisor) in factors {
             let mut set = standard();
             let count = field(&mut set);
-            *count = (*count * times / over).max(1);
+            *count = (*count * times / divisor).max(1);
             let value = count.to_string();
             variants.push(mandoline(knob, value, set));
         }

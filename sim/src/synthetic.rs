@@ -61,7 +61,7 @@ pub struct SyntheticLoad {
     // each rank.
     keys: Vec<SliceKey>,
     shares: Vec<f64>,
-    places: Vec<u32>,
+    index_by_rank: Vec<u32>,
     // For `alternating`: the indexes of the keys in both sets.
     sets: Vec<(usize, usize)>,
     // The extra load of a flash: indexes and their share of all load, sorted by index.
@@ -78,20 +78,21 @@ impl SyntheticLoad {
         let mut ranked: Vec<(SliceKey, u32)> =
             (0..count).map(|rank| (SliceKey(stream.next_u64()), rank)).collect();
         ranked.sort_unstable();
-        let mut places = vec![0; count as usize];
+        let mut index_by_rank = vec![0; count as usize];
         let mut shares = vec![0.0; count as usize];
-        for (place, (_, rank)) in (0..).zip(&ranked) {
-            places[*rank as usize] = place;
-            shares[place as usize] = f64::from(rank + 1).powf(-shape.keys.alpha());
+        for (index, (_, rank)) in (0..).zip(&ranked) {
+            index_by_rank[*rank as usize] = index;
+            shares[index as usize] = f64::from(rank + 1).powf(-shape.keys.alpha());
         }
         // Summed from the smallest on, because the tail is long.
-        let sum: f64 = places.iter().rev().map(|place| shares[*place as usize]).sum();
+        let sum: f64 = index_by_rank.iter().rev().map(|index| shares[*index as usize]).sum();
         shares.iter_mut().for_each(|share| *share /= sum);
         let keys = ranked.into_iter().map(|(key, _)| key).collect();
         let sampler = shape.keys.sampler();
         let sets = Vec::new();
         let flash = Vec::new();
-        let mut load = Self { shape, prng, sampler, number: 0, keys, shares, places, sets, flash };
+        let mut load =
+            Self { shape, prng, sampler, number: 0, keys, shares, index_by_rank, sets, flash };
         if shape.alternating {
             load.sets = load.hot_sets();
         }
@@ -99,16 +100,17 @@ impl SyntheticLoad {
     }
 
     fn hot_sets(&mut self) -> Vec<(usize, usize)> {
-        let size = HOT_SET.min(self.places.len() / 2);
+        let size = HOT_SET.min(self.index_by_rank.len() / 2);
         let mut cold = Vec::new();
         while cold.len() < size {
-            let rank = size + self.prng.random_range(0..(self.places.len() - size) as u64) as usize;
-            let place = self.places[rank] as usize;
-            if !cold.contains(&place) {
-                cold.push(place);
+            let rank =
+                size + self.prng.random_range(0..(self.index_by_rank.len() - size) as u64) as usize;
+            let index = self.index_by_rank[rank] as usize;
+            if !cold.contains(&index) {
+                cold.push(index);
             }
         }
-        self.places[..size].iter().map(|place| *place as usize).zip(cold).collect()
+        self.index_by_rank[..size].iter().map(|index| *index as usize).zip(cold).collect()
     }
 
     fn drift(&mut self, share: f64) {
@@ -116,9 +118,9 @@ impl SyntheticLoad {
         let mut passed_over = 0;
         while left > 0.01 * share && passed_over < 100 {
             let drawn = self.sampler.draw(&mut self.prng) as usize - 1;
-            let other = self.prng.random_range(0..self.places.len() as u64) as usize;
-            let a = self.places[drawn] as usize;
-            let b = self.places[other] as usize;
+            let other = self.prng.random_range(0..self.index_by_rank.len() as u64) as usize;
+            let a = self.index_by_rank[drawn] as usize;
+            let b = self.index_by_rank[other] as usize;
             let moved = (self.shares[a] - self.shares[b]).abs();
             if moved == 0.0 || moved > left {
                 passed_over += 1;
@@ -127,7 +129,7 @@ impl SyntheticLoad {
             left -= moved;
             passed_over = 0;
             self.shares.swap(a, b);
-            self.places.swap(drawn, other);
+            self.index_by_rank.swap(drawn, other);
         }
     }
 
@@ -136,7 +138,7 @@ impl SyntheticLoad {
         for part in std::iter::once(FLASH_FIRST).chain(FLASH_OTHERS) {
             self.flash.push((self.prng.random_range(0..self.keys.len() as u64) as usize, part));
         }
-        self.flash.sort_by_key(|(place, _)| *place);
+        self.flash.sort_by_key(|(index, _)| *index);
     }
 
     fn change(&mut self) {
@@ -169,10 +171,10 @@ impl SyntheticLoad {
         let mut poisson = Poisson { prng: self.prng.clone(), spare: None };
         let mut flash = self.flash.iter().peekable();
         let mut loads = Vec::with_capacity(self.keys.len());
-        for (place, (key, share)) in self.keys.iter().zip(&self.shares).enumerate() {
-            // The low bits of a key depend neither on its place nor on its load.
+        for (index, (key, share)) in self.keys.iter().zip(&self.shares).enumerate() {
+            // The low bits of a key depend neither on its index nor on its load.
             let mut mean = share * regions[key.0 as usize % REGIONS];
-            while let Some((_, part)) = flash.next_if(|(at, _)| *at == place) {
+            while let Some((_, part)) = flash.next_if(|(at, _)| *at == index) {
                 mean += part * requests;
             }
             let count = poisson.draw(mean);
@@ -292,8 +294,8 @@ mod tests {
     /// Returns the share of the load that stayed on its keys: 1 less half the sum of all changes.
     fn common(a: &Interval, b: &Interval) -> f64 {
         let share = |interval: &Interval, key| {
-            let place = interval.loads().binary_search_by_key(&key, |(key, _)| *key);
-            place.map_or(0.0, |place| interval.loads()[place].1 as f64 / interval.total() as f64)
+            let index = interval.loads().binary_search_by_key(&key, |(key, _)| *key);
+            index.map_or(0.0, |index| interval.loads()[index].1 as f64 / interval.total() as f64)
         };
         let keys: std::collections::BTreeSet<_> =
             a.loads().iter().chain(b.loads()).map(|(key, _)| *key).collect();

@@ -43,7 +43,7 @@ impl TimeSpreader {
 
 /// Guesses the resolution of two times.
 fn resolution(at: Duration, next: Duration) -> Duration {
-    let both = |is: fn(Duration) -> bool| is(at) && is(next);
+    let both = |predicate: fn(Duration) -> bool| predicate(at) && predicate(next);
     if both(|time| time.subsec_nanos() == 0 && time.as_secs().is_multiple_of(60)) {
         Duration::from_secs(60)
     } else if both(|time| time.subsec_nanos() == 0) {
@@ -53,8 +53,8 @@ fn resolution(at: Duration, next: Duration) -> Duration {
     }
 }
 
-/// The most requests of one time to spread, at some 100 bytes each. Beyond that they keep their
-/// time.
+/// The maximum number of requests of one time to spread, at some 100 bytes each. Beyond that they
+/// keep their time.
 const HELD_MAX: usize = 65_536;
 
 #[cfg(test)]

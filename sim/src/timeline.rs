@@ -1,4 +1,4 @@
-//! Sorts the requests of a log by time. Servers log at the end of an answer, and logs of several
+//! Sorts the requests of a log by time. Servers log at the end of a response, and logs of several
 //! servers are joined in pieces, so lines may be out of order by minutes. A few lines may have a
 //! wrong clock, such as 1970, and must not stretch the log by years.
 
@@ -37,13 +37,13 @@ pub(crate) struct Timeline<T> {
     /// Requests that wait for earlier ones, by time and line. At most `WINDOW_REQUESTS`.
     window: BTreeMap<(Duration, u64), T>,
     /// The number of accepted requests.
-    taken: u64,
+    accepted: u64,
     /// The latest accepted time.
     newest: Duration,
     /// Requests far from all before: either the log goes on there, or their clock is wrong. Fewer
-    /// than `SURE`.
+    /// than `JUMP_CONFIRMATIONS`.
     doubtful: Vec<(Duration, u64, T)>,
-    given: Duration,
+    last_returned: Duration,
     /// Notes about all lines. The timeline adds those about times.
     pub(crate) notes: ReadingNotes,
 }
@@ -52,29 +52,29 @@ impl<T> Timeline<T> {
     pub(crate) fn new() -> Self {
         Self {
             window: BTreeMap::new(),
-            taken: 0,
+            accepted: 0,
             newest: Duration::ZERO,
             doubtful: Vec::new(),
-            given: Duration::ZERO,
+            last_returned: Duration::ZERO,
             notes: ReadingNotes::default(),
         }
     }
 
     /// Adds the request of a line.
     pub(crate) fn push(&mut self, at: Duration, line: u64, request: T) {
-        if self.taken == 0 && self.doubtful.is_empty() || at.abs_diff(self.newest) <= FAR {
+        if self.accepted == 0 && self.doubtful.is_empty() || at.abs_diff(self.newest) <= FAR {
             // The log goes on where it was.
             self.leave_doubtful_out();
             self.take(at, line, request);
-        } else if at < self.newest && self.taken >= SURE as u64 {
+        } else if at < self.newest && self.accepted >= JUMP_CONFIRMATIONS as u64 {
             self.leave_out(line);
         } else {
             if self.doubtful.last().is_some_and(|last| at + FAR < last.0) {
                 self.leave_doubtful_out();
             }
             self.doubtful.push((at, line, request));
-            if self.doubtful.len() == SURE {
-                self.go_on_there();
+            if self.doubtful.len() == JUMP_CONFIRMATIONS {
+                self.accept_jump();
             }
         }
     }
@@ -82,9 +82,9 @@ impl<T> Timeline<T> {
     /// Returns the next request if no earlier one can follow.
     pub(crate) fn pop(&mut self) -> Option<(Duration, T)> {
         let ((earliest, _), _) = self.window.first_key_value()?;
-        let is_ripe =
+        let is_ready =
             self.newest.saturating_sub(*earliest) > WINDOW || self.window.len() >= WINDOW_REQUESTS;
-        is_ripe.then(|| self.pop_earliest()).flatten()
+        is_ready.then(|| self.pop_earliest()).flatten()
     }
 
     /// Returns the next request after the end of the log.
@@ -93,7 +93,7 @@ impl<T> Timeline<T> {
         let goes_on = |(at, ..): &(Duration, u64, T)| {
             *at > self.newest && at.saturating_sub(self.newest) < YEARS
         };
-        if self.taken > 0 && !self.doubtful.last().is_none_or(goes_on) {
+        if self.accepted > 0 && !self.doubtful.last().is_none_or(goes_on) {
             self.leave_doubtful_out();
         }
         for (at, line, request) in std::mem::take(&mut self.doubtful) {
@@ -104,30 +104,30 @@ impl<T> Timeline<T> {
 
     fn pop_earliest(&mut self) -> Option<(Duration, T)> {
         let ((at, _), request) = self.window.pop_first()?;
-        self.notes.skipped.late += u64::from(at < self.given);
-        self.given = self.given.max(at);
-        Some((self.given, request))
+        self.notes.skipped.late += u64::from(at < self.last_returned);
+        self.last_returned = self.last_returned.max(at);
+        Some((self.last_returned, request))
     }
 
     fn take(&mut self, at: Duration, line: u64, request: T) {
-        self.taken += 1;
+        self.accepted += 1;
         self.newest = self.newest.max(at);
         self.window.insert((at, line), request);
     }
 
     /// Accepts the doubtful requests: with enough of them in a row, the log does go on there.
-    fn go_on_there(&mut self) {
-        let there = std::mem::take(&mut self.doubtful);
-        let jump = there.iter().map(|waiting| waiting.0.abs_diff(self.newest)).min();
+    fn accept_jump(&mut self) {
+        let after_jump = std::mem::take(&mut self.doubtful);
+        let jump = after_jump.iter().map(|waiting| waiting.0.abs_diff(self.newest)).min();
         // Then the few requests before them had the wrong clock. None was returned yet, because no
         // newer one had come.
-        if self.taken < SURE as u64 && jump.is_some_and(|jump| jump >= YEARS) {
+        if self.accepted < JUMP_CONFIRMATIONS as u64 && jump.is_some_and(|jump| jump >= YEARS) {
             let odd = std::mem::take(&mut self.window);
             odd.into_keys().for_each(|(_, line)| self.leave_out(line));
-            self.taken = 0;
+            self.accepted = 0;
             self.newest = Duration::ZERO;
         }
-        there.into_iter().for_each(|(at, line, request)| self.take(at, line, request));
+        after_jump.into_iter().for_each(|(at, line, request)| self.take(at, line, request));
     }
 
     fn leave_doubtful_out(&mut self) {
@@ -145,12 +145,13 @@ impl<T> Timeline<T> {
 /// How far out of order a line may be and still be sorted: load balancers deliver a file every five
 /// minutes.
 const WINDOW: Duration = Duration::from_secs(600);
-/// The most requests that wait, at some 100 bytes each. Beyond that, the earliest is returned.
+/// The maximum number of requests that wait, at some 100 bytes each. Beyond that, the earliest is
+/// returned.
 const WINDOW_REQUESTS: usize = 1 << 17;
 /// A request this far from the last one is doubtful until the next ones confirm it.
 const FAR: Duration = Duration::from_secs(86_400);
 /// This many lines in a row are not a wrong clock.
-const SURE: usize = 3;
+const JUMP_CONFIRMATIONS: usize = 3;
 /// No log pauses for this long.
 const YEARS: Duration = Duration::from_secs(366 * 86_400);
 
@@ -194,14 +195,14 @@ mod tests {
     fn a_line_with_a_clock_of_its_own_is_left_out_wherever_it_stands() {
         let today = [0, 1, 2, 3, 4, 5].map(|second| TODAY + second);
         for odd in [0, 1_000 * DAY, TODAY + 4_000 * DAY] {
-            for place in 0..=today.len() {
+            for index in 0..=today.len() {
                 let mut times = today.to_vec();
-                times.insert(place, odd);
+                times.insert(index, odd);
                 let (times, far_off, late) = sorted(&times);
-                assert_eq!((times.len(), far_off, late), (6, 1, 0), "{odd} at {place}: {times:?}");
+                assert_eq!((times.len(), far_off, late), (6, 1, 0), "{odd} at {index}: {times:?}");
                 assert!(
                     times.iter().all(|days| (0.0..0.1).contains(days)),
-                    "{odd} at {place}: {times:?}"
+                    "{odd} at {index}: {times:?}"
                 );
             }
         }

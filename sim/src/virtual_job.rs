@@ -58,8 +58,15 @@ pub struct VirtualJob {
 struct ReportWindow {
     began: Time,
     generation: Generation,
-    offered: Vec<(KeyCounts, CallerAnswers)>,
-    served: BTreeMap<SessionId, (KeyCounts, TaskAnswers)>,
+    offered: Vec<ReporterCounts<CallerAnswers>>,
+    served: BTreeMap<SessionId, ReporterCounts<TaskAnswers>>,
+}
+
+/// The requests and responses that one caller or task has counted.
+#[derive(Clone, Debug, Default)]
+struct ReporterCounts<A> {
+    counts: KeyCounts,
+    answers: A,
 }
 
 impl ReportWindow {
@@ -145,13 +152,13 @@ impl VirtualJob {
         let assignment = &self.state.jobs[&self.name].assignment;
         if self.reporters != Reporters::Tasks {
             let caller = self.requests % self.window.offered.len();
-            self.window.offered[caller].0.add(assignment, key, cost);
+            self.window.offered[caller].counts.add(assignment, key, cost);
         }
         self.requests += 1;
         let replicas = assignment.get(key).1.replicas.as_slice();
         let session = replicas[self.requests.checked_rem(replicas.len())?].session;
         if self.reporters != Reporters::Callers {
-            self.window.served.entry(session).or_default().0.add(assignment, key, cost);
+            self.window.served.entry(session).or_default().counts.add(assignment, key, cost);
         }
         Some(session)
     }
@@ -160,10 +167,10 @@ impl VirtualJob {
     pub fn answer(&mut self, answer: Answer, caller: usize, delay: Duration) {
         if self.reporters != Reporters::Tasks {
             let took = answer.took + delay;
-            self.window.offered[caller].1.add(Answer { took, ..answer }, 1);
+            self.window.offered[caller].answers.add(Answer { took, ..answer }, 1);
         }
         if self.reporters != Reporters::Callers {
-            self.window.served.entry(answer.task).or_default().1.add(answer, 1);
+            self.window.served.entry(answer.task).or_default().answers.add(answer, 1);
         }
     }
 
@@ -218,13 +225,13 @@ impl VirtualJob {
             std::mem::replace(&mut self.window, next);
         let window = self.now.since(began);
         let offered = offered.into_iter().filter(|_| self.reporters != Reporters::Tasks);
-        for (caller, (counts, answers)) in (1..).map(CallerId).zip(offered) {
+        for (caller, ReporterCounts { counts, answers }) in (1..).map(CallerId).zip(offered) {
             let report = CallerReport { answers, ..counts.report(caller, window, &assignment) };
             let report = report.try_into().expect("the report is well made");
             self.leader.receive_caller_report(self.now, &self.name, report);
         }
         for (session, mut loads) in idle_slices(&assignment) {
-            let (counts, answers) = served.remove(&session).unwrap_or_default();
+            let ReporterCounts { counts, answers } = served.remove(&session).unwrap_or_default();
             let counted = counts.report(CallerId(session.0), window, &assignment);
             loads.extend(counted.slices.iter().map(|part| (part.slice, part.load)));
             let mut report = Report::new(session, generation, window, loads.into_iter().collect());

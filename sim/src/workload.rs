@@ -12,7 +12,7 @@ use rand_xoshiro::SplitMix64;
 
 /// The default number of keys. With `zipf:0.99`, the hottest gets one request in thirteen.
 pub const KEYS_DEFAULT: u64 = 100_000;
-/// The most keys. Larger ranks cannot be told apart in floating-point numbers.
+/// The maximum number of keys. Larger ranks cannot be told apart in floating-point numbers.
 pub const KEYS_MAX: u64 = 1_000_000_000_000;
 /// The steepest exponent. At 10, 999 requests of 1,000 are for the first key.
 pub const ALPHA_MAX: f64 = 10.0;

@@ -19,10 +19,10 @@ enum Column {
     Time,
     Client,
     User,
-    /// The host in the request. The `cs(Host)` of CloudFront is not sure: it is the domain of the
-    /// distribution.
+    /// The host in the request. The `cs(Host)` of CloudFront is only a fallback, because it is the
+    /// domain of the distribution.
     Site {
-        sure: bool,
+        is_from_request: bool,
     },
     Method,
     Path,
@@ -80,7 +80,7 @@ impl Columns {
                 Column::Time => clock = Some(value),
                 Column::Client => request.client = value.into(),
                 Column::User => request.user = value.into(),
-                Column::Site { sure } if *sure || request.site.is_empty() => {
+                Column::Site { is_from_request } if *is_from_request || request.site.is_empty() => {
                     request.site = value.into();
                 }
                 Column::Method => request.method = value.into(),
@@ -92,12 +92,12 @@ impl Columns {
                 }
                 Column::Bytes => request.bytes = value.parse().ok(),
                 Column::Header(name) if header == Some(name) => {
-                    request.header = Some(unplus(value));
+                    request.header = Some(decode_plus(value));
                 }
                 Column::Site { .. } | Column::Header(_) | Column::Other => {}
             }
         }
-        request.at = Some(moment(date, clock)?);
+        request.at = Some(parse_time(date, clock)?);
         Ok(request)
     }
 }
@@ -109,8 +109,8 @@ impl Column {
             "time" => Self::Time,
             "c-ip" => Self::Client,
             "cs-username" => Self::User,
-            "x-host-header" | "cs-host" => Self::Site { sure: true },
-            "cs(Host)" => Self::Site { sure: false },
+            "x-host-header" | "cs-host" => Self::Site { is_from_request: true },
+            "cs(Host)" => Self::Site { is_from_request: false },
             "cs-method" => Self::Method,
             "cs-uri-stem" | "cs-uri" => Self::Path,
             "cs-uri-query" => Self::Query,
@@ -124,7 +124,7 @@ impl Column {
     }
 }
 
-fn moment(date: Option<&str>, clock: Option<&str>) -> Result<Duration, LogProblem> {
+fn parse_time(date: Option<&str>, clock: Option<&str>) -> Result<Duration, LogProblem> {
     let text = match (date, clock) {
         (Some(date), Some(clock)) => format!("{date}T{clock}"),
         _ => return Err(LogProblem::Missing("the column date or time")),
@@ -133,6 +133,6 @@ fn moment(date: Option<&str>, clock: Option<&str>) -> Result<Duration, LogProble
 }
 
 /// Replaces `+` by a space, as these logs write it.
-fn unplus(value: &str) -> Cow<'_, str> {
+fn decode_plus(value: &str) -> Cow<'_, str> {
     if value.contains('+') { value.replace('+', " ").into() } else { value.into() }
 }

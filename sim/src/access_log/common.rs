@@ -22,7 +22,7 @@ pub(super) fn parse<'a>(
     header: Option<&str>,
 ) -> Result<LoggedRequest<'a>, LogProblem> {
     let (head, at, rest) = split_at_time(line)?;
-    let (site, client, user) = who(head)?;
+    let (site, client, user) = split_identity(head)?;
     let (request, rest) = quoted(rest).ok_or(LogProblem::Missing("\"the request\""))?;
     let (status, rest) = word(rest).ok_or(LogProblem::Missing("the status"))?;
     check_status(status)?;
@@ -91,7 +91,7 @@ fn split_at_time(line: &str) -> Result<(&str, Duration, &str), LogProblem> {
 const TIME_BYTES_MAX: usize = 40;
 
 /// Splits the part before the time into site, client and user.
-fn who(head: &str) -> Result<(&str, &str, &str), LogProblem> {
+fn split_identity(head: &str) -> Result<(&str, &str, &str), LogProblem> {
     let head = head.trim_ascii();
     // The ident is almost always a dash. The client stands before it.
     if let Some((before, user)) = head.split_once(" - ") {

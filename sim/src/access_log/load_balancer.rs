@@ -24,8 +24,8 @@ pub(super) fn amazon<'a>(
     let at = time::rfc3339(text).ok_or_else(|| LogProblem::Time(text.to_owned()))?;
     // The name, client, target, three times, two statuses, and the bytes received and sent.
     let mut words = [""; 10];
-    for place in &mut words {
-        (*place, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
+    for slot in &mut words {
+        (*slot, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
     }
     check_status(words[6])?;
     let (request, rest) = quoted(rest).ok_or(LogProblem::Missing("\"the request\""))?;
@@ -56,8 +56,8 @@ pub(super) fn haproxy<'a>(line: &'a str, _: Option<&str>) -> Result<LoggedReques
     // The frontend, backend and server, the times, the status and the bytes.
     let mut rest = rest;
     let mut words = [""; 5];
-    for place in &mut words {
-        (*place, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
+    for slot in &mut words {
+        (*slot, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
     }
     check_status(words[3])?;
     // Captured headers may contain quotes. The request comes last.
@@ -88,7 +88,7 @@ pub(super) fn envoy<'a>(
     let at = time::rfc3339(text).ok_or_else(|| LogProblem::Time(text.to_owned()))?;
     let (request, rest) = quoted(rest).ok_or(LogProblem::Missing("\"the request\""))?;
     let (status, rest) = word(rest).ok_or(LogProblem::Missing("the status"))?;
-    // The status is 0 if the client left before the answer.
+    // The status is 0 if the client left before the response.
     if status != "0" {
         check_status(status)?;
     }

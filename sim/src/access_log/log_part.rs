@@ -1,5 +1,5 @@
-//! What a reader wants of each line: a key, or the whole request. Where the proxy has the same key,
-//! both give the same.
+//! The part to extract from each line: a key, or the whole request. If the proxy has the same key
+//! source, it finds the same key.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::access_log::LogProblem;
 use crate::access_log::request::LoggedRequest;
 use crate::access_log::text::{decode, hex_byte};
 
-/// What a reader wants of each line.
+/// The part to extract from each line.
 pub(crate) trait LogPart: Clone {
     /// The part itself.
     type Value;
@@ -78,7 +78,7 @@ impl LogPart for KeyPart {
             },
             Self::Request(extract) => {
                 let header = self.header().zip(request.header.as_deref());
-                let headers = header.filter(|(_, value)| !is_nothing(value));
+                let headers = header.filter(|(_, value)| !is_absent(value));
                 let found = match extract.key(&parts(path, query, None, headers.as_slice())) {
                     Err(KeyError::TooLong(bytes)) => return Err(LogProblem::Key(bytes)),
                     Err(_) => return Ok(None),
@@ -88,7 +88,7 @@ impl LogPart for KeyPart {
             }
         };
         match key {
-            key if is_nothing(&key) => Ok(None),
+            key if is_absent(&key) => Ok(None),
             key if key.len() > KEY_MAX_BYTES => Err(LogProblem::Key(key.len())),
             key => Ok(Some(key.into())),
         }
@@ -105,7 +105,7 @@ fn parts<'a>(
 }
 
 /// Returns true for an empty field, written as `-` in logs.
-fn is_nothing(text: &str) -> bool {
+fn is_absent(text: &str) -> bool {
     text.is_empty() || text == "-"
 }
 
@@ -140,7 +140,7 @@ impl FromStr for KeyPart {
 #[derive(Clone, Debug)]
 pub(crate) struct WholeRequest;
 
-/// A request of the past, as far as its log tells.
+/// A request with the fields that its log has recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastRequest {
     /// The client, unless the log has names in place of addresses.

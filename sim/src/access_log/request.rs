@@ -21,7 +21,7 @@ pub(crate) struct LoggedRequest<'a> {
     pub(super) query: Option<Cow<'a, str>>,
     /// The value of the wanted header.
     pub(super) header: Option<Cow<'a, str>>,
-    /// The size of the answer in bytes.
+    /// The size of the response in bytes.
     pub(super) bytes: Option<u64>,
     /// How long the server took.
     pub(super) took: Option<Duration>,

@@ -154,8 +154,8 @@ fn the_proxy_s_own_template_is_read_by_its_text() {
         ("{method}{path}", "no text between them"),
         ("{client}", "{path} is missing"),
     ] {
-        let said = bad.parse::<AccessLogFormat>().unwrap_err().to_string();
-        assert!(said.contains(expected), "{said}");
+        let message = bad.parse::<AccessLogFormat>().unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 

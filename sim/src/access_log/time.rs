@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 
-/// Reads how long a request took, in units of so many seconds. Logs have `-` or `-1` if it got no
-/// answer. More than a day is no time of a request either.
+/// Reads how long a request took, where `unit` is the seconds per unit. Logs have `-` or `-1` if it
+/// got no response. A value above a day is ignored, too.
 pub(super) fn span(text: &str, unit: f64) -> Option<Duration> {
     let seconds = text.parse::<f64>().ok()? * unit;
     Duration::try_from_secs_f64(seconds).ok().filter(|_| seconds <= 86_400.0)

@@ -15,11 +15,11 @@ use crate::layout::Layout;
 use crate::policy::ring::HashRing;
 use crate::virtual_job::{Reporters, VirtualJob};
 
-/// The places of a task on a ring, as in nginx.
+/// The virtual nodes of a task on a ring, as in nginx.
 const RING_POINTS: u32 = 160;
 /// A bounded ring passes over tasks above this multiple of the mean load.
 const BOUND: f64 = 1.15;
-/// A bounded ring forgets the load after this many seconds, the default length of a round.
+/// A bounded ring resets its counts after this many seconds, the default length of a round.
 const BOUND_SECONDS: u32 = 10;
 
 /// A way to spread keys over tasks, which have numbers.
@@ -30,14 +30,14 @@ pub trait Balancer {
     /// Adds a task.
     fn add(&mut self, task: u32);
 
-    /// Removes a task in good order.
+    /// Removes a task gracefully.
     fn remove(&mut self, task: u32);
 
     /// Chooses the task of a request, if there is any.
     fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32>;
 
-    /// Takes the answer to a request. Rings ignore it.
-    fn answered(&mut self, _answer: &TaskAnswer) {}
+    /// Takes the response to a request. Rings ignore it.
+    fn record_response(&mut self, _response: &TaskResponse) {}
 
     /// Lets a second pass.
     fn tick(&mut self);
@@ -46,16 +46,16 @@ pub trait Balancer {
     fn layout(&self) -> Layout;
 }
 
-/// The answer of a task, on its way to a caller.
+/// The response of a task, on its way to a caller.
 #[derive(Clone, Copy, Debug)]
-pub struct TaskAnswer {
+pub struct TaskResponse {
     /// The request's key.
     pub key: SliceKey,
     /// The number of the task.
     pub task: u32,
     /// The time that the task took.
     pub took: Duration,
-    /// Whether the answer is an error of the task.
+    /// Whether the response is an error of the task.
     pub has_failed: bool,
     /// The number of the caller.
     pub caller: usize,
@@ -106,9 +106,9 @@ impl Balancer for JobBalancer {
         Some(self.tasks[&session])
     }
 
-    fn answered(&mut self, answer: &TaskAnswer) {
-        let TaskAnswer { key, took, has_failed, caller, delay, .. } = *answer;
-        if let Some((&task, _)) = self.tasks.iter().find(|(_, task)| **task == answer.task) {
+    fn record_response(&mut self, response: &TaskResponse) {
+        let TaskResponse { key, took, has_failed, caller, delay, .. } = *response;
+        if let Some((&task, _)) = self.tasks.iter().find(|(_, task)| **task == response.task) {
             let kind = if has_failed { AnswerKind::Failed } else { AnswerKind::Timed };
             self.job.answer(Answer { key, task, took, kind }, caller, delay);
         }
@@ -134,7 +134,7 @@ struct RingBalancer {
     recent: Option<RecentLoad>,
 }
 
-/// The load that a bounded ring has counted since it last forgot.
+/// The load that a bounded ring has counted since its last reset.
 #[derive(Default)]
 struct RecentLoad {
     tasks: BTreeMap<u32, u64>,
@@ -155,12 +155,12 @@ impl Balancer for RingBalancer {
 
     fn add(&mut self, task: u32) {
         self.members.push(FleetMember { id: task, capacity: 1_000, revision: 0 });
-        self.ring.place(&self.members);
+        self.ring.set_members(&self.members);
     }
 
     fn remove(&mut self, task: u32) {
         self.members.retain(|member| member.id != task);
-        self.ring.place(&self.members);
+        self.ring.set_members(&self.members);
     }
 
     fn route(&mut self, key: SliceKey, cost: u64) -> Option<u32> {
@@ -171,8 +171,9 @@ impl Balancer for RingBalancer {
         let Some(recent) = &mut self.recent else { return clockwise.next() };
         recent.total += cost;
         let bound = (BOUND * recent.total as f64 / self.members.len() as f64).ceil() as u64;
-        let has_room = |task: &u32| recent.tasks.get(task).is_none_or(|load| *load < bound.max(1));
-        let task = clockwise.find(has_room)?;
+        let is_below_bound =
+            |task: &u32| recent.tasks.get(task).is_none_or(|load| *load < bound.max(1));
+        let task = clockwise.find(is_below_bound)?;
         *recent.tasks.entry(task).or_default() += cost;
         Some(task)
     }

@@ -12,11 +12,12 @@ use crate::percentile::Percentiles;
 use crate::timed_request::TimedRequest;
 use crate::virtual_job::Reporters;
 
-/// The most requests that are replayed. They take 80 MB, and some seconds.
+/// The maximum number of requests that are replayed. They take 80 MB, and some seconds.
 const REQUESTS_MAX: usize = 2_000_000;
-/// The most simulated seconds times tasks, for the same reason: a day with twenty tasks.
+/// The maximum number of simulated seconds times tasks, for the same reason: a day with twenty
+/// tasks.
 const TASK_SECONDS_MAX: u64 = 20 * 86_400;
-/// The most tasks. They join one by one, and each join plans a round.
+/// The maximum number of tasks. They join one by one, and each join plans a round.
 pub const TASKS_MAX: u32 = 200;
 /// By default all caches together have room for one key in this many. With room for all keys, no
 /// balancer would differ from another.
@@ -51,7 +52,7 @@ pub struct ReplayOutcome {
 }
 
 impl LogReplay {
-    /// Begins to collect the requests for a service with so many tasks. Returns `None` above
+    /// Begins to collect the requests for a service with this many tasks. Returns `None` above
     /// `TASKS_MAX`.
     pub fn new(tasks: u32) -> Option<Self> {
         (1..=TASKS_MAX).contains(&tasks).then(|| Self { tasks, requests: Vec::new() })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 
-use crate::cache_service::balancer::{Balancer, TaskAnswer};
+use crate::cache_service::balancer::{Balancer, TaskResponse};
 use crate::layout::Layout;
 use crate::lru::Lru;
 
@@ -66,8 +66,8 @@ impl CacheService {
         if let Some(took) = took {
             *self.tally.times.entry(task).or_default() += took;
             let delay = Duration::ZERO;
-            let answer = TaskAnswer { key, task, took, has_failed: false, caller: 0, delay };
-            self.balancer.answered(&answer);
+            let response = TaskResponse { key, task, took, has_failed: false, caller: 0, delay };
+            self.balancer.record_response(&response);
         }
     }
 
@@ -109,18 +109,18 @@ impl RequestTally {
         self.hits as f64 / self.requests.max(1) as f64
     }
 
-    /// Returns the load of the busiest of so many tasks, over the mean.
+    /// Returns the load of the busiest of this many tasks, over the mean.
     pub fn busiest(&self, tasks: u32) -> f64 {
         self.over_mean(self.loads.values().max(), tasks)
     }
 
     /// Returns the same by the time spent on requests, if any is known.
     pub fn busiest_by_time(&self, tasks: u32) -> Option<f64> {
-        let most = self.times.values().max().filter(|most| !most.is_zero())?;
-        Some(most.div_duration_f64(self.times.values().sum()) * f64::from(tasks))
+        let max = self.times.values().max().filter(|max| !max.is_zero())?;
+        Some(max.div_duration_f64(self.times.values().sum()) * f64::from(tasks))
     }
 
-    /// Returns the load of the idlest of so many tasks, over the mean.
+    /// Returns the load of the idlest of this many tasks, over the mean.
     pub fn idlest(&self, tasks: u32) -> f64 {
         let all_had_requests = self.loads.len() >= tasks as usize;
         self.over_mean(self.loads.values().min().filter(|_| all_had_requests), tasks)

@@ -36,7 +36,7 @@ pub enum KeyPopularity {
         /// The number of keys.
         keys: u64,
     },
-    /// The keys of a trace in their order, from a random place on. There is at least one.
+    /// The keys of a trace in their order, from a random start. There is at least one.
     Recorded(Arc<[SliceKey]>),
 }
 

@@ -14,10 +14,10 @@ use crate::interval::Interval;
 use crate::layout::{self, Layout};
 use crate::virtual_job::Reporters;
 
-/// The seconds between two steps of a rollout, and between two looks at what has moved.
+/// The seconds between two steps of a rollout, and between two measurements of churn.
 const STEP_SECONDS: u32 = 10;
-/// The task numbers of one seed. A ring places tasks by their numbers, so each seed has its own
-/// luck.
+/// The task numbers of one seed. A ring places tasks by their numbers, so each seed gives another
+/// ring.
 const NUMBERS_PER_SEED: u32 = 100;
 
 /// The settings for all cases.
@@ -91,7 +91,7 @@ impl CaseRun<'_> {
         }
     }
 
-    /// Starts and stops the tasks that are due so many steps after the change.
+    /// Starts and stops the tasks that are due this many steps after the change.
     fn change_tasks(&mut self, steps: u32) {
         let (before, after) = self.case.tasks;
         if steps == 0 {
@@ -115,7 +115,7 @@ impl CaseRun<'_> {
     }
 }
 
-/// Returns the key space of each of so many tasks, over the even share.
+/// Returns the key space of each of this many tasks, over the even share.
 fn key_space(layout: &Layout, tasks: u32) -> Vec<f64> {
     let mut shares: BTreeMap<u32, f64> = BTreeMap::new();
     for (slice, holders) in layout.iter() {

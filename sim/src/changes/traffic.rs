@@ -42,10 +42,10 @@ fn key_source<'a>(keys: &'a KeyPopularity, salt: u64, prng: &mut SplitMix64) -> 
             Box::new(move |prng| hash(salt, ranks.draw(prng)))
         }
         KeyPopularity::Recorded(ref keys) => {
-            let mut place = prng.random_range(0..keys.len());
+            let mut index = prng.random_range(0..keys.len());
             Box::new(move |_| {
-                place = (place + 1) % keys.len();
-                hash(salt, keys[place].0)
+                index = (index + 1) % keys.len();
+                hash(salt, keys[index].0)
             })
         }
     }

@@ -19,7 +19,7 @@ pub struct Measures<T> {
     /// The share of the load that is new on its task. In a slice with r replicas, each new one
     /// counts 1/r.
     pub churn: T,
-    /// The time for the answer, in milliseconds of one processor.
+    /// The time for the plan, in milliseconds of one processor.
     pub ms: T,
 }
 
@@ -73,12 +73,12 @@ pub(in crate::chaos) fn measure(
         }
     }
     let mean = total as f64 / (tasks.len() as f64).max(1.0);
-    let most = tasks.values().copied().max().unwrap_or(0);
-    let least = tasks.values().copied().min().unwrap_or(0);
+    let max_load = tasks.values().copied().max().unwrap_or(0);
+    let min_load = tasks.values().copied().min().unwrap_or(0);
     let hint = hint(mean);
     Measures {
-        over: (most as f64 - mean).max(0.0) / hint,
-        under: (mean - least as f64).max(0.0) / hint,
+        over: (max_load as f64 - mean).max(0.0) / hint,
+        under: (mean - min_load as f64).max(0.0) / hint,
         churn: moved as f64 / (total as f64).max(1.0),
         ms,
     }

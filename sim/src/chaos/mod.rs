@@ -4,7 +4,7 @@
 //! `spec_of` turns the `tolerance`, `max_load_hint`, `reservation_ratio`, `min_replicas` and
 //! `max_replicas` of a round into the job's spec. Nothing else about the planner is set. The rounds
 //! run through `ClusterState`, so a plan that the assigner would refuse is refused here, too. Our
-//! answers are measured on the load map of the round; Dicer's figures come from the recording.
+//! plans are measured on the load map of the round; Dicer's figures come from the recording.
 
 pub mod measures;
 mod recording;
@@ -38,7 +38,7 @@ pub struct ChaosReport {
     pub rounds: usize,
     /// Our planner, on the load maps given.
     pub mandoline: PlannerSummary,
-    /// The same answers on the load with the reservation added, in relation to the hint or the
+    /// The same plans on the load with the reservation added, in relation to the hint or the
     /// mean, whichever is greater. The recorded means show that Dicer's figures are computed in
     /// this way.
     pub reserved: PlannerSummary,
@@ -47,7 +47,7 @@ pub struct ChaosReport {
 }
 
 /// The measures of one round, in the order of `ChaosReport`.
-type RoundAnswers = [Measures<f64>; 3];
+type RoundMeasures = [Measures<f64>; 3];
 
 /// Replays a recording, plain or zstd. `clock` returns the CPU time of this thread; `done` is
 /// called after each round.
@@ -59,11 +59,11 @@ pub fn replay(
     let mut lines = InputLines::open(path)?;
     let mut line = InputLine::default();
     let mut service = ReplayedJob::default();
-    let mut rounds: Vec<RoundAnswers> = Vec::new();
+    let mut rounds: Vec<RoundMeasures> = Vec::new();
     while lines.next_into(&mut line)? {
         let recorded = RecordedRound::parse(&line.bytes);
-        let answers = recorded.and_then(|recorded| Ok(service.answer(&recorded, clock)?));
-        rounds.push(answers.map_err(|problem| {
+        let measured = recorded.and_then(|recorded| Ok(service.replay_round(&recorded, clock)?));
+        rounds.push(measured.map_err(|problem| {
             lines.error(Some(line.number), InputProblem::Round(Box::new(problem)))
         })?);
         done();
@@ -72,7 +72,7 @@ pub fn replay(
         return Err(lines.error(None, InputProblem::NoRound));
     }
     let side = |side: usize| {
-        PlannerSummary::of(&rounds.iter().map(|answers| answers[side]).collect::<Vec<_>>())
+        PlannerSummary::of(&rounds.iter().map(|measured| measured[side]).collect::<Vec<_>>())
     };
     let [mandoline, reserved, dicer] = [0, 1, 2].map(side);
     Ok(ChaosReport { rounds: rounds.len(), mandoline, reserved, dicer })
@@ -87,20 +87,20 @@ struct ReplayedJob {
 }
 
 impl ReplayedJob {
-    fn answer(
+    fn replay_round(
         &mut self,
         recorded: &RecordedRound,
         clock: &mut dyn FnMut() -> Duration,
-    ) -> Result<RoundAnswers, CommandError> {
+    ) -> Result<RoundMeasures, CommandError> {
         let is_new = self.state.jobs.is_empty();
         self.state.apply(Command::ApplyJob { spec: spec_of(recorded), if_version: None })?;
         if is_new {
             // The first plan comes before any load, as in the recording.
-            self.enrol(&recorded.tasks)?;
+            self.set_tasks(&recorded.tasks)?;
             self.plan(None, clock)?;
         }
         let before = self.assignment()?;
-        self.enrol(&recorded.tasks)?;
+        self.set_tasks(&recorded.tasks)?;
         let ms = self.plan(Some(recorded), clock)?.as_secs_f64() * 1e3;
         let after = self.assignment()?;
 
@@ -116,7 +116,7 @@ impl ReplayedJob {
     }
 
     /// Ends the sessions of tasks that are not in `tasks`, and begins sessions for new ones.
-    fn enrol(&mut self, tasks: &[TaskName]) -> Result<(), CommandError> {
+    fn set_tasks(&mut self, tasks: &[TaskName]) -> Result<(), CommandError> {
         let assignment = self.assignment()?;
         let known = |name: &TaskName| assignment.tasks.values().any(|task| task.info.name == *name);
         for task in assignment.tasks.values().filter(|task| !tasks.contains(&task.info.name)) {

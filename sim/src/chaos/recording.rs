@@ -1,4 +1,4 @@
-//! A recorded round: one JSON object a line, with Dicer's input and the quality of its answer.
+//! A recorded round: one JSON object a line, with Dicer's input and the quality of its plan.
 //!
 //! Keys of the recording are byte strings; our slices begin at a `u64`. A string of up to eight
 //! bytes becomes that number. A longer one becomes the number after that of its first eight bytes.
@@ -34,7 +34,7 @@ pub(in crate::chaos) struct RecordedRound {
     /// The reserved load for each task, in relation to the hint.
     pub(in crate::chaos) reservation: Ratio,
     pub(in crate::chaos) replicas: ReplicaBounds,
-    /// The measures of Dicer's answer.
+    /// The measures of Dicer's plan.
     pub(in crate::chaos) dicer: Measures<f64>,
 }
 
@@ -167,10 +167,10 @@ fn load_map(given: &[(String, f64)]) -> Result<SliceMap<Load>, RoundProblem> {
         // Two strings may give the same number ("" and "00"). Then the greater one begins at the
         // next.
         let last = runs.last().map(|(first, _)| *first);
-        let place = place(&bytes).ok_or_else(order)?;
-        let first = match last.filter(|last| *last >= place) {
+        let slice_key = slice_key_of(&bytes).ok_or_else(order)?;
+        let first = match last.filter(|last| *last >= slice_key) {
             Some(last) => last.next().ok_or_else(order)?,
-            None => place,
+            None => slice_key,
         };
         runs.push((first, units(number("load_map", *load, 0.0, UNITS_MAX)?)));
         before = Some(bytes);
@@ -179,12 +179,12 @@ fn load_map(given: &[(String, f64)]) -> Result<SliceMap<Load>, RoundProblem> {
 }
 
 /// Returns the slice key for a byte string; nothing if it is behind the last one.
-fn place(bytes: &[u8]) -> Option<SliceKey> {
+fn slice_key_of(bytes: &[u8]) -> Option<SliceKey> {
     let mut first = [0; 8];
     let taken = bytes.len().min(8);
     first[..taken].copy_from_slice(&bytes[..taken]);
-    let place = SliceKey(u64::from_be_bytes(first));
-    if bytes.len() > 8 { place.next() } else { Some(place) }
+    let slice_key = SliceKey(u64::from_be_bytes(first));
+    if bytes.len() > 8 { slice_key.next() } else { Some(slice_key) }
 }
 
 fn hex(text: &str) -> Option<Vec<u8>> {

@@ -7,11 +7,12 @@ use crate::check::{CheckResult, Observation};
 pub(crate) const NAME: &str = "consent";
 
 /// Checks each release that needed consent.
-pub(crate) fn observe(seen: &Observation<'_>) -> CheckResult {
-    match seen {
-        Observation::ReleasesByConsent { who, slice, is_busy: true } => {
-            Err((format!("process {who} has to release {slice} during a request"), Some(*slice)))
-        }
+pub(crate) fn observe(observation: &Observation<'_>) -> CheckResult {
+    match observation {
+        Observation::ReleasesByConsent { process, slice, is_busy: true } => Err((
+            format!("process {process} has to release {slice} during a request"),
+            Some(*slice),
+        )),
         _ => Ok(()),
     }
 }

@@ -14,23 +14,23 @@ pub(crate) const NAME: &str = "convergence";
 /// peer that may be cut off, and half-open streams.
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 /// How many generations a watcher may be behind: those that are on their way.
-const ON_ITS_WAY: u64 = 8;
+const LAG_MAX: u64 = 8;
 
 /// The check that watchers converge.
 #[derive(Debug, Default)]
 pub(crate) struct Convergence {
-    calm: Option<Time>,
+    calm_since: Option<Time>,
 }
 
 impl Convergence {
     /// Checks all watchers, once the time to converge is over.
-    pub(crate) fn observe(&mut self, at: Time, seen: &Observation<'_>) -> CheckResult {
-        match seen {
-            Observation::Calm(_) => self.calm = Some(at),
-            Observation::Inspected(look)
-                if self.calm.is_some_and(|calm| at.since(calm) >= BOUND) =>
+    pub(crate) fn observe(&mut self, at: Time, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Calm(_) => self.calm_since = Some(at),
+            Observation::Inspected(inspection)
+                if self.calm_since.is_some_and(|calm_since| at.since(calm_since) >= BOUND) =>
             {
-                return agree(look);
+                return check_converged(inspection);
             }
             _ => {}
         }
@@ -38,18 +38,19 @@ impl Convergence {
     }
 }
 
-fn agree(look: &Inspection) -> CheckResult {
-    let newest = look.holds.iter().filter_map(|(_, held)| held.as_ref());
+fn check_converged(inspection: &Inspection) -> CheckResult {
+    let newest = inspection.holds.iter().filter_map(|(_, held)| held.as_ref());
     let Some(newest) = newest.max_by_key(|held| held.generation) else { return Ok(()) };
-    for (who, held) in &look.holds {
+    for (process, held) in &inspection.holds {
         let behind = |held: &Arc<Assignment>| {
             held.generation.incarnation < newest.generation.incarnation
-                || held.generation.number + ON_ITS_WAY < newest.generation.number
+                || held.generation.number + LAG_MAX < newest.generation.number
         };
         if held.as_ref().is_none_or(behind) {
             let held =
                 held.as_ref().map_or_else(|| "nothing".to_owned(), |h| h.generation.to_string());
-            let message = format!("process {who} still holds {held}, not {}", newest.generation);
+            let message =
+                format!("process {process} still holds {held}, not {}", newest.generation);
             return Err((message, None));
         }
     }

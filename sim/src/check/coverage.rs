@@ -9,10 +9,10 @@ use crate::check::{CheckResult, Observation};
 pub(crate) const NAME: &str = "coverage";
 
 /// Checks each assignment that a process holds.
-pub(crate) fn observe(seen: &Observation<'_>) -> CheckResult {
-    let Observation::Holds { who, assignment } = seen else { return Ok(()) };
+pub(crate) fn observe(observation: &Observation<'_>) -> CheckResult {
+    let Observation::Holds { process, assignment } = observation else { return Ok(()) };
     let broken =
-        |what: &str, slice| Err((format!("the assignment of process {who} {what}"), slice));
+        |what: &str, slice| Err((format!("the assignment of process {process} {what}"), slice));
     let mut next = Some(SliceKey::MIN);
     for (slice, _) in assignment.slices.iter() {
         if next != Some(slice.first()) {

@@ -38,8 +38,8 @@ impl Default for Fencing {
 
 impl Fencing {
     /// Checks each new assignment and each accepted write.
-    pub(crate) fn observe(&mut self, seen: &Observation<'_>) -> CheckResult {
-        match seen {
+    pub(crate) fn observe(&mut self, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Holds { assignment, .. } if assignment.generation > self.newest => {
                 self.newest = assignment.generation;
                 self.changed(assignment)

@@ -13,7 +13,7 @@ use crate::check::{CheckResult, Observation};
 /// The name of the check in violations.
 pub(crate) const NAME: &str = "generations";
 /// The number of assignments kept for comparison. Older ones are not compared.
-const KEPT: usize = 256;
+const HISTORY_MAX: usize = 256;
 
 /// The check that generations only grow.
 #[derive(Debug, Default)]
@@ -24,26 +24,26 @@ pub(crate) struct Generations {
 
 impl Generations {
     /// Checks each assignment that a process holds.
-    pub(crate) fn observe(&mut self, seen: &Observation<'_>) -> CheckResult {
-        match seen {
-            Observation::Started(who) => {
-                self.newest.remove(who);
+    pub(crate) fn observe(&mut self, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Started(process) => {
+                self.newest.remove(process);
                 Ok(())
             }
-            Observation::Holds { who, assignment } => self.holds(*who, assignment),
+            Observation::Holds { process, assignment } => self.holds(*process, assignment),
             _ => Ok(()),
         }
     }
 
-    fn holds(&mut self, who: usize, assignment: &Arc<Assignment>) -> CheckResult {
+    fn holds(&mut self, process: usize, assignment: &Arc<Assignment>) -> CheckResult {
         let now = assignment.generation;
-        let before = self.newest.insert(who, now);
+        let before = self.newest.insert(process, now);
         if let Some(before) = before.filter(|before| *before > now) {
-            return Err((format!("process {who} went from {before} back to {now}"), None));
+            return Err((format!("process {process} went from {before} back to {now}"), None));
         }
         let Some(known) = self.known.get(&now) else {
             self.known.insert(now, Arc::clone(assignment));
-            if self.known.len() > KEPT {
+            if self.known.len() > HISTORY_MAX {
                 self.known.pop_first();
             }
             return Ok(());
@@ -52,12 +52,12 @@ impl Generations {
             return Ok(());
         }
         // Loads are stored beside the assignment and may differ within a generation.
-        let alike = |(a, says): (Slice, &SliceAssignment),
+        let alike = |(a, assigned): (Slice, &SliceAssignment),
                      (b, other): (Slice, &SliceAssignment)| {
             a == b
-                && says.replicas == other.replicas
-                && says.token == other.token
-                && says.transit == other.transit
+                && assigned.replicas == other.replicas
+                && assigned.token == other.token
+                && assigned.transit == other.transit
         };
         let mut pairs = known.slices.iter().zip(assignment.slices.iter());
         let differs = pairs.find(|(a, b)| !alike(*a, *b)).map(|((slice, _), _)| slice);
@@ -66,7 +66,7 @@ impl Generations {
             return Ok(());
         }
         Err((
-            format!("generation {now} has two assignments: process {who} holds another one"),
+            format!("generation {now} has two assignments: process {process} holds another one"),
             differs,
         ))
     }

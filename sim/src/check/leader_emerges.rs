@@ -21,8 +21,8 @@ pub(crate) struct LeaderEmerges {
 
 impl LeaderEmerges {
     /// Checks the time without a leader.
-    pub(crate) fn observe(&mut self, at: Time, seen: &Observation<'_>) -> CheckResult {
-        match seen {
+    pub(crate) fn observe(&mut self, at: Time, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Service(view) if view.may_elect && view.leader.is_none() => {
                 let since = *self.possible_since.get_or_insert(at);
                 if at.since(since) > BOUND {

@@ -32,25 +32,25 @@ pub(crate) enum Observation<'a> {
     /// This process has started, with only the state on its disk.
     Started(usize),
     /// A process has installed an assignment.
-    Holds { who: usize, assignment: &'a Arc<Assignment> },
+    Holds { process: usize, assignment: &'a Arc<Assignment> },
     /// A task may own more than before. The slices are those that it, and each other task, believes
     /// to own.
-    Believes { who: usize, slices: &'a [Slice], others: &'a [(usize, Vec<Slice>)] },
+    Claims { process: usize, slices: &'a [Slice], others: &'a [(usize, Vec<Slice>)] },
     /// A new owner has read from storage, with its token.
     Read { slice: Slice, token: Generation },
     /// Storage has accepted a write with this token.
     Wrote { key: SliceKey, token: Generation },
     /// A task begins the release of a slice whose hand-off needed its consent.
-    ReleasesByConsent { who: usize, slice: Slice, is_busy: bool },
+    ReleasesByConsent { process: usize, slice: Slice, is_busy: bool },
     /// A task has released a slice, with a final state of this checksum.
-    LetGo { id: HandOffId, checksum: u64 },
+    Released { id: HandOffId, checksum: u64 },
     /// A task serves a slice again after this hand-off was aborted.
     Resumed(HandOffId),
     /// A task has opened a slice that it has since this generation. `import` is the hand-off that
     /// brought its state, with the checksum; nothing if it begins without state.
-    Opened { who: usize, slice: Slice, since: Generation, import: Option<(HandOffId, u64)> },
+    Opened { process: usize, slice: Slice, since: Generation, import: Option<(HandOffId, u64)> },
     /// A task has a slice back after its lease had ended, and uses the state that it retained.
-    Remembered { who: usize, slice: Slice },
+    UsesRetainedState { process: usize, slice: Slice },
     /// The last fault is over. A restored cluster assigns nothing for this much longer.
     Calm(Duration),
     /// The state of all processes in the calm period.
@@ -80,7 +80,7 @@ pub(crate) struct ServiceView {
 #[derive(Clone, Debug)]
 pub(crate) struct ClerkService {
     /// Its machine.
-    pub(crate) who: usize,
+    pub(crate) process: usize,
     /// The slices whose requests it sends to a task that accepts them, and those that are exempt.
     pub(crate) served: Vec<Slice>,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Checks {
     memory: retained_state::RetainedState,
     service: service::Service,
     leader: leader_emerges::LeaderEmerges,
-    kept: kept_tasks::KeptTasks,
+    kept_tasks: kept_tasks::KeptTasks,
     /// Two owners are counted, not reported: clocks drift further than the protocol allows.
     allows_two_owners: bool,
     /// How often two tasks owned a key at once.
@@ -139,26 +139,26 @@ impl Checks {
     pub(crate) fn observe(
         &mut self,
         at: Time,
-        seen: &Observation<'_>,
+        observation: &Observation<'_>,
     ) -> Option<PropertyViolation> {
-        let mut owners = single_owner::observe(seen);
+        let mut owners = single_owner::observe(observation);
         if self.allows_two_owners && owners.is_err() {
             self.double_owners += 1;
             owners = Ok(());
         }
         let verdicts = [
             (single_owner::NAME, owners),
-            (generations::NAME, self.generations.observe(seen)),
-            (coverage::NAME, coverage::observe(seen)),
-            (slices_served::NAME, self.served.observe(at, seen)),
-            (fencing::NAME, self.fencing.observe(seen)),
-            (convergence::NAME, self.convergence.observe(at, seen)),
-            (imported_state::NAME, self.imported.observe(seen)),
-            (retained_state::NAME, self.memory.observe(seen)),
-            (consent::NAME, consent::observe(seen)),
-            (service::NAME, self.service.observe(at, seen)),
-            (leader_emerges::NAME, self.leader.observe(at, seen)),
-            (kept_tasks::NAME, self.kept.observe(at, seen)),
+            (generations::NAME, self.generations.observe(observation)),
+            (coverage::NAME, coverage::observe(observation)),
+            (slices_served::NAME, self.served.observe(at, observation)),
+            (fencing::NAME, self.fencing.observe(observation)),
+            (convergence::NAME, self.convergence.observe(at, observation)),
+            (imported_state::NAME, self.imported.observe(observation)),
+            (retained_state::NAME, self.memory.observe(observation)),
+            (consent::NAME, consent::observe(observation)),
+            (service::NAME, self.service.observe(at, observation)),
+            (leader_emerges::NAME, self.leader.observe(at, observation)),
+            (kept_tasks::NAME, self.kept_tasks.observe(at, observation)),
         ];
         verdicts.into_iter().find_map(|(check, verdict)| {
             let (message, slice) = verdict.err()?;

@@ -21,14 +21,15 @@ pub(crate) const BOUND: Duration = Duration::from_secs(40);
 #[derive(Debug, Default)]
 pub(crate) struct Service {
     leader: Option<(usize, u64)>,
-    /// For each clerk that must be served: when each key was last served, or when the duty began.
+    /// For each clerk that must be served: when each key was last served, or since when the clerk
+    /// must be served.
     clerks: BTreeMap<usize, SliceMap<Time>>,
 }
 
 impl Service {
     /// Checks the keys of the clerks that must be served.
-    pub(crate) fn observe(&mut self, at: Time, seen: &Observation<'_>) -> CheckResult {
-        let view = match seen {
+    pub(crate) fn observe(&mut self, at: Time, observation: &Observation<'_>) -> CheckResult {
+        let view = match observation {
             Observation::Service(view) => view,
             Observation::Disturbed => {
                 self.clerks.clear();
@@ -37,14 +38,16 @@ impl Service {
             _ => return Ok(()),
         };
         let holds = std::mem::replace(&mut self.leader, view.leader) == view.leader;
-        self.clerks.retain(|who, _| holds && view.clerks.iter().any(|clerk| clerk.who == *who));
+        self.clerks.retain(|process, _| {
+            holds && view.clerks.iter().any(|clerk| clerk.process == *process)
+        });
         for clerk in &view.clerks {
-            let last = self.clerks.entry(clerk.who).or_insert_with(|| SliceMap::uniform(at));
+            let last = self.clerks.entry(clerk.process).or_insert_with(|| SliceMap::uniform(at));
             clerk.served.iter().for_each(|slice| last.set(*slice, at));
             if let Some((slice, since)) = last.iter().find(|(_, since)| at.since(**since) > BOUND) {
-                let who = clerk.who;
+                let process = clerk.process;
                 let message =
-                    format!("process {who} could be served, but {slice} is not since {since}");
+                    format!("process {process} could be served, but {slice} is not since {since}");
                 return Err((message, Some(slice)));
             }
         }

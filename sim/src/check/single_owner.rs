@@ -9,12 +9,12 @@ use crate::check::{CheckResult, Observation};
 pub(crate) const NAME: &str = "single_owner";
 
 /// Checks a task each time it may own more than before.
-pub(crate) fn observe(seen: &Observation<'_>) -> CheckResult {
-    let Observation::Believes { who, slices, others } = seen else { return Ok(()) };
+pub(crate) fn observe(observation: &Observation<'_>) -> CheckResult {
+    let Observation::Claims { process, slices, others } = observation else { return Ok(()) };
     for (other, theirs) in *others {
         for slice in *slices {
             if let Some(both) = theirs.iter().find_map(|their| their.overlap(*slice)) {
-                let message = format!("processes {who} and {other} both believe that they own");
+                let message = format!("processes {process} and {other} both believe that they own");
                 return Err((message, Some(both)));
             }
         }

@@ -20,18 +20,18 @@ pub(crate) const BOUND: Duration = Duration::from_secs(45);
 #[derive(Debug, Default)]
 pub(crate) struct SlicesServed {
     /// When each key was last served, counted from the last fault or the end of a hold-off.
-    seen: Option<SliceMap<Time>>,
+    last_served: Option<SliceMap<Time>>,
 }
 
 impl SlicesServed {
     /// Checks the served slices.
-    pub(crate) fn observe(&mut self, at: Time, seen: &Observation<'_>) -> CheckResult {
-        match (seen, &mut self.seen) {
+    pub(crate) fn observe(&mut self, at: Time, observation: &Observation<'_>) -> CheckResult {
+        match (observation, &mut self.last_served) {
             (Observation::Calm(held_off), _) => {
-                self.seen = Some(SliceMap::uniform(at + *held_off));
+                self.last_served = Some(SliceMap::uniform(at + *held_off));
             }
-            (Observation::Inspected(look), Some(last)) => {
-                for slice in &look.served {
+            (Observation::Inspected(inspection), Some(last)) => {
+                for slice in &inspection.served {
                     let from = *last.get(slice.first()).1;
                     if from < at {
                         last.set(*slice, at.max(from));

@@ -3,6 +3,9 @@
 //!
 //! The counterpart of `assigner/src/leader_loop.rs` on the virtual clock. A follower redirects
 //! tasks to the leader, or relays them.
+//!
+//! Each input goes to the log, the leader or a stream. Then `follow_log` acts on the changes of the
+//! log.
 
 mod leadership;
 mod proposals;
@@ -26,7 +29,7 @@ use crate::cluster::assigner::sessions::SessionStreams;
 use crate::cluster::environment::{Environment, ProcessEvent, ProcessInput};
 use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::flaw::Flaw;
-use crate::cluster::hub::{HERE, SimulatedHub};
+use crate::cluster::hub::{ASSIGNER_SIDE, SimulatedHub};
 use crate::cluster::messages::{Datagram, StreamMessage};
 use crate::cluster::network::SimulatedStreamId;
 use crate::cluster::relay::SimulatedRelay;
@@ -37,20 +40,27 @@ use crate::cluster::replicated_log::SimulatedLog;
 pub(crate) struct SimulatedAssigner {
     log: SimulatedLog<LeadershipQuestion>,
     /// True while the disk writes entries of the log.
-    syncing: bool,
+    is_syncing: bool,
     applied: AppliedState,
     leading: Option<LeaderTerm>,
     sessions: SessionStreams,
     hub: SimulatedHub,
     relay: SimulatedRelay,
-    /// Proposals by their place in the log, each with its term.
-    proposals: BTreeMap<usize, (u64, ProposalOrigin)>,
+    /// Proposals by their index in the log.
+    proposals: BTreeMap<usize, PendingProposal>,
 }
 
 #[derive(Debug)]
 struct LeaderTerm {
     term: u64,
     leader: Leader,
+}
+
+/// A command that is in the log, but not applied yet.
+#[derive(Debug)]
+struct PendingProposal {
+    term: u64,
+    origin: ProposalOrigin,
 }
 
 /// The origin of a proposal, which gets its result.
@@ -73,10 +83,15 @@ enum LeadershipQuestion {
 
 impl SimulatedAssigner {
     /// Makes a node that has never run.
-    pub(crate) fn new(place: usize, nodes: usize, job: JobName, founding: &[Arc<Command>]) -> Self {
+    pub(crate) fn new(
+        machine_id: usize,
+        nodes: usize,
+        job: JobName,
+        founding_commands: &[Arc<Command>],
+    ) -> Self {
         Self {
-            log: SimulatedLog::new(place, nodes, founding),
-            syncing: false,
+            log: SimulatedLog::new(machine_id, nodes, founding_commands),
+            is_syncing: false,
             applied: AppliedState::new(job, ClusterState::default()),
             leading: None,
             sessions: SessionStreams::default(),
@@ -87,26 +102,31 @@ impl SimulatedAssigner {
     }
 
     /// Makes a node of a restored cluster that has never run.
-    pub(crate) fn restored(place: usize, nodes: usize, job: JobName, state: ClusterState) -> Self {
+    pub(crate) fn restored(
+        machine_id: usize,
+        nodes: usize,
+        job: JobName,
+        state: ClusterState,
+    ) -> Self {
         let applied = AppliedState::new(job.clone(), state);
-        Self { applied, ..Self::new(place, nodes, job, &[]) }
+        Self { applied, ..Self::new(machine_id, nodes, job, &[]) }
     }
 
     /// Starts the node, for the first time or again.
     pub(crate) fn start(&mut self, env: &mut Environment) {
         let now = env.clock();
-        env.check(&Observation::Started(env.place));
+        env.check(&Observation::Started(env.machine_id));
         self.applied.restart();
-        if env.machines[env.place].life > 0 {
+        if env.machines[env.machine_id].incarnation > 0 {
             self.log.restart(now, self.applied.count, &mut env.prng);
         }
-        self.syncing = false;
+        self.is_syncing = false;
         self.leading = None;
         self.sessions = SessionStreams::default();
         self.hub = SimulatedHub::default();
         self.relay = SimulatedRelay::default();
         self.proposals.clear();
-        self.settle(env);
+        self.follow_log(env);
     }
 
     /// Returns the applied state.
@@ -134,9 +154,9 @@ impl SimulatedAssigner {
     }
 
     /// Handles an event, a datagram or a stream message.
-    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
+    pub(crate) fn handle(&mut self, env: &mut Environment, input: ProcessInput) {
         let now = env.clock();
-        match heard {
+        match input {
             ProcessInput::Datagram(from, Datagram::Log { cluster, packet })
                 if cluster == env.cluster =>
             {
@@ -144,30 +164,25 @@ impl SimulatedAssigner {
             }
             ProcessInput::Event(ProcessEvent::Wake) => self.log.tick(now, &mut env.prng),
             ProcessInput::Event(ProcessEvent::DiskSynced) => {
-                self.syncing = false;
-                self.log.synced();
+                self.is_syncing = false;
+                self.log.mark_synced();
             }
             ProcessInput::Event(ProcessEvent::PlanReady { term, plan }) => {
                 if self.leading.as_ref().is_some_and(|leading| leading.term == term) {
                     let job = self.job();
                     let plan = *plan;
-                    self.tell_leader(env, LeaderEvent::Planned { job, plan });
+                    self.notify_leader(env, LeaderEvent::Planned { job, plan });
                 }
             }
             ProcessInput::Event(ProcessEvent::Proposed { term, command }) => {
-                self.proposed(env, term, command);
+                self.propose_for_leader(env, term, command);
             }
-            ProcessInput::Event(ProcessEvent::ProposalTimedOut { term, at }) => {
-                // The outcome is unknown: the proposal may still be committed.
-                if let Some((_, ProposalOrigin::Leader(command))) =
-                    self.proposals.remove(&at).filter(|(of, _)| *of == term)
-                {
-                    self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
-                }
+            ProcessInput::Event(ProcessEvent::ProposalTimedOut { term, index }) => {
+                self.time_out_proposal(env, term, index);
             }
-            ProcessInput::Message(stream, say) => {
-                if let Some(say) = self.relay.pass(env, stream, say) {
-                    self.handle_message(env, stream, say);
+            ProcessInput::Message(stream, message) => {
+                if let Some(message) = self.relay.pass(env, stream, message) {
+                    self.handle_message(env, stream, message);
                 }
             }
             ProcessInput::StreamClosed(stream) => {
@@ -176,25 +191,25 @@ impl SimulatedAssigner {
             }
             ProcessInput::Datagram(..) | ProcessInput::Event(_) => {}
         }
-        self.settle(env);
+        self.follow_log(env);
     }
 
     /// Follows the log: takes on its role, applies committed commands, sends and writes.
-    fn settle(&mut self, env: &mut Environment) {
+    fn follow_log(&mut self, env: &mut Environment) {
         self.follow_role(env);
-        self.apply_agreed(env);
-        self.confirmed(env);
+        self.apply_committed(env);
+        self.handle_confirmations(env);
         self.relay.follow(env, self.log.leader());
         self.hub.send_watchers_away(env, self.is_leaderless(env));
         if self.leading.is_some() {
-            self.lead(env, |leader, now, state, out| leader.tick(now, state, out));
+            self.drive_leader(env, |leader, now, state, out| leader.tick(now, state, out));
         }
-        if self.log.is_dirty() && !self.syncing {
-            self.syncing = true;
-            let takes = jitter(&mut env.prng, env.machines[env.place].disk);
-            env.schedule_in_process(takes, ProcessEvent::DiskSynced);
+        if self.log.is_dirty() && !self.is_syncing {
+            self.is_syncing = true;
+            let duration = jitter(&mut env.prng, env.machines[env.machine_id].disk);
+            env.schedule_in_process(duration, ProcessEvent::DiskSynced);
         }
-        for (to, packet) in self.log.outgoing() {
+        for (to, packet) in self.log.take_outgoing() {
             let cluster = env.cluster;
             env.send_datagram(to, Datagram::Log { cluster, packet });
         }
@@ -217,12 +232,16 @@ impl SimulatedAssigner {
                 self.hub.subscribe(env, id, known, self.applied.assignment());
             }
             StreamMessage::Unreached(leader, opening) if self.relays_to(env, leader) => {
-                if self.log.hears_leader(env.clock()) {
+                if self.log.has_live_leader(env.clock()) {
                     env.tally.count(CountedEvent::Relays);
                     self.relay.open(env, id, leader.0 as usize, opening);
                 } else {
-                    env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(None)));
-                    env.close(id, HERE);
+                    env.send(
+                        id,
+                        ASSIGNER_SIDE,
+                        StreamMessage::Leader(LeaderMessage::Redirect(None)),
+                    );
+                    env.close(id, ASSIGNER_SIDE);
                 }
             }
             StreamMessage::Opening(opening) | StreamMessage::Unreached(_, opening) => {
@@ -239,11 +258,13 @@ impl SimulatedAssigner {
 
     fn relays_to(&self, env: &Environment, NodeId(leader): NodeId) -> bool {
         let leader = leader as usize;
-        self.log.leader() == Some(leader) && leader != env.place && env.flaw != Some(Flaw::NoRelay)
+        self.log.leader() == Some(leader)
+            && leader != env.machine_id
+            && env.flaw != Some(Flaw::NoRelay)
     }
 
     fn is_leaderless(&self, env: &Environment) -> bool {
-        env.clock().since(self.log.leader_heard()) >= LEADERLESS_AFTER
+        env.clock().since(self.log.last_leader_contact()) >= LEADERLESS_AFTER
             && env.flaw != Some(Flaw::KeepsWatchers)
     }
 }

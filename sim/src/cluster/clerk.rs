@@ -14,7 +14,7 @@ use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessEvent, ProcessInput};
 use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::key_counters;
-use crate::cluster::messages::{Datagram, StreamMessage, place_of};
+use crate::cluster::messages::{Datagram, StreamMessage, machine_at};
 use crate::cluster::network::SimulatedStreamId;
 
 /// The mean time between two requests of a clerk.
@@ -42,7 +42,7 @@ impl SimulatedClerk {
 
     /// Starts the clerk without an assignment.
     pub(crate) fn start(&mut self, env: &mut Environment) {
-        env.check(&Observation::Started(env.place));
+        env.check(&Observation::Started(env.machine_id));
         let seed = env.prng.next_u64();
         self.watcher = watcher(&self.job, self.sources, env.clock(), seed);
         self.stream = None;
@@ -56,12 +56,12 @@ impl SimulatedClerk {
     }
 
     /// Handles an event, a datagram or a stream message.
-    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
+    pub(crate) fn handle(&mut self, env: &mut Environment, input: ProcessInput) {
         let now = env.clock();
         let mut out = Vec::new();
-        match heard {
-            ProcessInput::Message(id, say) => {
-                if let Some(event) = self.event(id, say) {
+        match input {
+            ProcessInput::Message(id, message) => {
+                if let Some(event) = self.event(id, message) {
                     self.watcher.handle(now, event, &mut out);
                 }
             }
@@ -85,9 +85,9 @@ impl SimulatedClerk {
         self.settle(env, out);
     }
 
-    fn event(&self, id: SimulatedStreamId, say: StreamMessage) -> Option<WatchEvent> {
+    fn event(&self, id: SimulatedStreamId, message: StreamMessage) -> Option<WatchEvent> {
         let (ask, _) = self.stream.filter(|(_, stream)| *stream == id)?;
-        match say {
+        match message {
             StreamMessage::Leaderless => Some(WatchEvent::Leaderless(ask)),
             StreamMessage::Opened => Some(WatchEvent::Opened(ask)),
             StreamMessage::Full(assignment) => Some(WatchEvent::Full(ask, assignment)),
@@ -112,7 +112,10 @@ impl SimulatedClerk {
                 WatchAction::Close => self.hang_up(env),
                 WatchAction::Install { assignment, .. } => {
                     env.tally.count(CountedEvent::Installs);
-                    env.check(&Observation::Holds { who: env.place, assignment: &assignment });
+                    env.check(&Observation::Holds {
+                        process: env.machine_id,
+                        assignment: &assignment,
+                    });
                 }
             }
         }
@@ -124,7 +127,7 @@ impl SimulatedClerk {
     /// Fails a stream whose source has not answered pings for a while.
     fn ping(&mut self, env: &Environment, out: &mut Vec<WatchAction>) {
         let (Some((ask, id)), now) = (self.stream, env.clock()) else { return };
-        if env.network.place(id, 1).is_some_and(|source| env.connects(source)) {
+        if env.network.machine_id(id, 1).is_some_and(|source| env.connects(source)) {
             self.pinged = now;
         } else if now.since(self.pinged) >= PING_TIMEOUT {
             self.watcher.handle(now, WatchEvent::Failed(ask, "no ping was answered".into()), out);
@@ -142,7 +145,7 @@ impl SimulatedClerk {
         let key = key_counters::key(&mut env.prng);
         let Some(replica) = known.get(key).1.replicas.as_slice().first() else { return };
         let address = &known.tasks[&replica.session].info.address;
-        let to = place_of(address);
+        let to = machine_at(address);
         env.send_datagram(to, Datagram::Request(key));
     }
 }

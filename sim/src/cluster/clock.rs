@@ -6,8 +6,10 @@ use mandoline_core::time::Time;
 /// The clock of one machine.
 #[derive(Clone, Debug)]
 pub(crate) struct DriftingClock {
-    /// A moment of true time, and the reading of the clock then.
-    set: (Time, Time),
+    /// The true time at which the rate was last set.
+    set_at: Time,
+    /// The reading of the clock at that time.
+    reading_when_set: Time,
     /// How much faster than true time it runs, in millionths; negative if slower.
     drift: i64,
 }
@@ -15,29 +17,31 @@ pub(crate) struct DriftingClock {
 const MILLION: u128 = 1_000_000;
 
 impl DriftingClock {
-    /// Makes a clock that reads `shows` at true time zero.
-    pub(crate) const fn new(shows: Time, drift: i64) -> Self {
-        Self { set: (Time::ZERO, shows), drift }
+    /// Makes a clock that reads `reading` at true time zero.
+    pub(crate) const fn new(reading: Time, drift: i64) -> Self {
+        Self { set_at: Time::ZERO, reading_when_set: reading, drift }
     }
 
     /// Returns the reading at a moment of true time.
     pub(crate) fn at(&self, now: Time) -> Time {
-        let passed = u128::from(now.as_nanos() - self.set.0.as_nanos());
+        let passed = u128::from(now.as_nanos() - self.set_at.as_nanos());
         let counted = passed * self.rate() / MILLION;
-        Time::from_nanos(self.set.1.as_nanos() + counted as u64)
+        Time::from_nanos(self.reading_when_set.as_nanos() + counted as u64)
     }
 
-    /// Returns the true time at which the clock reads `shown`, if its rate stays the same.
-    pub(crate) fn true_time_at(&self, shown: Time) -> Time {
-        let counted = u128::from(shown.as_nanos().saturating_sub(self.set.1.as_nanos()));
+    /// Returns the true time at which the clock reads `reading`, if its rate stays the same.
+    pub(crate) fn true_time_at(&self, reading: Time) -> Time {
+        let counted =
+            u128::from(reading.as_nanos().saturating_sub(self.reading_when_set.as_nanos()));
         let passed = (counted * MILLION).div_ceil(self.rate());
         let passed = u64::try_from(passed).unwrap_or(u64::MAX);
-        Time::from_nanos(self.set.0.as_nanos().saturating_add(passed))
+        Time::from_nanos(self.set_at.as_nanos().saturating_add(passed))
     }
 
     /// Changes the rate, as a change of temperature would.
     pub(crate) fn set_drift(&mut self, now: Time, drift: i64) {
-        self.set = (now, self.at(now));
+        self.reading_when_set = self.at(now);
+        self.set_at = now;
         self.drift = drift;
     }
 
@@ -57,10 +61,10 @@ mod tests {
             clock.set_drift(Time::from_millis(700), drift / 2);
             clock.set_drift(Time::from_millis(900), drift);
             for millis in [6_000, 6_001, 700_001] {
-                let shown = Time::from_millis(millis);
-                let when = clock.true_time_at(shown);
-                assert!(clock.at(when) >= shown, "drift {drift}: {when}");
-                assert!(clock.at(Time::from_nanos(when.as_nanos() - 2)) < shown, "drift {drift}");
+                let reading = Time::from_millis(millis);
+                let when = clock.true_time_at(reading);
+                assert!(clock.at(when) >= reading, "drift {drift}: {when}");
+                assert!(clock.at(Time::from_nanos(when.as_nanos() - 2)) < reading, "drift {drift}");
             }
         }
         let fast = DriftingClock::new(Time::ZERO, 10_000);

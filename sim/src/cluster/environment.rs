@@ -23,23 +23,23 @@ use crate::cluster::messages::{Datagram, StreamMessage};
 use crate::cluster::network::{SimulatedNetwork, SimulatedStreamId, StreamItem, StreamSide};
 use crate::cluster::trace::{Trace, TraceLine};
 
-/// An event of the simulated cluster. Machines are named by their numbers.
+/// An event of the simulated cluster. A machine id is an index into `Environment::machines`.
 #[derive(Debug)]
 pub(crate) enum ClusterEvent {
     /// A datagram arrives.
-    DatagramArrives { from: usize, to: usize, letter: Datagram },
+    DatagramArrives { from: usize, to: usize, datagram: Datagram },
     /// A stream may have a message for this side.
     StreamReadable(SimulatedStreamId, StreamSide),
     /// This side notices that a stream is broken.
     StreamBreaks(SimulatedStreamId, StreamSide),
-    /// An event within a process. It is dropped if this life of the process has ended since.
-    InProcess { place: usize, life: u32, own: ProcessEvent },
+    /// An event within a process. It is dropped if this incarnation of the process has ended since.
+    InProcess { machine_id: usize, incarnation: u32, process_event: ProcessEvent },
     /// A fault begins.
     Fault(FaultKind),
     /// A process pauses, if it runs.
-    Pause { place: usize, length: Duration },
-    /// A process starts again, or goes on after a pause, unless this life of it has ended since.
-    Resume { place: usize, life: u32 },
+    Pause { machine_id: usize, length: Duration },
+    /// A process starts again, or goes on after a pause, unless this incarnation has ended since.
+    Resume { machine_id: usize, incarnation: u32 },
     /// A fault ends.
     FaultEnds(FaultKind),
     /// The checks inspect all processes.
@@ -57,8 +57,8 @@ pub(crate) enum ProcessEvent {
     DiskSynced,
     /// The plan that the leader asked for in this term is ready.
     PlanReady { term: u64, plan: Box<Plan> },
-    /// The proposal of this term, at this place in the log, has taken too long.
-    ProposalTimedOut { term: u64, at: usize },
+    /// The proposal of this term, at this index in the log, has taken too long.
+    ProposalTimedOut { term: u64, index: usize },
     /// A proposal, decided in this term, has its turn and enters the log.
     Proposed { term: u64, command: Arc<Command> },
     /// The task is told to stop.
@@ -101,7 +101,7 @@ pub(crate) struct SimulatedMachine {
     /// Its clock.
     pub(crate) clock: DriftingClock,
     /// Counts the processes that have run here.
-    pub(crate) life: u32,
+    pub(crate) incarnation: u32,
     /// The longest write to its disk.
     pub(crate) disk: Duration,
     /// The condition of the process.
@@ -122,7 +122,7 @@ pub(crate) struct Environment {
     /// The machines. Their index names them everywhere. The last one is the storage of the tasks.
     pub(crate) machines: Vec<SimulatedMachine>,
     /// The machine of the process that runs at the moment.
-    pub(crate) place: usize,
+    pub(crate) machine_id: usize,
     /// The network between them.
     pub(crate) network: SimulatedNetwork<StreamMessage>,
     /// The flaw of the protocol in this run.
@@ -157,7 +157,7 @@ impl Environment {
             now: Time::ZERO,
             prng,
             machines,
-            place: 0,
+            machine_id: 0,
             network,
             flaw,
             cluster: 1,
@@ -172,13 +172,13 @@ impl Environment {
     }
 
     /// Returns the reading of a machine's clock.
-    pub(crate) fn local_time(&self, place: usize) -> Time {
-        self.machines[place].clock.at(self.now)
+    pub(crate) fn local_time(&self, machine_id: usize) -> Time {
+        self.machines[machine_id].clock.at(self.now)
     }
 
     /// Returns the reading of the running process's clock.
     pub(crate) fn clock(&self) -> Time {
-        self.local_time(self.place)
+        self.local_time(self.machine_id)
     }
 
     /// Schedules an event after a delay in true time.
@@ -192,9 +192,9 @@ impl Environment {
     }
 
     /// Starts a process again after a delay, or lets it go on after a pause.
-    pub(crate) fn resume_after(&mut self, delay: Duration, place: usize) {
-        let life = self.machines[place].life;
-        self.schedule(delay, ClusterEvent::Resume { place, life });
+    pub(crate) fn resume_after(&mut self, delay: Duration, machine_id: usize) {
+        let incarnation = self.machines[machine_id].incarnation;
+        self.schedule(delay, ClusterEvent::Resume { machine_id, incarnation });
     }
 
     /// Takes the next event and moves the time on to it.
@@ -206,64 +206,76 @@ impl Environment {
     }
 
     /// Schedules an event within the running process. It is dropped if the process ends first.
-    pub(crate) fn schedule_in_process(&mut self, delay: Duration, own: ProcessEvent) {
-        self.schedule(delay, self.in_process(self.place, own));
+    pub(crate) fn schedule_in_process(&mut self, delay: Duration, process_event: ProcessEvent) {
+        self.schedule(delay, self.in_process(self.machine_id, process_event));
     }
 
     /// Returns an event for the process that runs on a machine now.
-    pub(crate) fn in_process(&self, place: usize, own: ProcessEvent) -> ClusterEvent {
-        ClusterEvent::InProcess { place, life: self.machines[place].life, own }
+    pub(crate) fn in_process(
+        &self,
+        machine_id: usize,
+        process_event: ProcessEvent,
+    ) -> ClusterEvent {
+        ClusterEvent::InProcess {
+            machine_id,
+            incarnation: self.machines[machine_id].incarnation,
+            process_event,
+        }
     }
 
-    /// Wakes the running process when its own clock reads `shown`, or earlier.
-    pub(crate) fn wake_at(&mut self, shown: Time) {
-        let place = self.place;
-        let machine = &mut self.machines[place];
-        let at = machine.clock.true_time_at(shown).max(self.now);
+    /// Wakes the running process when its own clock reads `reading`, or earlier.
+    pub(crate) fn wake_at(&mut self, reading: Time) {
+        let machine_id = self.machine_id;
+        let machine = &mut self.machines[machine_id];
+        let at = machine.clock.true_time_at(reading).max(self.now);
         if machine.wake.is_none_or(|wake| at < wake) {
             machine.wake = Some(at);
-            let life = machine.life;
-            let own = ProcessEvent::Wake;
-            self.schedule_at(at, ClusterEvent::InProcess { place, life, own });
+            let incarnation = machine.incarnation;
+            let process_event = ProcessEvent::Wake;
+            self.schedule_at(
+                at,
+                ClusterEvent::InProcess { machine_id, incarnation, process_event },
+            );
         }
     }
 
     /// Returns true if a process is due to wake, and clears the deadline.
-    pub(crate) fn take_wake(&mut self, place: usize) -> bool {
-        self.machines[place].wake.take_if(|wake| *wake <= self.now).is_some()
+    pub(crate) fn take_wake(&mut self, machine_id: usize) -> bool {
+        self.machines[machine_id].wake.take_if(|wake| *wake <= self.now).is_some()
     }
 
     /// Sends a datagram.
-    pub(crate) fn send_datagram(&mut self, to: usize, letter: Datagram) {
-        let from = self.place;
+    pub(crate) fn send_datagram(&mut self, to: usize, datagram: Datagram) {
+        let from = self.machine_id;
         match self.network.datagram_delays(from, to, &mut self.prng) {
-            [None, _] => self.tally.count(CountedEvent::LettersLost),
+            [None, _] => self.tally.count(CountedEvent::DatagramsLost),
             [Some(delay), again] => {
                 if let Some(again) = again {
-                    self.tally.count(CountedEvent::LettersTwice);
+                    self.tally.count(CountedEvent::DatagramsDuplicated);
                     self.schedule(
                         again,
-                        ClusterEvent::DatagramArrives { from, to, letter: letter.clone() },
+                        ClusterEvent::DatagramArrives { from, to, datagram: datagram.clone() },
                     );
                 }
-                self.schedule(delay, ClusterEvent::DatagramArrives { from, to, letter });
+                self.schedule(delay, ClusterEvent::DatagramArrives { from, to, datagram });
             }
         }
     }
 
     /// Returns true if the running process gets a connection to another one.
     pub(crate) fn connects(&self, to: usize) -> bool {
-        self.network.are_linked(self.place, to) && self.machines[to].health != ProcessHealth::Down
+        self.network.are_linked(self.machine_id, to)
+            && self.machines[to].health != ProcessHealth::Down
     }
 
     /// Opens a stream.
     pub(crate) fn open(&mut self, to: usize) -> SimulatedStreamId {
-        self.network.open(self.place, to, &mut self.prng)
+        self.network.open(self.machine_id, to, &mut self.prng)
     }
 
     /// Sends a message on a stream.
-    pub(crate) fn send(&mut self, id: SimulatedStreamId, side: StreamSide, say: StreamMessage) {
-        self.put(id, side, StreamItem::Message(say));
+    pub(crate) fn send(&mut self, id: SimulatedStreamId, side: StreamSide, message: StreamMessage) {
+        self.put(id, side, StreamItem::Message(message));
     }
 
     /// Closes a stream after the messages already sent on it.
@@ -271,8 +283,8 @@ impl Environment {
         self.put(id, side, StreamItem::End);
     }
 
-    fn put(&mut self, id: SimulatedStreamId, side: StreamSide, word: StreamItem<StreamMessage>) {
-        if let Some(at) = self.network.send(self.now, id, side, word, &mut self.prng) {
+    fn put(&mut self, id: SimulatedStreamId, side: StreamSide, item: StreamItem<StreamMessage>) {
+        if let Some(at) = self.network.send(self.now, id, side, item, &mut self.prng) {
             self.schedule_at(at, ClusterEvent::StreamReadable(id, 1 - side));
         }
     }
@@ -299,8 +311,8 @@ impl Environment {
     }
 
     /// Ends the streams of a process that died: with a reset, or silently.
-    pub(crate) fn reset_streams(&mut self, place: usize, silently: bool) {
-        for (id, side) in self.network.streams_of(place) {
+    pub(crate) fn reset_streams(&mut self, machine_id: usize, silently: bool) {
+        for (id, side) in self.network.streams_of(machine_id) {
             if silently {
                 self.network.drop_end(id, side);
                 let lingers = Duration::from_millis(self.prng.random_range(0..LINGER_MILLIS));
@@ -313,29 +325,29 @@ impl Environment {
 
     /// Records a line of the trace about the running process.
     pub(crate) fn record(&mut self, slice: Option<Slice>, text: impl FnOnce() -> String) {
-        self.record_at(self.place, slice, text);
+        self.record_at(self.machine_id, slice, text);
     }
 
     /// Records a line of the trace about a process.
     pub(crate) fn record_at(
         &mut self,
-        place: usize,
+        machine_id: usize,
         slice: Option<Slice>,
         text: impl FnOnce() -> String,
     ) {
         let at = self.now;
-        let machine = &self.machines[place];
-        self.trace.record(|| TraceLine { at, who: machine.name.clone(), slice, text: text() });
+        let machine = &self.machines[machine_id];
+        self.trace.record(|| TraceLine { at, process: machine.name.clone(), slice, text: text() });
     }
 
     /// Shows an observation to the checks, until one of them finds a violation.
-    pub(crate) fn check(&mut self, seen: &Observation<'_>) {
-        if let Observation::Holds { assignment, .. } = seen {
+    pub(crate) fn check(&mut self, observation: &Observation<'_>) {
+        if let Observation::Holds { assignment, .. } = observation {
             self.assignments.observe(assignment, &mut self.tally);
         }
         if self.violation.is_none() {
             let before = self.checks.double_owners;
-            self.violation = self.checks.observe(self.now, seen);
+            self.violation = self.checks.observe(self.now, observation);
             if self.checks.double_owners > before {
                 self.tally.count(CountedEvent::DoubleOwners);
             }
@@ -343,14 +355,14 @@ impl Environment {
     }
 
     /// Sends a datagram to storage. It may come very late, as a write that waits in a queue.
-    pub(crate) fn send_write(&mut self, letter: Datagram) {
-        let from = self.place;
+    pub(crate) fn send_write(&mut self, datagram: Datagram) {
+        let from = self.machine_id;
         let to = self.store();
         if self.prng.random_range(0..25_u64) == 0 {
             let late = Duration::from_millis(self.prng.random_range(0..LATE_MILLIS));
-            self.schedule(late, ClusterEvent::DatagramArrives { from, to, letter });
+            self.schedule(late, ClusterEvent::DatagramArrives { from, to, datagram });
         } else {
-            self.send_datagram(to, letter);
+            self.send_datagram(to, datagram);
         }
     }
 
@@ -362,8 +374,8 @@ impl Environment {
     /// Makes a plan, and delivers it after a realistic delay.
     pub(crate) fn start_planning(&mut self, term: u64, round: &Round) {
         let plan = Box::new(balance::plan_with(round, &TUNING));
-        let takes = Duration::from_millis(1 + self.prng.random_range(0..PLAN_MILLIS));
-        self.schedule_in_process(takes, ProcessEvent::PlanReady { term, plan });
+        let duration = Duration::from_millis(1 + self.prng.random_range(0..PLAN_MILLIS));
+        self.schedule_in_process(duration, ProcessEvent::PlanReady { term, plan });
     }
 }
 
@@ -372,12 +384,12 @@ impl SimulatedMachine {
     pub(crate) fn new(name: String, clock: DriftingClock) -> Self {
         let health = ProcessHealth::Up;
         let waiting = VecDeque::new();
-        Self { name, clock, life: 0, disk: DISK, health, deferred: waiting, wake: None }
+        Self { name, clock, incarnation: 0, disk: DISK, health, deferred: waiting, wake: None }
     }
 
     /// Ends the process and drops its scheduled events.
     pub(crate) fn kill(&mut self) {
-        self.life += 1;
+        self.incarnation += 1;
         self.health = ProcessHealth::Down;
         self.deferred.clear();
         self.wake = None;
@@ -406,16 +418,19 @@ mod tests {
         let prng = SplitMix64::seed_from_u64(1);
         let mut env =
             Environment::new(vec![], network, prng, Trace::new(false), None, Checks::default());
-        for (millis, place) in [(2, 3), (1, 1), (2, 4), (1, 2), (0, 0)] {
-            env.schedule(Duration::from_millis(millis), ClusterEvent::Resume { place, life: 0 });
+        for (millis, machine_id) in [(2, 3), (1, 1), (2, 4), (1, 2), (0, 0)] {
+            env.schedule(
+                Duration::from_millis(millis),
+                ClusterEvent::Resume { machine_id, incarnation: 0 },
+            );
         }
         let events = std::iter::from_fn(|| env.next_event());
-        let places: Vec<usize> = events
+        let machine_ids: Vec<usize> = events
             .filter_map(|event| match event {
-                ClusterEvent::Resume { place, .. } => Some(place),
+                ClusterEvent::Resume { machine_id, .. } => Some(machine_id),
                 _ => None,
             })
             .collect();
-        assert_eq!(places, [0, 1, 2, 3, 4]);
+        assert_eq!(machine_ids, [0, 1, 2, 3, 4]);
     }
 }

@@ -18,9 +18,9 @@ named_enum! {
         /// Events of the queue.
         Events = "events",
         /// Datagrams that the network lost.
-        LettersLost = "letters_lost",
+        DatagramsLost = "letters_lost",
         /// Datagrams that arrived twice.
-        LettersTwice = "letters_twice",
+        DatagramsDuplicated = "letters_twice",
         /// Times that a node began to lead.
         LeaderChanges = "leader_changes",
         /// Processes that started again.

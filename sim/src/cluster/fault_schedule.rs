@@ -21,31 +21,37 @@ pub(crate) struct FaultSchedule {
     until: Time,
     /// How many faults of each kind last at the moment. The newest decides on the details, and the
     /// last one ends the effect.
-    spells: [u32; FaultKind::ALL.len()],
-    /// The links that fail and work by turns, and whether they work at the moment.
-    flapping: Option<(Vec<BrokenLink>, bool)>,
+    active: [u32; FaultKind::ALL.len()],
+    flapping: Option<FlappingLinks>,
+}
+
+/// Links that fail and work by turns.
+#[derive(Debug)]
+struct FlappingLinks {
+    links: Vec<BrokenLink>,
+    are_up: bool,
 }
 
 impl FaultSchedule {
     /// Draws the first fault of each kind. All faults end by `until`.
     pub(crate) fn new(setup: ClusterSetup, until: Time, env: &mut Environment) -> Self {
         for (kind, every) in &setup.every {
-            let first = spread(*every, &mut env.prng);
+            let first = draw_gap(*every, &mut env.prng);
             env.schedule(first, ClusterEvent::Fault(*kind));
         }
-        Self { setup, until, spells: [0; FaultKind::ALL.len()], flapping: None }
+        Self { setup, until, active: [0; FaultKind::ALL.len()], flapping: None }
     }
 
     /// Returns true if this fault still happens, and draws the next one of its kind.
     pub(crate) fn strikes(&self, kind: FaultKind, env: &mut Environment) -> bool {
         // A restored cluster first waits out its hold-off: the calm period begins after that.
-        let over = if kind == FaultKind::Restore { env.now + HOLD_OFF } else { env.now };
-        if over >= self.until {
+        let ends_at = if kind == FaultKind::Restore { env.now + HOLD_OFF } else { env.now };
+        if ends_at >= self.until {
             return false;
         }
         let every = self.setup.every.iter().find(|(other, _)| *other == kind);
         if let Some((_, every)) = every {
-            let next = spread(*every, &mut env.prng);
+            let next = draw_gap(*every, &mut env.prng);
             env.schedule(next, ClusterEvent::Fault(kind));
         }
         env.tally.fault(kind);
@@ -54,7 +60,7 @@ impl FaultSchedule {
 
     /// Draws the length of a fault: mostly around `usual`, sometimes up to ten times as long, never
     /// past the end.
-    pub(crate) fn lasts(&self, usual: Duration, env: &mut Environment) -> Duration {
+    pub(crate) fn draw_length(&self, usual: Duration, env: &mut Environment) -> Duration {
         let scale = if env.prng.random_range(0..6_u64) == 0 { 10.0 } else { 1.0 };
         let length = usual.mul_f64(scale * (0.02 + env.prng.random::<f64>()));
         length.min(self.until.since(env.now))
@@ -63,23 +69,25 @@ impl FaultSchedule {
     /// Draws the length of a pause: mostly short, sometimes longer than any lease, rarely ten
     /// minutes.
     pub(crate) fn pause(&self, env: &mut Environment) -> Duration {
-        let most = match env.prng.random_range(0..20_u64) {
+        let max_millis = match env.prng.random_range(0..20_u64) {
             0 => 600_000,
             1..=5 => 30_000,
             _ => 4_000,
         };
-        let length = Duration::from_millis(10 + env.prng.random_range(0..most));
+        let length = Duration::from_millis(10 + env.prng.random_range(0..max_millis));
         length.min(self.until.since(env.now))
     }
 
-    /// Lets the assigners stand still for four fifths of a while, as on a crowded machine.
+    /// Lets the assigners stand still for four fifths of the time during the fault, as on a crowded
+    /// machine.
     pub(crate) fn stall_assigners(&self, env: &mut Environment) {
-        let lasts = self.lasts(Duration::from_secs(15), env);
-        for place in 0..self.setup.assigners {
+        let duration = self.draw_length(Duration::from_secs(15), env);
+        for machine_id in 0..self.setup.assigners {
             let mut at = Duration::ZERO;
-            while at < lasts {
-                let length = Duration::from_millis(env.prng.random_range(1..800)).min(lasts - at);
-                env.schedule(at, ClusterEvent::Pause { place, length });
+            while at < duration {
+                let length =
+                    Duration::from_millis(env.prng.random_range(1..800)).min(duration - at);
+                env.schedule(at, ClusterEvent::Pause { machine_id, length });
                 at += length + Duration::from_millis(env.prng.random_range(1..200));
             }
         }
@@ -96,7 +104,7 @@ impl FaultSchedule {
                     1 => assigner,
                     2 => env.prng.next_u64() as u32 & all,
                     // One assigner, perhaps the leader, together with some tasks and clerks that
-                    // still believe in it.
+                    // still take it for the leader.
                     _ => {
                         assigner
                             | (env.prng.next_u64() as u32 & all) >> self.setup.assigners
@@ -114,17 +122,19 @@ impl FaultSchedule {
                 let slow = 1 + env.prng.random_range(0..(1_u64 << self.setup.assigners) - 1);
                 let disk = Duration::from_millis(100 + env.prng.random_range(0..1_400));
                 env.record_at(0, None, || format!("disks {slow:b} take {disk:?} for a write"));
-                for place in (0..self.setup.assigners).filter(|place| slow >> place & 1 == 1) {
-                    env.machines[place].disk = disk;
+                for machine_id in
+                    (0..self.setup.assigners).filter(|machine_id| slow >> machine_id & 1 == 1)
+                {
+                    env.machines[machine_id].disk = disk;
                 }
                 Duration::from_secs(5)
             }
             _ => Duration::from_secs(10),
         };
-        self.spells[kind as usize] += 1;
-        self.weather(env);
-        let lasts = self.lasts(usual, env);
-        env.schedule(lasts, ClusterEvent::FaultEnds(kind));
+        self.active[kind as usize] += 1;
+        self.update_conditions(env);
+        let duration = self.draw_length(usual, env);
+        env.schedule(duration, ClusterEvent::FaultEnds(kind));
     }
 
     /// Breaks other links in place of those before, until the next change. Now and then they flap.
@@ -137,86 +147,87 @@ impl FaultSchedule {
         });
         env.network.heal();
         links.iter().for_each(|(these, those)| env.network.separate(*these, *those));
-        self.flapping = flaps.then_some((links, false));
-        self.spells[FaultKind::Links as usize] += 1;
+        self.flapping = flaps.then_some(FlappingLinks { links, are_up: false });
+        self.active[FaultKind::Links as usize] += 1;
         env.schedule(self.until.since(env.now), ClusterEvent::FaultEnds(FaultKind::Links));
     }
 
     /// Mends the flapping links, or breaks them again.
     pub(crate) fn flap(&mut self, env: &mut Environment) {
-        let Some((links, work)) = &mut self.flapping else { return };
-        *work = !*work;
+        let Some(FlappingLinks { links, are_up }) = &mut self.flapping else { return };
+        *are_up = !*are_up;
         env.network.heal();
-        for (these, those) in links.iter().filter(|_| !*work) {
+        for (these, those) in links.iter().filter(|_| !*are_up) {
             env.network.separate(*these, *those);
         }
     }
 
     /// Returns true if links flap, messages are lost or slow, or disks stall.
     pub(crate) fn is_unsteady(&self) -> bool {
-        let spells = [FaultKind::Loss, FaultKind::Slow, FaultKind::Stall];
-        self.flapping.is_some() || spells.iter().any(|kind| self.spells[*kind as usize] > 0)
+        let active = [FaultKind::Loss, FaultKind::Slow, FaultKind::Stall];
+        self.flapping.is_some() || active.iter().any(|kind| self.active[*kind as usize] > 0)
     }
 
     /// Returns true if any link is broken.
     pub(crate) fn has_broken_links(&self) -> bool {
-        let spells = [FaultKind::Partition, FaultKind::OneWay, FaultKind::Links];
-        spells.iter().any(|kind| self.spells[*kind as usize] > 0)
+        let active = [FaultKind::Partition, FaultKind::OneWay, FaultKind::Links];
+        active.iter().any(|kind| self.active[*kind as usize] > 0)
     }
 
     /// Ends a fault.
     pub(crate) fn end(&mut self, kind: FaultKind, env: &mut Environment) {
-        self.spells[kind as usize] -= 1;
+        self.active[kind as usize] -= 1;
         if !self.has_broken_links() {
             self.flapping = None;
             env.network.heal();
         }
-        if self.spells[FaultKind::Stall as usize] == 0 {
+        if self.active[FaultKind::Stall as usize] == 0 {
             env.machines.iter_mut().for_each(|machine| machine.disk = DISK);
         }
-        self.weather(env);
+        self.update_conditions(env);
     }
 
-    fn weather(&self, env: &mut Environment) {
-        let mut weather = NetworkConditions::FAIR;
+    fn update_conditions(&self, env: &mut Environment) {
+        let mut conditions = NetworkConditions::FAIR;
         if self.setup.every.len() > 2 {
-            weather.lost = 2;
-            weather.twice = 5;
-            weather.late = 5;
+            conditions.lost = 2;
+            conditions.twice = 5;
+            conditions.late = 5;
         }
-        if self.spells[FaultKind::Loss as usize] > 0 {
-            weather.lost = 200;
-            weather.twice = 100;
+        if self.active[FaultKind::Loss as usize] > 0 {
+            conditions.lost = 200;
+            conditions.twice = 100;
         }
-        if self.spells[FaultKind::Slow as usize] > 0 {
-            weather.delay = Duration::from_millis(60);
-            weather.late = 50;
+        if self.active[FaultKind::Slow as usize] > 0 {
+            conditions.delay = Duration::from_millis(60);
+            conditions.late = 50;
         }
-        env.network.set_conditions(weather);
+        env.network.set_conditions(conditions);
     }
 
     /// Draws a clock rate, mostly the slowest or fastest that the scenario allows.
     pub(crate) fn drift(&self, prng: &mut SplitMix64) -> i64 {
-        let most = self.setup.drift;
+        let max_drift = self.setup.drift;
         match prng.random_range(0..4_u64) {
-            0 => most,
-            1 => -most,
-            _ => prng.random_range(0..2 * most as u64 + 1) as i64 - most,
+            0 => max_drift,
+            1 => -max_drift,
+            _ => prng.random_range(0..2 * max_drift as u64 + 1) as i64 - max_drift,
         }
     }
 
     /// Draws one of these machines. Returns nothing if its process does not run.
     pub(crate) fn pick(
         &self,
-        places: std::ops::Range<usize>,
+        machine_ids: std::ops::Range<usize>,
         env: &mut Environment,
     ) -> Option<usize> {
-        let place = places.start + env.prng.random_range(0..places.len() as u64) as usize;
-        (env.machines[place].health == ProcessHealth::Up).then_some(place)
+        let machine_id =
+            machine_ids.start + env.prng.random_range(0..machine_ids.len() as u64) as usize;
+        (env.machines[machine_id].health == ProcessHealth::Up).then_some(machine_id)
     }
 }
 
 /// Draws the time to the next event, for events that are `every` apart on average.
-fn spread(every: Duration, prng: &mut SplitMix64) -> Duration {
+fn draw_gap(every: Duration, prng: &mut SplitMix64) -> Duration {
     every.mul_f64(-(1.0 - prng.random::<f64>()).ln())
 }

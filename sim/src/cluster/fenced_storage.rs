@@ -26,9 +26,9 @@ impl Default for FencedStorage {
 
 impl FencedStorage {
     /// Handles a datagram.
-    pub(crate) fn handle(&mut self, env: &mut Environment, heard: ProcessInput) {
-        let ProcessInput::Datagram(from, letter) = heard else { return };
-        match letter {
+    pub(crate) fn handle(&mut self, env: &mut Environment, input: ProcessInput) {
+        let ProcessInput::Datagram(from, datagram) = input else { return };
+        match datagram {
             Datagram::Advance { slice, token } => {
                 // With the flaw `NoAdvance`, the new owner reads without advancing the fence.
                 if env.flaw != Some(Flaw::NoAdvance) {

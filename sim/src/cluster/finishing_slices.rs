@@ -57,14 +57,14 @@ impl FinishingSlices {
         difference(&[slice], &self.sealed)
     }
 
-    /// Seals the keys without a request, and returns the news for the session.
+    /// Seals the keys without a request, and returns the events for the session.
     pub(crate) fn tick(
         &mut self,
         env: &mut Environment,
         guards: &mut RequestGuards,
         is_draining: bool,
     ) -> Vec<SessionEvent> {
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         for FinishingSlice { began, left, until } in &mut self.open {
             let is_late = *until <= env.clock();
             if is_late && is_draining {
@@ -76,15 +76,15 @@ impl FinishingSlices {
                 if env.flaw != Some(Flaw::SealOpens) {
                     self.sealed = union(self.sealed.iter().chain(&quiet).copied());
                 }
-                news.push(SessionEvent::Sealed(*began, quiet));
+                events.push(SessionEvent::Sealed(*began, quiet));
             }
             for key in left.extract_if(.., |_| is_late) {
                 env.tally.count(CountedEvent::KeysDeclined);
-                news.push(SessionEvent::Declined(*began, key));
+                events.push(SessionEvent::Declined(*began, key));
             }
         }
         self.open.retain(|open| !open.left.is_empty());
-        news
+        events
     }
 
     /// Returns the time of the next tick.

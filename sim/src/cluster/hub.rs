@@ -1,4 +1,5 @@
-//! The streams that get assignments from a node: the counterpart of `crates/distributor/src/hub.rs`.
+//! The streams that get assignments from a node: the counterpart of
+//! `crates/distributor/src/hub.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use crate::cluster::messages::StreamMessage;
 use crate::cluster::network::{SimulatedStreamId, StreamSide};
 
 /// The assigner's side of a stream.
-pub(crate) const HERE: StreamSide = 1;
+pub(crate) const ASSIGNER_SIDE: StreamSide = 1;
 
 /// The subscribers of a node.
 #[derive(Debug, Default)]
 pub(crate) struct SimulatedHub {
     /// The generation that each task or clerk has.
     subscribers: BTreeMap<SimulatedStreamId, Option<Generation>>,
-    /// The streams of clerks. One that began while this node heard no leader has an end.
+    /// The streams of clerks. A stream that began while this node had no leader has a deadline.
     watches: BTreeMap<SimulatedStreamId, Option<Time>>,
 }
 
@@ -36,9 +37,9 @@ impl SimulatedHub {
     ) {
         self.watches.insert(id, is_leaderless.then(|| env.clock() + LEADERLESS_STAY));
         if is_leaderless {
-            env.send(id, HERE, StreamMessage::Leaderless);
+            env.send(id, ASSIGNER_SIDE, StreamMessage::Leaderless);
         }
-        env.send(id, HERE, StreamMessage::Opened);
+        env.send(id, ASSIGNER_SIDE, StreamMessage::Opened);
     }
 
     /// Sends a stream the full assignment unless it has the newest, and all changes from there.
@@ -52,7 +53,7 @@ impl SimulatedHub {
         if let Some(newest) = newest
             && known.replace(newest.generation) != Some(newest.generation)
         {
-            env.send(id, HERE, StreamMessage::Full(Arc::clone(newest)));
+            env.send(id, ASSIGNER_SIDE, StreamMessage::Full(Arc::clone(newest)));
         }
         self.subscribers.insert(id, known);
     }
@@ -85,7 +86,7 @@ impl SimulatedHub {
                 }
                 _ => StreamMessage::Full(Arc::clone(newest)),
             };
-            env.send(*id, HERE, message);
+            env.send(*id, ASSIGNER_SIDE, message);
         }
     }
 
@@ -95,8 +96,8 @@ impl SimulatedHub {
         let is_due = |_: &_, end: &mut Option<Time>| end.map_or(is_leaderless, |end| end <= now);
         for (id, _) in self.watches.extract_if(.., is_due) {
             self.subscribers.remove(&id);
-            env.send(id, HERE, StreamMessage::Leaderless);
-            env.close(id, HERE);
+            env.send(id, ASSIGNER_SIDE, StreamMessage::Leaderless);
+            env.close(id, ASSIGNER_SIDE);
         }
     }
 }

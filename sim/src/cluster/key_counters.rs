@@ -39,9 +39,9 @@ impl KeyCounters {
     }
 
     /// Replaces the counters of a slice.
-    pub(crate) fn replace(&mut self, slice: Slice, came: Self) {
+    pub(crate) fn replace(&mut self, slice: Slice, imported: Self) {
         self.forget(slice);
-        self.0.extend(came.0.into_iter().filter(|(key, _)| slice.contains(*key)));
+        self.0.extend(imported.0.into_iter().filter(|(key, _)| slice.contains(*key)));
     }
 
     /// Drops the last counter, as a broken stream would.

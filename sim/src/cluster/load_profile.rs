@@ -22,9 +22,9 @@ pub(crate) struct LoadProfile([u64; PARTS]);
 impl LoadProfile {
     /// Draws a load.
     pub(crate) fn draw(prng: &mut SplitMix64) -> Self {
-        let mut field = Self([0; PARTS]);
-        (0..PARTS).for_each(|part| field.0[part] = 200 + prng.random_range(0..800));
-        field
+        let mut profile = Self([0; PARTS]);
+        (0..PARTS).for_each(|part| profile.0[part] = 200 + prng.random_range(0..800));
+        profile
     }
 
     /// Shifts some load: a part becomes hot or cools down.
@@ -62,11 +62,11 @@ mod tests {
 
     #[test]
     fn parts_carry_what_the_whole_does() {
-        let field = LoadProfile::draw(&mut SplitMix64::seed_from_u64(1));
+        let profile = LoadProfile::draw(&mut SplitMix64::seed_from_u64(1));
         let (low, high) = Slice::FULL.split_at(SliceKey(0x1234_5678_9ABC_DEF0)).unwrap();
-        let whole = field.of(Slice::FULL);
-        let parts = field.of(low) + field.of(high);
-        assert_eq!(whole.milli(), field.0.iter().sum::<u64>() * 1_000);
+        let whole = profile.of(Slice::FULL);
+        let parts = profile.of(low) + profile.of(high);
+        assert_eq!(whole.milli(), profile.0.iter().sum::<u64>() * 1_000);
         assert!(whole.milli() - parts.milli() <= 2);
     }
 }

@@ -58,12 +58,12 @@ pub(crate) enum Datagram {
     /// The next owner asks for the present state of a slice.
     Pull(HandOffId),
     /// The old owner, with the session `by`, has sent the present state of a slice.
-    Bulk { id: HandOffId, by: SessionId },
+    BulkState { id: HandOffId, by: SessionId },
     /// The final state of a slice: the old owner, with the session `by`, serves it no more. If the
     /// stream broke, `data` is cut off: it has fewer keys than `length`, and another checksum.
-    Last { id: HandOffId, by: SessionId, data: KeyCounters, length: usize, checksum: u64 },
+    FinalState { id: HandOffId, by: SessionId, data: KeyCounters, length: usize, checksum: u64 },
     /// The final state has arrived.
-    Got(HandOffId),
+    FinalStateReceived(HandOffId),
     /// A new owner advances the fence to its token, and reads.
     Advance { slice: Slice, token: Generation },
     /// Storage confirms the new owner.
@@ -73,12 +73,12 @@ pub(crate) enum Datagram {
 }
 
 /// Returns the address of a machine. Its port is one more than the number of the machine.
-pub(crate) fn address_of(place: usize) -> Address {
-    format!("machine:{}", place + 1).parse().expect("it is a host and a port")
+pub(crate) fn address_of(machine_id: usize) -> Address {
+    format!("machine:{}", machine_id + 1).parse().expect("it is a host and a port")
 }
 
 /// Returns the machine behind an address.
-pub(crate) fn place_of(address: &Address) -> usize {
+pub(crate) fn machine_at(address: &Address) -> usize {
     let port = address.as_str().rsplit_once(':').and_then(|(_, port)| port.parse::<usize>().ok());
     port.expect("an address has a port") - 1
 }

@@ -4,7 +4,7 @@
 //! Datagrams carry messages between assigners, requests, and writes to storage. Streams carry
 //! sessions and watches. A stream keeps the order and loses nothing while it lasts: messages into a
 //! partition wait until it heals. After too long a wait the sender sees the stream break, while the
-//! other side still believes in it for a while (half-open). When a process dies, its streams are
+//! other side still considers it open for a while (half-open). When a process dies, its streams are
 //! reset if the machine lives on and the network lets the reset pass. Otherwise the other side
 //! notices late.
 
@@ -16,7 +16,7 @@ use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
 /// The time between two attempts of a stream to deliver a message.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRANSMIT_EVERY: Duration = Duration::from_millis(200);
 /// The longest time for which a half-open stream lingers.
 const LINGER_MAX: Duration = Duration::from_secs(20);
 
@@ -64,17 +64,17 @@ pub(crate) type ReceiveResult<S> = Result<(Option<StreamItem<S>>, Option<Time>),
 struct SimulatedStream<S> {
     ends: [StreamEnd<S>; 2],
     /// How long the stream lasts while nothing gets through.
-    patience: Duration,
+    timeout: Duration,
 }
 
 #[derive(Debug)]
 struct StreamEnd<S> {
-    place: usize,
+    machine_id: usize,
     open: bool,
     /// The messages towards this side.
     waiting: VecDeque<(Time, StreamItem<S>)>,
     /// The time since which nothing gets through to this side.
-    stuck: Option<Time>,
+    stuck_since: Option<Time>,
 }
 
 /// The network between a fixed number of machines.
@@ -82,23 +82,23 @@ struct StreamEnd<S> {
 pub(crate) struct SimulatedNetwork<S> {
     /// For each machine, a bit mask of the machines that it cannot reach.
     cut: Vec<u32>,
-    weather: NetworkConditions,
+    conditions: NetworkConditions,
     streams: BTreeMap<SimulatedStreamId, SimulatedStream<S>>,
-    last: u64,
+    last_stream_id: u64,
 }
 
 impl<S> SimulatedNetwork<S> {
     /// Makes a network without partitions.
-    pub(crate) fn new(places: usize, weather: NetworkConditions) -> Self {
-        assert!(places <= 32, "a place is a bit");
-        Self { cut: vec![0; places], weather, streams: BTreeMap::new(), last: 0 }
+    pub(crate) fn new(machines: usize, conditions: NetworkConditions) -> Self {
+        assert!(machines <= 32, "each machine needs a bit of a mask");
+        Self { cut: vec![0; machines], conditions, streams: BTreeMap::new(), last_stream_id: 0 }
     }
 
     /// Blocks all traffic from one set of machines to another, each a bit mask.
     pub(crate) fn cut(&mut self, from: u32, to: u32) {
-        for (place, cut) in self.cut.iter_mut().enumerate() {
-            if from & (1 << place) != 0 {
-                *cut |= to & !(1 << place);
+        for (machine_id, cut) in self.cut.iter_mut().enumerate() {
+            if from & (1 << machine_id) != 0 {
+                *cut |= to & !(1 << machine_id);
             }
         }
     }
@@ -115,8 +115,8 @@ impl<S> SimulatedNetwork<S> {
     }
 
     /// Sets how well the network works.
-    pub(crate) const fn set_conditions(&mut self, weather: NetworkConditions) {
-        self.weather = weather;
+    pub(crate) const fn set_conditions(&mut self, conditions: NetworkConditions) {
+        self.conditions = conditions;
     }
 
     /// Returns true if two machines reach each other, both ways.
@@ -129,8 +129,8 @@ impl<S> SimulatedNetwork<S> {
     }
 
     fn delay(&self, prng: &mut SplitMix64) -> Duration {
-        let usual = self.weather.delay.mul_f64(0.05 + 0.95 * prng.random::<f64>());
-        if prng.random_range(0..1_000) < self.weather.late {
+        let usual = self.conditions.delay.mul_f64(0.05 + 0.95 * prng.random::<f64>());
+        if prng.random_range(0..1_000) < self.conditions.late {
             usual * (2 + prng.random_range(0..48_u64) as u32)
         } else {
             usual
@@ -144,10 +144,10 @@ impl<S> SimulatedNetwork<S> {
         to: usize,
         prng: &mut SplitMix64,
     ) -> [Option<Duration>; 2] {
-        if self.is_cut(from, to) || prng.random_range(0..1_000) < self.weather.lost {
+        if self.is_cut(from, to) || prng.random_range(0..1_000) < self.conditions.lost {
             return [None; 2];
         }
-        let twice = prng.random_range(0..1_000) < self.weather.twice;
+        let twice = prng.random_range(0..1_000) < self.conditions.twice;
         [Some(self.delay(prng)), twice.then(|| self.delay(prng))]
     }
 
@@ -158,17 +158,22 @@ impl<S> SimulatedNetwork<S> {
         to: usize,
         prng: &mut SplitMix64,
     ) -> SimulatedStreamId {
-        self.last += 1;
-        let end = |place| StreamEnd { place, open: true, waiting: VecDeque::new(), stuck: None };
-        let patience = Duration::from_millis(2_000 + prng.random_range(0..20_000));
-        let stream = SimulatedStream { ends: [end(from), end(to)], patience };
-        self.streams.insert(SimulatedStreamId(self.last), stream);
-        SimulatedStreamId(self.last)
+        self.last_stream_id += 1;
+        let end = |machine_id| StreamEnd {
+            machine_id,
+            open: true,
+            waiting: VecDeque::new(),
+            stuck_since: None,
+        };
+        let timeout = Duration::from_millis(2_000 + prng.random_range(0..20_000));
+        let stream = SimulatedStream { ends: [end(from), end(to)], timeout };
+        self.streams.insert(SimulatedStreamId(self.last_stream_id), stream);
+        SimulatedStreamId(self.last_stream_id)
     }
 
     /// Returns the machine on one side, while the stream exists.
-    pub(crate) fn place(&self, id: SimulatedStreamId, side: StreamSide) -> Option<usize> {
-        Some(self.streams.get(&id)?.ends[side].place)
+    pub(crate) fn machine_id(&self, id: SimulatedStreamId, side: StreamSide) -> Option<usize> {
+        Some(self.streams.get(&id)?.ends[side].machine_id)
     }
 
     /// Sends an item to the other side. Returns the time to read it, if no read was due.
@@ -177,19 +182,19 @@ impl<S> SimulatedNetwork<S> {
         now: Time,
         id: SimulatedStreamId,
         side: StreamSide,
-        word: StreamItem<S>,
+        item: StreamItem<S>,
         prng: &mut SplitMix64,
     ) -> Option<Time> {
         let at = now + self.delay(prng);
         let stream = self.streams.get_mut(&id).filter(|stream| stream.ends[side].open)?;
-        if matches!(word, StreamItem::End) {
+        if matches!(item, StreamItem::End) {
             stream.ends[side].open = false;
         }
         let waiting = &mut stream.ends[1 - side].waiting;
         let at = waiting.back().map_or(at, |(before, _)| at.max(*before));
-        waiting.push_back((at, word));
+        waiting.push_back((at, item));
         let first = waiting.len() == 1;
-        self.tidy(id);
+        self.remove_if_closed(id);
         first.then_some(at)
     }
 
@@ -202,58 +207,59 @@ impl<S> SimulatedNetwork<S> {
         prng: &mut SplitMix64,
     ) -> ReceiveResult<S> {
         let Some(stream) = self.streams.get(&id) else { return Ok((None, None)) };
-        let from = stream.ends[1 - side].place;
-        let to = stream.ends[side].place;
+        let from = stream.ends[1 - side].machine_id;
+        let to = stream.ends[side].machine_id;
         let cut = self.is_cut(from, to);
         let stream = self.streams.get_mut(&id).expect("it was just there");
         let end = &mut stream.ends[side];
         if cut {
-            let stuck = *end.stuck.get_or_insert(now);
-            if now.since(stuck) < stream.patience {
-                return Ok((None, Some(now + jitter(prng, AGAIN))));
+            let stuck_since = *end.stuck_since.get_or_insert(now);
+            if now.since(stuck_since) < stream.timeout {
+                return Ok((None, Some(now + jitter(prng, RETRANSMIT_EVERY))));
             }
             end.waiting.clear();
             stream.ends[1 - side].open = false;
             return Err(now + LINGER_MAX.mul_f64(prng.random::<f64>()));
         }
-        end.stuck = None;
-        let Some((_, word)) = end.waiting.pop_front() else { return Ok((None, None)) };
+        end.stuck_since = None;
+        let Some((_, item)) = end.waiting.pop_front() else { return Ok((None, None)) };
         let next = end.waiting.front().map(|(at, _)| now.max(*at));
         if !stream.ends[side].open {
             // This side has closed the stream.
-            self.tidy(id);
+            self.remove_if_closed(id);
             return Ok((None, next));
         }
-        if matches!(word, StreamItem::End) {
+        if matches!(item, StreamItem::End) {
             stream.ends[side].open = false;
-            self.tidy(id);
+            self.remove_if_closed(id);
             return Ok((Some(StreamItem::End), None));
         }
-        Ok((Some(word), next))
+        Ok((Some(item), next))
     }
 
     /// Closes one side without telling the other. Returns false if it was closed.
     pub(crate) fn drop_end(&mut self, id: SimulatedStreamId, side: StreamSide) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         let was_open = std::mem::replace(&mut stream.ends[side].open, false);
-        self.tidy(id);
+        self.remove_if_closed(id);
         was_open
     }
 
     /// Returns the open streams of a machine, and its side of each.
-    pub(crate) fn streams_of(&self, place: usize) -> Vec<(SimulatedStreamId, StreamSide)> {
+    pub(crate) fn streams_of(&self, machine_id: usize) -> Vec<(SimulatedStreamId, StreamSide)> {
         let side = |(id, stream): (&SimulatedStreamId, &SimulatedStream<S>)| {
-            let side = stream.ends.iter().position(|end| end.place == place && end.open)?;
+            let side =
+                stream.ends.iter().position(|end| end.machine_id == machine_id && end.open)?;
             Some((*id, side))
         };
         self.streams.iter().filter_map(side).collect()
     }
 
     /// Removes a stream that both sides have closed.
-    fn tidy(&mut self, id: SimulatedStreamId) {
+    fn remove_if_closed(&mut self, id: SimulatedStreamId) {
         let closed = |stream: &SimulatedStream<S>| stream.ends.iter().all(|end| !end.open);
-        let over = self.streams.get(&id).is_some_and(closed);
-        if over {
+        let is_closed = self.streams.get(&id).is_some_and(closed);
+        if is_closed {
             self.streams.remove(&id);
         }
     }
@@ -289,9 +295,9 @@ mod tests {
     #[test]
     fn a_stream_keeps_its_order_and_waits_for_a_partition_to_heal() {
         let mut prng = SplitMix64::seed_from_u64(1);
-        let weather =
+        let conditions =
             NetworkConditions { lost: 900, twice: 900, late: 500, ..NetworkConditions::FAIR };
-        let mut network = SimulatedNetwork::new(2, weather);
+        let mut network = SimulatedNetwork::new(2, conditions);
         let id = network.open(0, 1, &mut prng);
         network.cut(1, 2);
         for number in 0..100 {

@@ -33,7 +33,7 @@ impl SimulatedRelay {
     ) {
         self.follow(env, Some(leader));
         let onward = env.open(leader);
-        env.send(onward, TO_LEADER, StreamMessage::Relayed(NodeId(env.place as u64), opening));
+        env.send(onward, TO_LEADER, StreamMessage::Relayed(NodeId(env.machine_id as u64), opening));
         self.pairs.insert(task, onward);
     }
 
@@ -42,12 +42,12 @@ impl SimulatedRelay {
         &self,
         env: &mut Environment,
         stream: SimulatedStreamId,
-        say: StreamMessage,
+        message: StreamMessage,
     ) -> Option<StreamMessage> {
         match self.pair_of(stream) {
-            Some((task, onward)) if task == stream => env.send(onward, TO_LEADER, say),
-            Some((task, _)) => env.send(task, TO_TASK, say),
-            None => return Some(say),
+            Some((task, onward)) if task == stream => env.send(onward, TO_LEADER, message),
+            Some((task, _)) => env.send(task, TO_TASK, message),
+            None => return Some(message),
         }
         None
     }

@@ -8,7 +8,7 @@ use crate::check::{ClerkService, ServiceView};
 use crate::cluster::assigner::SimulatedAssigner;
 use crate::cluster::clerk::SimulatedClerk;
 use crate::cluster::environment::{Environment, ProcessHealth};
-use crate::cluster::messages::place_of;
+use crate::cluster::messages::machine_at;
 use crate::cluster::task::SimulatedTask;
 
 /// All processes of a cluster. Their machines are numbered in this order.
@@ -41,7 +41,7 @@ impl Processes<'_> {
             leader,
             may_elect: self.nodes().any(is_electable),
             clerks: leader.map_or_else(Vec::new, |(leader, _)| self.owed_clerks(leader)),
-            are_tasks_isolated: self.task_places().all(is_isolated),
+            are_tasks_isolated: self.task_machines().all(is_isolated),
             affinity_assignment: assignment.filter(|it| !it.is_exclusive()).cloned(),
         }
     }
@@ -49,23 +49,23 @@ impl Processes<'_> {
     /// Returns the clerks that must be served: they reach all live tasks, and they and these tasks
     /// have a way to the leader.
     fn owed_clerks(&self, leader: usize) -> Vec<ClerkService> {
-        let live = || self.task_places().filter(|task| self.is_up(*task));
+        let live = || self.task_machines().filter(|task| self.is_up(*task));
         let has_way =
             |from| self.nodes().any(|via| self.reaches(from, via) && self.reaches(via, leader));
         // A draining task takes no keys, and neither does a process that waits for its name.
-        let tasks = || live().map(|place| &self.tasks[place - self.assigners.len()]);
+        let tasks = || live().map(|machine_id| &self.tasks[machine_id - self.assigners.len()]);
         let drains = |name| tasks().any(|task| task.name() == name && task.is_draining());
         let has_taker = tasks().any(|task| !drains(task.name()));
         let Some(exempt) = self.exempt_slices(leader).filter(|_| has_taker) else {
             return Vec::new();
         };
-        let clerks = (self.task_places().end..).zip(self.clerks);
+        let clerks = (self.task_machines().end..).zip(self.clerks);
         let owed = clerks.filter(|(clerk, _)| {
             has_way(*clerk) && live().all(|task| has_way(task) && self.reaches(*clerk, task))
         });
-        let service = |(who, clerk): (usize, &SimulatedClerk)| {
+        let service = |(process, clerk): (usize, &SimulatedClerk)| {
             let served = clerk.known().map_or_else(Vec::new, |known| self.served_by(known));
-            ClerkService { who, served: union([served, exempt.clone()].concat()) }
+            ClerkService { process, served: union([served, exempt.clone()].concat()) }
         };
         owed.map(service).collect()
     }
@@ -85,7 +85,7 @@ impl Processes<'_> {
         let held = hold.into_iter().flat_map(|hold| hold.missing.keys());
         let dead = held
             .filter_map(|session| assignment.tasks.get(session))
-            .filter(|held| !self.is_up(place_of(&held.info.address)));
+            .filter(|held| !self.is_up(machine_at(&held.info.address)));
         let of_dead = dead.flat_map(|dead| assignment.of(dead.session).map(|(slice, _)| slice));
         let quarantined = known.quarantines.iter().map(|quarantine| quarantine.slice);
         Some(of_dead.chain(quarantined).chain(known.reserved_slices()).collect())
@@ -94,9 +94,9 @@ impl Processes<'_> {
     /// Returns the slices for which an assignment names a task that accepts their requests.
     fn served_by(&self, assignment: &Assignment) -> Vec<Slice> {
         let of_task = assignment.tasks.values().filter_map(|named| {
-            let place = Some(place_of(&named.info.address)).filter(|it| self.is_up(*it))?;
-            let task = &self.tasks[place - self.assigners.len()];
-            let accepted = union(task.served_slices(self.env.local_time(place)));
+            let machine_id = Some(machine_at(&named.info.address)).filter(|it| self.is_up(*it))?;
+            let task = &self.tasks[machine_id - self.assigners.len()];
+            let accepted = union(task.served_slices(self.env.local_time(machine_id)));
             let sent = assignment.of(named.session).map(|(slice, _)| slice);
             Some(
                 sent.filter(move |sent| accepted.iter().any(|it| it.overlap(*sent) == Some(*sent))),
@@ -115,15 +115,15 @@ impl Processes<'_> {
         self.is_up(from) && self.is_up(to) && self.env.network.are_linked(from, to)
     }
 
-    fn is_up(&self, place: usize) -> bool {
-        self.env.machines[place].health == ProcessHealth::Up
+    fn is_up(&self, machine_id: usize) -> bool {
+        self.env.machines[machine_id].health == ProcessHealth::Up
     }
 
     const fn nodes(&self) -> std::ops::Range<usize> {
         0..self.assigners.len()
     }
 
-    const fn task_places(&self) -> std::ops::Range<usize> {
+    const fn task_machines(&self) -> std::ops::Range<usize> {
         self.assigners.len()..self.assigners.len() + self.tasks.len()
     }
 }

@@ -34,7 +34,7 @@ use crate::cluster::trace::Trace;
 /// Clocks start some time after their origin.
 const HOUR: Time = Time::from_millis(3_600_000);
 /// The time between two inspections.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const INSPECT_EVERY: Duration = Duration::from_secs(1);
 /// The time until a peer notices that no process listens.
 const REFUSED: Duration = Duration::from_millis(2);
 /// The time between two balancing rounds.
@@ -103,8 +103,8 @@ impl SimulatedCluster {
         let names = names.iter().flat_map(|(name, count)| (0..*count).map(move |n| (*name, n)));
         let machines: Vec<SimulatedMachine> = names
             .map(|(name, n)| {
-                let shows = HOUR + Duration::from_millis(prng.random_range(0..1_000_000_000));
-                SimulatedMachine::new(format!("{name}-{n}"), DriftingClock::new(shows, 0))
+                let reading = HOUR + Duration::from_millis(prng.random_range(0..1_000_000_000));
+                SimulatedMachine::new(format!("{name}-{n}"), DriftingClock::new(reading, 0))
             })
             .collect();
         let network = SimulatedNetwork::new(machines.len(), NetworkConditions::FAIR);
@@ -113,12 +113,14 @@ impl SimulatedCluster {
         let end = Time::ZERO + setup.length;
         let until = Time::ZERO + (setup.length - setup.calm);
         let faults = FaultSchedule::new(setup, until, &mut env);
-        for place in 0..env.machines.len() {
+        for machine_id in 0..env.machines.len() {
             let drift = faults.drift(&mut env.prng);
-            env.machines[place].clock.set_drift(Time::ZERO, drift);
+            env.machines[machine_id].clock.set_drift(Time::ZERO, drift);
         }
-        let founding = founding(&job, lease, flaw);
-        let node = |place| SimulatedAssigner::new(place, assigners, job.clone(), &founding);
+        let founding_commands = founding_commands(&job, lease, flaw);
+        let node = |machine_id| {
+            SimulatedAssigner::new(machine_id, assigners, job.clone(), &founding_commands)
+        };
         let task = |n| {
             // A twin has the name of an earlier task.
             let name = format!("task-{}", n % tasks).parse().expect("it is short and plain");
@@ -139,12 +141,12 @@ impl SimulatedCluster {
     }
 
     fn run(&mut self) {
-        for place in 0..self.environment.machines.len() {
-            self.start(place);
+        for machine_id in 0..self.environment.machines.len() {
+            self.start(machine_id);
         }
         let calm = self.end.since(Time::ZERO) - self.faults.setup.calm;
         self.environment.schedule(calm, ClusterEvent::Inspect);
-        self.environment.schedule(LOOK_EVERY, ClusterEvent::InspectService);
+        self.environment.schedule(INSPECT_EVERY, ClusterEvent::InspectService);
         while self.environment.violation.is_none()
             && let Some(event) = self.environment.next_event()
             && self.environment.now < self.end
@@ -153,41 +155,41 @@ impl SimulatedCluster {
         }
     }
 
-    fn start(&mut self, place: usize) {
+    fn start(&mut self, machine_id: usize) {
         let tasks = self.first_task();
         let clerks = self.first_clerk();
         let env = &mut self.environment;
-        env.place = place;
-        match place {
-            _ if place < tasks => self.assigners[place].start(env),
-            _ if place < clerks => self.tasks[place - tasks].start(env),
-            _ if place < env.store() => self.clerks[place - clerks].start(env),
+        env.machine_id = machine_id;
+        match machine_id {
+            _ if machine_id < tasks => self.assigners[machine_id].start(env),
+            _ if machine_id < clerks => self.tasks[machine_id - tasks].start(env),
+            _ if machine_id < env.store() => self.clerks[machine_id - clerks].start(env),
             // Storage never stops.
             _ => {}
         }
     }
 
-    fn handle(&mut self, place: usize, heard: ProcessInput) {
+    fn handle(&mut self, machine_id: usize, input: ProcessInput) {
         let tasks = self.first_task();
         let clerks = self.first_clerk();
         let env = &mut self.environment;
-        env.place = place;
-        match place {
-            _ if place < tasks => self.assigners[place].handle(env, heard),
-            _ if place < clerks => {
-                let task = &mut self.tasks[place - tasks];
-                task.handle(env, &self.load, heard);
+        env.machine_id = machine_id;
+        match machine_id {
+            _ if machine_id < tasks => self.assigners[machine_id].handle(env, input),
+            _ if machine_id < clerks => {
+                let task = &mut self.tasks[machine_id - tasks];
+                task.handle(env, &self.load, input);
                 let gained = task.take_gained();
                 let gone = task.is_gone();
                 if gained {
-                    self.check_beliefs(place);
+                    self.check_single_owner(machine_id);
                 }
                 if gone {
-                    self.replace_task(place);
+                    self.replace_task(machine_id);
                 }
             }
-            _ if place < env.store() => self.clerks[place - clerks].handle(env, heard),
-            _ => self.store.handle(env, heard),
+            _ if machine_id < env.store() => self.clerks[machine_id - clerks].handle(env, input),
+            _ => self.store.handle(env, input),
         }
     }
 
@@ -200,29 +202,33 @@ impl SimulatedCluster {
     }
 
     /// Checks that no other task owns a key that this task believes to own.
-    fn check_beliefs(&mut self, who: usize) {
+    fn check_single_owner(&mut self, process: usize) {
         let first = self.first_task();
         if self.faults.setup.lease.is_none() {
             return;
         }
-        let slices = |place: usize| {
-            self.tasks[place - first].believed_slices(self.environment.local_time(place))
+        let slices = |machine_id: usize| {
+            self.tasks[machine_id - first].claimed_slices(self.environment.local_time(machine_id))
         };
         // A dead process owns nothing. A paused one owns its slices until its clock says otherwise.
-        let lives = |place: &usize| self.environment.machines[*place].health != ProcessHealth::Down;
-        let others = (first..self.first_clerk()).filter(|place| *place != who).filter(lives);
-        let others: Vec<(usize, Vec<Slice>)> = others.map(|place| (place, slices(place))).collect();
-        let slices = slices(who);
-        self.environment.check(&Observation::Believes { who, slices: &slices, others: &others });
+        let lives = |machine_id: &usize| {
+            self.environment.machines[*machine_id].health != ProcessHealth::Down
+        };
+        let others =
+            (first..self.first_clerk()).filter(|machine_id| *machine_id != process).filter(lives);
+        let others: Vec<(usize, Vec<Slice>)> =
+            others.map(|machine_id| (machine_id, slices(machine_id))).collect();
+        let slices = slices(process);
+        self.environment.check(&Observation::Claims { process, slices: &slices, others: &others });
     }
 
     fn step(&mut self, event: ClusterEvent) {
-        let place = match event {
+        let machine_id = match event {
             ClusterEvent::DatagramArrives { to, .. } => Some(to),
             ClusterEvent::StreamReadable(id, side) | ClusterEvent::StreamBreaks(id, side) => {
-                self.environment.network.place(id, side)
+                self.environment.network.machine_id(id, side)
             }
-            ClusterEvent::InProcess { place, .. } => Some(place),
+            ClusterEvent::InProcess { machine_id, .. } => Some(machine_id),
             ClusterEvent::Fault(kind) => {
                 let strikes = self.faults.strikes(kind, &mut self.environment);
                 strikes.then(|| self.inject_fault(kind));
@@ -233,15 +239,21 @@ impl SimulatedCluster {
                 return self.faults.end(kind, &mut self.environment);
             }
             ClusterEvent::InspectService => return self.inspect_service(),
-            ClusterEvent::Pause { place, length } => return self.pause_process(place, length),
-            ClusterEvent::Resume { place, life } => return self.resume_process(place, life),
+            ClusterEvent::Pause { machine_id, length } => {
+                return self.pause_process(machine_id, length);
+            }
+            ClusterEvent::Resume { machine_id, incarnation } => {
+                return self.resume_process(machine_id, incarnation);
+            }
             ClusterEvent::Inspect => return self.inspect(),
         };
         // The stream of the event may be gone.
-        let Some(place) = place else { return };
-        match self.environment.machines[place].health {
-            ProcessHealth::Up => self.handle_process_event(place, event),
-            ProcessHealth::Paused => self.environment.machines[place].deferred.push_back(event),
+        let Some(machine_id) = machine_id else { return };
+        match self.environment.machines[machine_id].health {
+            ProcessHealth::Up => self.handle_process_event(machine_id, event),
+            ProcessHealth::Paused => {
+                self.environment.machines[machine_id].deferred.push_back(event);
+            }
             ProcessHealth::Down => {
                 // No process listens here: a stream is refused, a datagram is lost.
                 if let ClusterEvent::StreamReadable(id, side) = event
@@ -253,31 +265,31 @@ impl SimulatedCluster {
         }
     }
 
-    fn handle_process_event(&mut self, place: usize, event: ClusterEvent) {
+    fn handle_process_event(&mut self, machine_id: usize, event: ClusterEvent) {
         match event {
-            ClusterEvent::DatagramArrives { from, letter, .. } => {
-                self.handle(place, ProcessInput::Datagram(from, letter));
+            ClusterEvent::DatagramArrives { from, datagram, .. } => {
+                self.handle(machine_id, ProcessInput::Datagram(from, datagram));
             }
             ClusterEvent::StreamReadable(id, side) => match self.environment.receive(id, side) {
-                Some(StreamItem::Message(say)) => {
-                    self.handle(place, ProcessInput::Message(id, say));
+                Some(StreamItem::Message(message)) => {
+                    self.handle(machine_id, ProcessInput::Message(id, message));
                 }
-                Some(StreamItem::End) => self.handle(place, ProcessInput::StreamClosed(id)),
+                Some(StreamItem::End) => self.handle(machine_id, ProcessInput::StreamClosed(id)),
                 None => {}
             },
             ClusterEvent::StreamBreaks(id, side) => {
-                let believed = self.environment.network.drop_end(id, side);
-                believed.then(|| self.handle(place, ProcessInput::StreamClosed(id)));
+                let was_open = self.environment.network.drop_end(id, side);
+                was_open.then(|| self.handle(machine_id, ProcessInput::StreamClosed(id)));
             }
-            ClusterEvent::InProcess { life, own, .. }
-                if life == self.environment.machines[place].life =>
+            ClusterEvent::InProcess { incarnation, process_event, .. }
+                if incarnation == self.environment.machines[machine_id].incarnation =>
             {
-                let due = match own {
-                    ProcessEvent::Wake => self.environment.take_wake(place),
+                let due = match process_event {
+                    ProcessEvent::Wake => self.environment.take_wake(machine_id),
                     _ => true,
                 };
                 if due {
-                    self.handle(place, ProcessInput::Event(own));
+                    self.handle(machine_id, ProcessInput::Event(process_event));
                 }
             }
             _ => {}
@@ -295,21 +307,21 @@ impl SimulatedCluster {
         match kind {
             FaultKind::Links => faults.change_links(leader, env),
             FaultKind::TaskCrash | FaultKind::AssignerCrash => {
-                let places = if kind == FaultKind::TaskCrash { tasks } else { assigners };
-                if let Some(place) = faults.pick(places, env) {
-                    self.crash(place);
+                let machine_ids = if kind == FaultKind::TaskCrash { tasks } else { assigners };
+                if let Some(machine_id) = faults.pick(machine_ids, env) {
+                    self.crash(machine_id);
                 }
             }
             FaultKind::Pause => {
-                if let Some(place) = faults.pick(0..env.machines.len(), env) {
+                if let Some(machine_id) = faults.pick(0..env.machines.len(), env) {
                     let length = faults.pause(env);
-                    self.pause_process(place, length);
+                    self.pause_process(machine_id, length);
                 }
             }
             FaultKind::ShortStalls => faults.stall_assigners(env),
             FaultKind::Break => {
-                let place = env.prng.random_range(0..env.machines.len() as u64) as usize;
-                let streams = env.network.streams_of(place);
+                let machine_id = env.prng.random_range(0..env.machines.len() as u64) as usize;
+                let streams = env.network.streams_of(machine_id);
                 if !streams.is_empty() {
                     let (id, side) =
                         streams[env.prng.random_range(0..streams.len() as u64) as usize];
@@ -319,15 +331,15 @@ impl SimulatedCluster {
                 }
             }
             FaultKind::Rate => {
-                let place = env.prng.random_range(0..env.machines.len() as u64) as usize;
+                let machine_id = env.prng.random_range(0..env.machines.len() as u64) as usize;
                 let drift = faults.drift(&mut env.prng);
                 let now = env.now;
-                env.machines[place].clock.set_drift(now, drift);
+                env.machines[machine_id].clock.set_drift(now, drift);
             }
             FaultKind::Drain => {
-                if let Some(place) = faults.pick(tasks, env) {
-                    env.record_at(place, None, || "begins to drain".to_owned());
-                    self.step(self.environment.in_process(place, ProcessEvent::Drain));
+                if let Some(machine_id) = faults.pick(tasks, env) {
+                    env.record_at(machine_id, None, || "begins to drain".to_owned());
+                    self.step(self.environment.in_process(machine_id, ProcessEvent::Drain));
                 }
             }
             FaultKind::Shift => self.load.shift(&mut env.prng),
@@ -364,65 +376,66 @@ impl SimulatedCluster {
             state.hold_off = false;
         }
         let nodes = self.assigners.len();
-        for place in 0..nodes {
-            self.environment.reset_streams(place, false);
-            self.environment.machines[place].kill();
-            self.environment.machines[place].health = ProcessHealth::Up;
+        for machine_id in 0..nodes {
+            self.environment.reset_streams(machine_id, false);
+            self.environment.machines[machine_id].kill();
+            self.environment.machines[machine_id].health = ProcessHealth::Up;
             let job = self.faults.setup.job();
-            self.assigners[place] = SimulatedAssigner::restored(place, nodes, job, state.clone());
-            self.start(place);
+            self.assigners[machine_id] =
+                SimulatedAssigner::restored(machine_id, nodes, job, state.clone());
+            self.start(machine_id);
         }
     }
 
     /// Ends a process and starts another one in its place after a while.
-    fn crash(&mut self, place: usize) {
+    fn crash(&mut self, machine_id: usize) {
         let Self { environment: env, faults, .. } = self;
         let silently = env.prng.random_range(0..3_u64) == 0;
-        env.record_at(place, None, || {
+        env.record_at(machine_id, None, || {
             if silently { "vanishes with its machine" } else { "crashes" }.to_owned()
         });
-        env.reset_streams(place, silently);
-        env.machines[place].kill();
-        let later = faults.lasts(faults.setup.downtime, env);
-        env.resume_after(later, place);
+        env.reset_streams(machine_id, silently);
+        env.machines[machine_id].kill();
+        let later = faults.draw_length(faults.setup.downtime, env);
+        env.resume_after(later, machine_id);
     }
 
     /// Starts the successor of a task that drained and stopped.
-    fn replace_task(&mut self, place: usize) {
+    fn replace_task(&mut self, machine_id: usize) {
         let env = &mut self.environment;
-        env.machines[place].kill();
+        env.machines[machine_id].kill();
         let later = Duration::from_millis(100 + env.prng.random_range(0..3_000));
-        env.resume_after(later, place);
+        env.resume_after(later, machine_id);
     }
 
-    fn pause_process(&mut self, place: usize, length: Duration) {
+    fn pause_process(&mut self, machine_id: usize, length: Duration) {
         let env = &mut self.environment;
-        if env.machines[place].health == ProcessHealth::Up {
-            env.record_at(place, None, || format!("pauses for {length:?}"));
-            env.machines[place].health = ProcessHealth::Paused;
-            env.resume_after(length, place);
+        if env.machines[machine_id].health == ProcessHealth::Up {
+            env.record_at(machine_id, None, || format!("pauses for {length:?}"));
+            env.machines[machine_id].health = ProcessHealth::Paused;
+            env.resume_after(length, machine_id);
         }
     }
 
-    fn resume_process(&mut self, place: usize, life: u32) {
-        let machine = &mut self.environment.machines[place];
-        if machine.life != life {
+    fn resume_process(&mut self, machine_id: usize, incarnation: u32) {
+        let machine = &mut self.environment.machines[machine_id];
+        if machine.incarnation != incarnation {
             return;
         }
         match std::mem::replace(&mut machine.health, ProcessHealth::Up) {
             ProcessHealth::Paused => {
-                self.environment.record_at(place, None, || "resumes".to_owned());
-                for event in std::mem::take(&mut self.environment.machines[place].deferred) {
+                self.environment.record_at(machine_id, None, || "resumes".to_owned());
+                for event in std::mem::take(&mut self.environment.machines[machine_id].deferred) {
                     self.environment.schedule(Duration::ZERO, event);
                 }
             }
             ProcessHealth::Down => {
                 self.environment.tally.count(CountedEvent::Restarts);
-                if place < self.first_task() {
+                if machine_id < self.first_task() {
                     self.environment.check(&Observation::Disturbed);
                 }
-                self.environment.record_at(place, None, || "starts".to_owned());
-                self.start(place);
+                self.environment.record_at(machine_id, None, || "starts".to_owned());
+                self.start(machine_id);
             }
             ProcessHealth::Up => {}
         }
@@ -436,7 +449,7 @@ impl SimulatedCluster {
     /// Shows the checks what clerks are owed and get, unless a fault is in progress that is no
     /// broken link.
     fn inspect_service(&mut self) {
-        self.environment.schedule(LOOK_EVERY, ClusterEvent::InspectService);
+        self.environment.schedule(INSPECT_EVERY, ClusterEvent::InspectService);
         self.faults.flap(&mut self.environment);
         let machines = &self.environment.machines;
         if self.faults.is_unsteady() || machines.iter().any(|it| it.health == ProcessHealth::Paused)
@@ -452,8 +465,8 @@ impl SimulatedCluster {
 
     /// Shows the checks the state of all processes.
     fn inspect(&mut self) {
-        if self.environment.now + LOOK_EVERY < self.end {
-            self.environment.schedule(LOOK_EVERY, ClusterEvent::Inspect);
+        if self.environment.now + INSPECT_EVERY < self.end {
+            self.environment.schedule(INSPECT_EVERY, ClusterEvent::Inspect);
         }
         if self.end.since(self.environment.now) == self.faults.setup.calm {
             self.environment.record_at(0, None, || "the calm period begins".to_owned());
@@ -462,34 +475,41 @@ impl SimulatedCluster {
             self.environment.check(&Observation::Calm(held_off));
         }
         let first_task = self.first_task();
-        let mut look = Inspection::default();
-        let is_up = |place: usize| self.environment.machines[place].health == ProcessHealth::Up;
+        let mut inspection = Inspection::default();
+        let is_up =
+            |machine_id: usize| self.environment.machines[machine_id].health == ProcessHealth::Up;
         let nodes = self.assigners.iter().map(|node| node.assignment().cloned());
         let tasks = self.tasks.iter().map(|task| Some(Arc::clone(task.known())));
         let clerks = self.clerks.iter().map(|clerk| clerk.known().cloned());
         let all = nodes.chain(tasks).chain(clerks).enumerate();
-        look.holds = all.filter(|(place, _)| is_up(*place)).collect();
+        inspection.holds = all.filter(|(machine_id, _)| is_up(*machine_id)).collect();
         // A twin gets no session while the task with its name lives, so it holds no assignment.
         let twins = self.faults.setup.twins;
-        look.holds.retain(|(place, _)| {
-            let Some(n) = place.checked_sub(first_task).filter(|n| *n < self.tasks.len()) else {
+        inspection.holds.retain(|(machine_id, _)| {
+            let Some(n) = machine_id.checked_sub(first_task).filter(|n| *n < self.tasks.len())
+            else {
                 return true;
             };
             let task = &self.tasks[n];
             let is_twin = twins > 0 && (n == 0 || n + 1 == self.tasks.len());
             !task.is_gone() && (task.has_session() || !is_twin)
         });
-        let tasks = (first_task..).zip(&self.tasks).filter(|(place, _)| is_up(*place));
-        let served =
-            tasks.flat_map(|(place, task)| task.served_slices(self.environment.local_time(place)));
-        look.served = served.collect();
-        look.served.sort_unstable();
-        self.environment.check(&Observation::Inspected(&look));
+        let tasks = (first_task..).zip(&self.tasks).filter(|(machine_id, _)| is_up(*machine_id));
+        let served = tasks.flat_map(|(machine_id, task)| {
+            task.served_slices(self.environment.local_time(machine_id))
+        });
+        inspection.served = served.collect();
+        inspection.served.sort_unstable();
+        self.environment.check(&Observation::Inspected(&inspection));
     }
 }
 
 /// Returns the first commands of every log: the cluster and its job.
-fn founding(job: &JobName, lease: Option<Duration>, flaw: Option<Flaw>) -> Vec<Arc<Command>> {
+fn founding_commands(
+    job: &JobName,
+    lease: Option<Duration>,
+    flaw: Option<Flaw>,
+) -> Vec<Arc<Command>> {
     let mut spec = JobSpec {
         report_every: REPORT_EVERY,
         balance_every: BALANCE_EVERY,

@@ -19,7 +19,7 @@ use crate::cluster::key_counters::KeyCounters;
 use crate::cluster::messages::{Datagram, RESEND_AFTER};
 
 /// How long a new owner waits for the bulk state. After that it reports ready without it.
-const PULL_PATIENCE: Duration = Duration::from_secs(3);
+const BULK_STATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The imports of a task.
 #[derive(Debug, Default)]
@@ -28,69 +28,81 @@ pub(crate) struct SliceImports {
     /// Complete state, until the slice itself arrives.
     arrived: BTreeMap<HandOffId, KeyCounters>,
     /// State that should be dropped, for the flaw `ImportKept`.
-    kept: BTreeMap<SliceKey, (HandOffId, KeyCounters)>,
+    stale: BTreeMap<SliceKey, (HandOffId, KeyCounters)>,
 }
 
 #[derive(Clone, Debug)]
 struct SliceImport {
     slice: Slice,
     from: Option<(usize, SessionId)>,
-    asked: Time,
-    again: Time,
+    requested_at: Time,
+    resend_at: Time,
     state: ImportStage,
-    last: Option<KeyCounters>,
+    final_state: Option<KeyCounters>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ImportStage {
     /// The task asked for the bulk state.
-    Asked,
+    Requested,
     /// The bulk state arrived.
-    Came,
+    Received,
     /// The lease holder knows that the task is ready.
-    Told,
+    ReportedReady,
 }
 
 impl SliceImports {
     /// Begins an import from the machine `from`, or without state.
-    pub(crate) fn begin(&mut self, now: Time, coming: IncomingSlice, from: Option<usize>) {
-        let from = from.zip(coming.from);
-        let slice = coming.slice;
-        let state = ImportStage::Asked;
-        let import = SliceImport { slice, from, asked: now, again: now, state, last: None };
-        self.running.insert(coming.id, import);
+    pub(crate) fn begin(&mut self, now: Time, incoming: IncomingSlice, from: Option<usize>) {
+        let from = from.zip(incoming.from);
+        let slice = incoming.slice;
+        let state = ImportStage::Requested;
+        let import = SliceImport {
+            slice,
+            from,
+            requested_at: now,
+            resend_at: now,
+            state,
+            final_state: None,
+        };
+        self.running.insert(incoming.id, import);
     }
 
     /// Notes that the bulk state came from this session.
-    pub(crate) fn bulk_came(&mut self, id: HandOffId, by: SessionId) {
+    pub(crate) fn receive_bulk_state(&mut self, id: HandOffId, by: SessionId) {
         if let Some(import) = self.running.get_mut(&id)
             && import.is_by(by)
-            && import.state == ImportStage::Asked
+            && import.state == ImportStage::Requested
         {
-            import.state = ImportStage::Came;
+            import.state = ImportStage::Received;
         }
     }
 
     /// Keeps the final state from this session. Returns false if nobody waits for it.
-    pub(crate) fn last_came(&mut self, id: HandOffId, by: SessionId, data: KeyCounters) -> bool {
+    pub(crate) fn receive_final_state(
+        &mut self,
+        id: HandOffId,
+        by: SessionId,
+        data: KeyCounters,
+    ) -> bool {
         let import = self.running.get_mut(&id).filter(|import| import.is_by(by));
-        import.map(|import| import.last = Some(data)).is_some()
+        import.map(|import| import.final_state = Some(data)).is_some()
     }
 
     /// Ends an import because the slice has arrived.
     pub(crate) fn arrive(&mut self, id: HandOffId) {
-        if let Some(last) = self.running.remove(&id).and_then(|import| import.last) {
-            self.arrived.insert(id, last);
+        if let Some(final_state) = self.running.remove(&id).and_then(|import| import.final_state) {
+            self.arrived.insert(id, final_state);
         }
     }
 
     /// Ends an import because the slice does not come.
     pub(crate) fn discard(&mut self, id: HandOffId, flaw: Option<Flaw>) {
         let Some(import) = self.running.remove(&id) else { return };
-        if let Some(last) = import.last
+        if let Some(final_state) = import.final_state
             && flaw == Some(Flaw::ImportKept)
         {
-            self.kept.insert(import.slice.first(), (id, last));
+            self.stale.insert(import.slice.first(), (id, final_state));
         }
     }
 
@@ -102,7 +114,7 @@ impl SliceImports {
     ) -> Option<(HandOffId, KeyCounters)> {
         let arrived = self.arrived.remove(&id).map(|data| (id, data));
         match flaw {
-            Some(Flaw::ImportKept) => arrived.or_else(|| self.kept.remove(&id.first)),
+            Some(Flaw::ImportKept) => arrived.or_else(|| self.stale.remove(&id.first)),
             _ => arrived,
         }
     }
@@ -122,18 +134,19 @@ impl SliceImports {
     pub(crate) fn tick(&mut self, env: &mut Environment) -> Vec<HandOffId> {
         let now = env.clock();
         let mut ready = Vec::new();
-        let untold =
-            |(_, import): &(&HandOffId, &mut SliceImport)| import.state != ImportStage::Told;
-        for (id, import) in self.running.iter_mut().filter(untold) {
-            let waits =
-                import.state == ImportStage::Asked && now.since(import.asked) < PULL_PATIENCE;
+        let unreported = |(_, import): &(&HandOffId, &mut SliceImport)| {
+            import.state != ImportStage::ReportedReady
+        };
+        for (id, import) in self.running.iter_mut().filter(unreported) {
+            let waits = import.state == ImportStage::Requested
+                && now.since(import.requested_at) < BULK_STATE_TIMEOUT;
             let Some((from, _)) = import.from.filter(|_| waits) else {
-                import.state = ImportStage::Told;
+                import.state = ImportStage::ReportedReady;
                 ready.push(*id);
                 continue;
             };
-            if import.again <= now {
-                import.again = now + RESEND_AFTER;
+            if import.resend_at <= now {
+                import.resend_at = now + RESEND_AFTER;
                 env.send_datagram(from, Datagram::Pull(*id));
             }
         }
@@ -142,8 +155,9 @@ impl SliceImports {
 
     /// Returns the time of the next tick.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let untold = self.running.values().filter(|import| import.state != ImportStage::Told);
-        untold.map(|import| import.again).min()
+        let unreported =
+            self.running.values().filter(|import| import.state != ImportStage::ReportedReady);
+        unreported.map(|import| import.resend_at).min()
     }
 }
 

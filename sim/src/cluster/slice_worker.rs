@@ -30,7 +30,7 @@ use crate::cluster::request_guards::RequestGuards;
 use crate::cluster::slice_imports::SliceImports;
 
 /// How long an old owner waits for the receipt of the final state.
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const FINAL_STATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A task's work on its slices.
 #[derive(Debug, Default)]
@@ -42,10 +42,10 @@ pub(crate) struct SliceWorker {
     /// Slices in `data` from a session whose lease has ended.
     retained: RetainedSlices,
     /// Slices that came back with their old state, before a lease allows serving them.
-    kept_on: Vec<(Slice, Generation)>,
+    resumed: Vec<(Slice, Generation)>,
     /// New slices whose owner storage has not confirmed yet.
     opening: Vec<SliceOpening>,
-    going: BTreeMap<HandOffId, SliceExport>,
+    exports: BTreeMap<HandOffId, SliceExport>,
     pub(crate) imports: SliceImports,
     pub(crate) finishing: FinishingSlices,
 }
@@ -54,7 +54,7 @@ pub(crate) struct SliceWorker {
 struct SliceOpening {
     slice: Slice,
     token: Generation,
-    again: Time,
+    resend_at: Time,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +70,7 @@ enum ExportStage {
     /// Requests still hold guards.
     Draining,
     /// The final state is on its way.
-    Sending { since: Time, again: Time, came: bool },
+    Sending { since: Time, resend_at: Time, is_received: bool },
     /// The slice is released.
     Gone,
 }
@@ -94,13 +94,13 @@ impl SliceWorker {
         let guard = self.guards.open(key, held);
         env.tally.count(CountedEvent::Guards);
         // Most requests are short; a few last longer than a lease.
-        let most = match env.prng.random_range(0..50_u64) {
+        let max_millis = match env.prng.random_range(0..50_u64) {
             0 => 15_000,
             1..=9 => 2_000,
             _ => 30,
         };
-        let takes = Duration::from_millis(1 + env.prng.random_range(0..most));
-        env.schedule_in_process(takes, ProcessEvent::GuardDone(guard));
+        let duration = Duration::from_millis(1 + env.prng.random_range(0..max_millis));
+        env.schedule_in_process(duration, ProcessEvent::GuardDone(guard));
         true
     }
 
@@ -137,23 +137,23 @@ impl SliceWorker {
             // A piece may have merged with one that came before it.
             for slice in difference(&[*slice], &held_since(&before, *slice, *since)) {
                 self.open(env, slice, *since);
-                self.opening.push(SliceOpening { slice, token: *token, again: now });
+                self.opening.push(SliceOpening { slice, token: *token, resend_at: now });
             }
         }
         self.imports.forget_arrived();
-        let holds = |slice, since| around(&held, slice).is_some_and(|now| now.since == since);
+        let holds = |slice, since| enclosing(&held, slice).is_some_and(|now| now.since == since);
         for old in &before {
             let lost = difference(&[old.slice], &held_since(&held, old.slice, old.since));
             lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
-        self.kept_on.retain(|(slice, since)| holds(*slice, *since));
+        self.resumed.retain(|(slice, since)| holds(*slice, *since));
         self.opening.retain(|opening| {
-            around(&held, opening.slice).is_some_and(|now| now.token == opening.token)
+            enclosing(&held, opening.slice).is_some_and(|now| now.token == opening.token)
         });
         let lost = self.guards.retain_held(&held);
         (0..lost).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
-        self.going.retain(|id, leave| {
-            let release = around(&held, leave.slice).and_then(|now| now.release);
+        self.exports.retain(|id, export| {
+            let release = enclosing(&held, export.slice).and_then(|now| now.release);
             release.is_some_and(|(release, _)| release == *id)
         });
     }
@@ -162,9 +162,9 @@ impl SliceWorker {
     /// state, unless the task is releasing them.
     pub(crate) fn serve(&mut self, env: &mut Environment) {
         let held = &self.held;
-        let accepts = |slice| around(held, slice).is_some_and(|now| now.release.is_none());
-        for (slice, _) in self.kept_on.extract_if(.., |(slice, _)| accepts(*slice)) {
-            env.check(&Observation::Remembered { who: env.place, slice });
+        let accepts = |slice| enclosing(held, slice).is_some_and(|now| now.release.is_none());
+        for (slice, _) in self.resumed.extract_if(.., |(slice, _)| accepts(*slice)) {
+            env.check(&Observation::UsesRetainedState { process: env.machine_id, slice });
         }
     }
 
@@ -172,16 +172,17 @@ impl SliceWorker {
     fn open(&mut self, env: &mut Environment, slice: Slice, since: Generation) {
         if self.retained.take(slice) {
             env.tally.count(CountedEvent::Resumed);
-            self.kept_on.push((slice, since));
+            self.resumed.push((slice, since));
             return;
         }
         let id = HandOffId { began: since, first: slice.first() };
-        let came = self.imports.take(id, env.flaw);
-        let by = came.as_ref().map(|(id, data)| (*id, data.checksum()));
-        let count = if came.is_some() { CountedEvent::Imports } else { CountedEvent::EmptyStarts };
+        let imported = self.imports.take(id, env.flaw);
+        let by = imported.as_ref().map(|(id, data)| (*id, data.checksum()));
+        let count =
+            if imported.is_some() { CountedEvent::Imports } else { CountedEvent::EmptyStarts };
         env.tally.count(count);
-        env.check(&Observation::Opened { who: env.place, slice, since, import: by });
-        self.data.replace(slice, came.map(|(_, data)| data).unwrap_or_default());
+        env.check(&Observation::Opened { process: env.machine_id, slice, since, import: by });
+        self.data.replace(slice, imported.map(|(_, data)| data).unwrap_or_default());
     }
 
     /// Stops serving because the session has ended.
@@ -194,24 +195,24 @@ impl SliceWorker {
                 AfterSession::Release => self.data.forget(slice),
             }
         }
-        self.kept_on.clear();
-        self.going.clear();
+        self.resumed.clear();
+        self.exports.clear();
         self.opening.clear();
         self.imports.end();
         self.finishing = FinishingSlices::default();
     }
 
     /// Begins to release a slice.
-    pub(crate) fn release(&mut self, going: DepartingSlice, to: usize, by: SessionId) {
+    pub(crate) fn release(&mut self, departing: DepartingSlice, to: usize, by: SessionId) {
         self.guards.ignores_release = false;
-        let slice = going.slice;
+        let slice = departing.slice;
         let state = ExportStage::Draining;
-        self.going.insert(going.id, SliceExport { slice, to, by, state });
+        self.exports.insert(departing.id, SliceExport { slice, to, by, state });
     }
 
     /// Keeps a slice because its hand-off was aborted.
     pub(crate) fn resume(&mut self, env: &mut Environment, id: HandOffId) {
-        self.going.remove(&id);
+        self.exports.remove(&id);
         env.check(&Observation::Resumed(id));
     }
 
@@ -228,28 +229,29 @@ impl SliceWorker {
         env: &mut Environment,
         session: Option<SessionId>,
         from: usize,
-        letter: Datagram,
+        datagram: Datagram,
     ) {
-        match letter {
+        match datagram {
             Datagram::Pull(id) => {
                 // A request that comes before this task knows of the hand-off is repeated later.
                 let is_known = self.held.iter().any(|held| held.slice.contains(id.first));
                 if let Some(by) = session.filter(|_| is_known) {
-                    env.send_datagram(from, Datagram::Bulk { id, by });
+                    env.send_datagram(from, Datagram::BulkState { id, by });
                 }
             }
-            Datagram::Bulk { id, by } => self.imports.bulk_came(id, by),
-            Datagram::Last { id, by, data, length, checksum } => {
+            Datagram::BulkState { id, by } => self.imports.receive_bulk_state(id, by),
+            Datagram::FinalState { id, by, data, length, checksum } => {
                 let is_whole = data.len() == length && data.checksum() == checksum;
-                if is_whole && self.imports.last_came(id, by, data) {
-                    env.send_datagram(from, Datagram::Got(id));
+                if is_whole && self.imports.receive_final_state(id, by, data) {
+                    env.send_datagram(from, Datagram::FinalStateReceived(id));
                 }
             }
-            Datagram::Got(id) => {
-                if let Some(SliceExport { state: ExportStage::Sending { came, .. }, .. }) =
-                    self.going.get_mut(&id)
+            Datagram::FinalStateReceived(id) => {
+                if let Some(SliceExport {
+                    state: ExportStage::Sending { is_received, .. }, ..
+                }) = self.exports.get_mut(&id)
                 {
-                    *came = true;
+                    *is_received = true;
                 }
             }
             Datagram::Advanced { slice, token } => {
@@ -263,59 +265,64 @@ impl SliceWorker {
     pub(crate) fn tick(&mut self, env: &mut Environment, is_draining: bool) -> Vec<SessionEvent> {
         let now = env.clock();
         let prepared = self.imports.tick(env).into_iter();
-        let mut news: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
-        news.extend(self.finishing.tick(env, &mut self.guards, is_draining));
-        for (id, leave) in &mut self.going {
-            if leave.state == ExportStage::Draining {
+        let mut events: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
+        events.extend(self.finishing.tick(env, &mut self.guards, is_draining));
+        for (id, export) in &mut self.exports {
+            if export.state == ExportStage::Draining {
                 let early = env.flaw == Some(Flaw::AcknowledgesEarly);
-                if !early && self.guards.any_in(leave.slice) {
+                if !early && self.guards.any_in(export.slice) {
                     continue;
                 }
                 // The state is final from here on, even before others know of the release.
-                let checksum = self.data.of(leave.slice).checksum();
-                env.check(&Observation::LetGo { id: *id, checksum });
-                leave.state = ExportStage::Sending { since: now, again: now, came: false };
+                let checksum = self.data.of(export.slice).checksum();
+                env.check(&Observation::Released { id: *id, checksum });
+                export.state =
+                    ExportStage::Sending { since: now, resend_at: now, is_received: false };
             }
-            let ExportStage::Sending { since, again, came } = &mut leave.state else { continue };
-            if *came || now.since(*since) >= LAST_PATIENCE {
-                leave.state = ExportStage::Gone;
-                news.push(SessionEvent::Released(*id));
+            let ExportStage::Sending { since, resend_at, is_received } = &mut export.state else {
+                continue;
+            };
+            if *is_received || now.since(*since) >= FINAL_STATE_TIMEOUT {
+                export.state = ExportStage::Gone;
+                events.push(SessionEvent::Released(*id));
                 continue;
             }
-            if *again <= now {
-                *again = now + RESEND_AFTER;
-                let mut data = self.data.of(leave.slice);
+            if *resend_at <= now {
+                *resend_at = now + RESEND_AFTER;
+                let mut data = self.data.of(export.slice);
                 let length = data.len();
                 let checksum = data.checksum();
                 if env.prng.random_range(0..50_u64) == 0 {
                     data.truncate();
                 }
-                let last = Datagram::Last { id: *id, by: leave.by, data, length, checksum };
-                env.send_datagram(leave.to, last);
+                let last = Datagram::FinalState { id: *id, by: export.by, data, length, checksum };
+                env.send_datagram(export.to, last);
             }
         }
-        for SliceOpening { slice, token, again } in &mut self.opening {
-            if *again <= now {
-                *again = now + RESEND_AFTER;
+        for SliceOpening { slice, token, resend_at } in &mut self.opening {
+            if *resend_at <= now {
+                *resend_at = now + RESEND_AFTER;
                 let advance = Datagram::Advance { slice: *slice, token: *token };
                 env.send_datagram(env.store(), advance);
             }
         }
-        news
+        events
     }
 
     /// Returns the time of the next tick.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let going = self.going.values().filter_map(|leave| match leave.state {
-            ExportStage::Sending { since, again, .. } => Some(again.min(since + LAST_PATIENCE)),
+        let exports = self.exports.values().filter_map(|export| match export.state {
+            ExportStage::Sending { since, resend_at, .. } => {
+                Some(resend_at.min(since + FINAL_STATE_TIMEOUT))
+            }
             ExportStage::Draining | ExportStage::Gone => None,
         });
-        let opening = self.opening.iter().map(|opening| opening.again);
+        let opening = self.opening.iter().map(|opening| opening.resend_at);
         self.imports
             .deadline()
             .into_iter()
             .chain(self.finishing.deadline())
-            .chain(going)
+            .chain(exports)
             .chain(opening)
             .min()
     }
@@ -329,7 +336,7 @@ fn held_since(held: &[HeldSlice], range: Slice, since: Generation) -> Vec<Slice>
 }
 
 /// Returns the held slice in which another one begins.
-fn around(held: &[HeldSlice], slice: Slice) -> Option<&HeldSlice> {
+fn enclosing(held: &[HeldSlice], slice: Slice) -> Option<&HeldSlice> {
     held.iter().find(|held| held.slice.contains(slice.first()))
 }
 
@@ -377,7 +384,7 @@ mod tests {
         // The task releases the slice, and another one gets it, before a grant arrives.
         let releasing = HeldSlice { release: Some((id, Time::ZERO)), ..held };
         task.hold(&mut env, session, &known, vec![releasing]);
-        let opened = Observation::Opened { who: 1, slice, since: generation(5), import: None };
+        let opened = Observation::Opened { process: 1, slice, since: generation(5), import: None };
         env.check(&opened);
         task.serve(&mut env);
         assert_eq!(env.violation, None);

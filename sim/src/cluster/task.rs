@@ -27,7 +27,7 @@ use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::finishing_slices::FINISH_LIMIT;
 use crate::cluster::flaw::Flaw;
 use crate::cluster::load_profile::LoadProfile;
-use crate::cluster::messages::{Datagram, address_of, place_of};
+use crate::cluster::messages::{Datagram, address_of, machine_at};
 use crate::cluster::slice_worker::SliceWorker;
 use crate::cluster::task_streams::TaskStreams;
 
@@ -37,7 +37,7 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 pub(crate) const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// The number of old acknowledgements that a task may send again.
-const OLD_WORDS: usize = 8;
+const OLD_ACKNOWLEDGEMENTS_MAX: usize = 8;
 
 /// A simulated task.
 #[derive(Debug)]
@@ -57,13 +57,14 @@ pub(crate) struct SimulatedTask {
 impl SimulatedTask {
     /// Makes a task that has never run. If it `finishes`, its slices move only with its consent.
     pub(crate) fn new(
-        place: usize,
+        machine_id: usize,
         name: TaskName,
         job: JobName,
         assigners: usize,
         finishes: bool,
     ) -> Self {
-        let mut info = TaskInfo { prepares: true, ..TaskInfo::new(name, 0, address_of(place)) };
+        let mut info =
+            TaskInfo { prepares: true, ..TaskInfo::new(name, 0, address_of(machine_id)) };
         if finishes {
             info.labels.insert(FINISH_WITHIN.to_owned(), FINISH_LIMIT.as_secs().to_string());
         }
@@ -98,7 +99,7 @@ impl SimulatedTask {
             config.margin = Margin::NONE;
         }
         *self = Self { next_report: env.clock() + REPORT_EVERY, ..Self::with_config(config) };
-        env.check(&Observation::Started(env.place));
+        env.check(&Observation::Started(env.machine_id));
         self.wake(env);
     }
 
@@ -134,7 +135,7 @@ impl SimulatedTask {
 
     /// Returns the keys that the task believes to own, by its own clock: its slices, and the keys
     /// of valid guards.
-    pub(crate) fn believed_slices(&self, now: Time) -> Vec<Slice> {
+    pub(crate) fn claimed_slices(&self, now: Time) -> Vec<Slice> {
         let holder = self.session.holder();
         let held = self.work.held.iter().map(|held| held.slice);
         let held = held.filter(|slice| holder.believes_it_owns(now, slice.first()));
@@ -153,7 +154,7 @@ impl SimulatedTask {
     pub(crate) fn handle(
         &mut self,
         env: &mut Environment,
-        field: &LoadProfile,
+        profile: &LoadProfile,
         input: ProcessInput,
     ) {
         // First notice a lease that has ended, before the application does any work.
@@ -165,7 +166,7 @@ impl SimulatedTask {
                 Some(SessionEvent::Drain { hurry: false, has_slices: !self.work.held.is_empty() })
             }
             ProcessInput::Event(ProcessEvent::Wake) => {
-                self.report(env, field);
+                self.report(env, profile);
                 self.streams.timed_out(env.clock())
             }
             ProcessInput::Event(ProcessEvent::GuardDone(guard)) => {
@@ -178,9 +179,9 @@ impl SimulatedTask {
             }
             ProcessInput::Event(_) => None,
         };
-        event.into_iter().for_each(|event| self.tell_session(env, event));
+        event.into_iter().for_each(|event| self.notify_session(env, event));
         for event in self.work.tick(env, self.is_draining()) {
-            self.tell_session(env, event);
+            self.notify_session(env, event);
         }
         match self.session.drain_stage() {
             DrainStage::Done if self.work.held.is_empty() => self.leave(env),
@@ -200,7 +201,7 @@ impl SimulatedTask {
         self.gained |= env.flaw == Some(Flaw::GrantGivesBack);
     }
 
-    fn tell_session(&mut self, env: &mut Environment, event: SessionEvent) {
+    fn notify_session(&mut self, env: &mut Environment, event: SessionEvent) {
         if let SessionEvent::Stream(_, _, StreamEvent::Message(LeaderMessage::Grant { .. })) = event
         {
             self.work.granted(env);
@@ -241,7 +242,7 @@ impl SimulatedTask {
             }
             SessionAction::Publish(assignment, _) => {
                 env.tally.count(CountedEvent::Installs);
-                env.check(&Observation::Holds { who: env.place, assignment: &assignment });
+                env.check(&Observation::Holds { process: env.machine_id, assignment: &assignment });
             }
             SessionAction::Lease(action) => self.perform_on_slices(env, action),
             SessionAction::Finish(began, slice) => {
@@ -270,15 +271,15 @@ impl SimulatedTask {
                 self.gained = true;
                 self.work.hold(env, session, self.session.known(), held);
             }
-            (LeaseAction::Prepare(coming), _) => {
-                let from = coming.from.and_then(|from| self.machine_of(from));
-                self.work.imports.begin(env.clock(), coming, from);
+            (LeaseAction::Prepare(incoming), _) => {
+                let from = incoming.from.and_then(|from| self.machine_of(from));
+                self.work.imports.begin(env.clock(), incoming, from);
             }
-            (LeaseAction::Release(going), Some(session)) => {
-                env.record(Some(going.slice), || format!("begins to release {}", going.id));
-                self.check_consent(env, going.slice);
-                let to = self.machine_of(going.to).unwrap_or(env.place);
-                self.work.release(going, to, session);
+            (LeaseAction::Release(departing), Some(session)) => {
+                env.record(Some(departing.slice), || format!("begins to release {}", departing.id));
+                self.check_consent(env, departing.slice);
+                let to = self.machine_of(departing.to).unwrap_or(env.machine_id);
+                self.work.release(departing, to, session);
             }
             (LeaseAction::Resume(id), _) => self.work.resume(env, id),
             (LeaseAction::Arrived(id), _) => self.work.imports.arrive(id),
@@ -294,7 +295,7 @@ impl SimulatedTask {
         if transit.is_some_and(|transit| consent_within(self.known(), transit).is_some()) {
             env.tally.count(CountedEvent::Consents);
             let is_busy = self.work.guards.any_in(slice);
-            env.check(&Observation::ReleasesByConsent { who: env.place, slice, is_busy });
+            env.check(&Observation::ReleasesByConsent { process: env.machine_id, slice, is_busy });
         }
     }
 
@@ -319,7 +320,7 @@ impl SimulatedTask {
     /// Sends an old acknowledgement again, as a very late datagram would arrive. The leader must
     /// ignore it.
     fn resend_old_message(&mut self, env: &mut Environment) {
-        if self.acknowledged.len() > OLD_WORDS {
+        if self.acknowledged.len() > OLD_ACKNOWLEDGEMENTS_MAX {
             self.acknowledged.pop_first();
         }
         if env.prng.random_range(0..4_u64) == 0
@@ -331,14 +332,14 @@ impl SimulatedTask {
     }
 
     /// Sends a load report, if one is due.
-    fn report(&mut self, env: &mut Environment, field: &LoadProfile) {
+    fn report(&mut self, env: &mut Environment, profile: &LoadProfile) {
         if env.clock() < self.next_report {
             return;
         }
         self.next_report = env.clock() + REPORT_EVERY;
         let Some(session) = self.session.id() else { return };
         let held = self.work.held.iter();
-        let loads: Vec<_> = held.map(|held| (held.slice, field.of(held.slice))).collect();
+        let loads: Vec<_> = held.map(|held| (held.slice, profile.of(held.slice))).collect();
         let report = Report::new(session, self.known().generation, REPORT_EVERY, loads);
         let report = report.try_into().expect("the slices are in order");
         self.streams.send(env, TaskMessage::Report(Box::new(report)));
@@ -358,6 +359,6 @@ impl SimulatedTask {
     }
 
     fn machine_of(&self, session: SessionId) -> Option<usize> {
-        self.known().tasks.get(&session).map(|task| place_of(&task.info.address))
+        self.known().tasks.get(&session).map(|task| machine_at(&task.info.address))
     }
 }

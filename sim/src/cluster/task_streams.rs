@@ -7,11 +7,11 @@ use mandoline_core::task::Address;
 use mandoline_core::time::Time;
 
 use crate::cluster::environment::Environment;
-use crate::cluster::messages::{StreamMessage, place_of};
+use crate::cluster::messages::{StreamMessage, machine_at};
 use crate::cluster::network::{SimulatedStreamId, StreamSide};
 
 /// The task's side of a stream.
-const HERE: StreamSide = 0;
+const TASK_SIDE: StreamSide = 0;
 
 /// The open streams of a task.
 #[derive(Debug, Default)]
@@ -28,13 +28,13 @@ impl TaskStreams {
     pub(crate) fn open(&mut self, env: &mut Environment, new: NewStream) {
         let NewStream { stream, attempt, opening, timeout } = new;
         let assigners = &attempt.assigners;
-        let to = assigners.iter().find(|to| env.connects(place_of(to))).unwrap_or(&assigners[0]);
+        let to = assigners.iter().find(|to| env.connects(machine_at(to))).unwrap_or(&assigners[0]);
         let first = match attempt.unreached_leader {
             Some(leader) => StreamMessage::Unreached(leader, Box::new(opening)),
             None => StreamMessage::Opening(Box::new(opening)),
         };
-        let id = env.open(place_of(to));
-        env.send(id, HERE, first);
+        let id = env.open(machine_at(to));
+        env.send(id, TASK_SIDE, first);
         self.open.insert(id, (stream, to.clone()));
         self.attempt = Some((id, env.clock() + timeout));
     }
@@ -47,16 +47,16 @@ impl TaskStreams {
     /// Sends a message, if the session is attached.
     pub(crate) fn send(&self, env: &mut Environment, message: TaskMessage) {
         if let Some(id) = self.connection {
-            env.send(id, HERE, StreamMessage::Task(message));
+            env.send(id, TASK_SIDE, StreamMessage::Task(message));
         }
     }
 
-    /// Closes the streams that `is_it` selects.
-    pub(crate) fn close(&mut self, env: &mut Environment, is_it: impl Fn(StreamId) -> bool) {
-        for (id, _) in self.open.extract_if(.., |_, (stream, _)| is_it(*stream)) {
+    /// Closes the streams that `should_close` selects.
+    pub(crate) fn close(&mut self, env: &mut Environment, should_close: impl Fn(StreamId) -> bool) {
+        for (id, _) in self.open.extract_if(.., |_, (stream, _)| should_close(*stream)) {
             self.connection.take_if(|connection| *connection == id);
             self.attempt.take_if(|(attempt, _)| *attempt == id);
-            env.close(id, HERE);
+            env.close(id, TASK_SIDE);
         }
     }
 

@@ -12,7 +12,7 @@ pub struct TraceLine {
     /// The true time.
     pub at: Time,
     /// The name of the process.
-    pub who: String,
+    pub process: String,
     /// The slice in question, if any.
     pub slice: Option<Slice>,
     /// The event in words.
@@ -21,7 +21,7 @@ pub struct TraceLine {
 
 impl fmt::Display for TraceLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>12} {:<10} {}", self.at.to_string(), self.who, self.text)?;
+        write!(f, "{:>12} {:<10} {}", self.at.to_string(), self.process, self.text)?;
         match self.slice {
             Some(slice) => write!(f, " {slice}"),
             None => Ok(()),

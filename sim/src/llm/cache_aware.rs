@@ -39,10 +39,10 @@ impl Routing for CacheAware {
     fn send(&mut self, call: Call<'_>) -> usize {
         let views = &mut self.routers[call.router];
         let loads = views.iter().map(|view| view.in_flight);
-        let least = loads.clone().min().unwrap_or(0);
-        let most = loads.max().unwrap_or(0);
-        let is_balanced =
-            most - least <= BALANCE_REQUESTS || most as f64 <= BALANCE_RATIO * least as f64;
+        let min_load = loads.clone().min().unwrap_or(0);
+        let max_load = loads.max().unwrap_or(0);
+        let is_balanced = max_load - min_load <= BALANCE_REQUESTS
+            || max_load as f64 <= BALANCE_RATIO * min_load as f64;
         let threshold = CACHE_THRESHOLD * call.request.prompt_tokens as f64;
         let best = views.iter_mut().enumerate().min_by_key(|(_, view)| {
             let matched = view.sent.cached_tokens(call.request);

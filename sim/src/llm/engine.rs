@@ -26,7 +26,7 @@ pub struct EngineModel {
 /// A request on its way through a router.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call<'a> {
-    /// Its place in the trace.
+    /// Its index in the trace.
     pub(super) index: usize,
     pub(super) router: usize,
     /// The key of its session.
@@ -114,7 +114,7 @@ impl<'a> Engine<'a> {
     }
 }
 
-/// The time for a token of an answer, and what each running request adds to it.
+/// The time for a token of a response, and what each running request adds to it.
 const TOKEN_TIME: Duration = Duration::from_millis(6);
 const TOKEN_TIME_PER_REQUEST: Duration = Duration::from_micros(350);
 

@@ -121,7 +121,7 @@ impl LlmExperiment<'_> {
         let prompts: u64 = self.trace.requests.iter().map(|request| request.prompt_tokens).sum();
         let computed = replay.engines.iter().map(|engine| engine.computed_tokens);
         let total = computed.clone().sum::<u64>();
-        let most = computed.max().unwrap_or(0);
+        let max_tokens = computed.max().unwrap_or(0);
         let mean = total as f64 / replay.engines.len() as f64;
         let seconds = self.trace.span().clamp(SPAN_MIN, WINDOW).as_secs_f64();
         let peak = replay.computed_by_window.into_values().max().unwrap_or(0) as f64;
@@ -131,7 +131,7 @@ impl LlmExperiment<'_> {
             routers,
             hits: (prompts - total) as f64 / prompts.max(1) as f64,
             first_token: Percentiles::of(replay.first_token_seconds).expect("there is a request"),
-            imbalance: if total == 0 { 1.0 } else { most as f64 / mean },
+            imbalance: if total == 0 { 1.0 } else { max_tokens as f64 / mean },
             utilization: peak / rate / seconds,
             spilled: replay.routing.spilled(),
             load_churn: replay.routing.load_churn(),

@@ -201,7 +201,7 @@ impl JsonRow {
     }
 }
 
-/// The places of BurstGPT's columns.
+/// The indexes of BurstGPT's columns.
 struct CsvColumns {
     separator: char,
     count: usize,

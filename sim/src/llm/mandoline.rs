@@ -122,18 +122,18 @@ impl Assigner {
             return;
         }
         self.next_round = now + self.balance_every;
-        let seen = Interval::new(std::mem::take(&mut self.costs));
+        let previous = Interval::new(std::mem::take(&mut self.costs));
         let before = self.planner.layout();
-        self.balance(Some(&seen));
-        let total = seen.total() as f64;
+        self.balance(Some(&previous));
+        let total = previous.total() as f64;
         self.total_cost += total;
-        self.moved_cost += total * layout::churn(&before, &self.planner.layout(), &seen).load;
+        self.moved_cost += total * layout::churn(&before, &self.planner.layout(), &previous).load;
     }
 
-    fn balance(&mut self, seen: Option<&Interval>) {
+    fn balance(&mut self, previous: Option<&Interval>) {
         let members = &self.members[..];
         let next = &Interval::default();
-        let round = PolicyRound { members, seen, silent: &[], next, interval: 0 };
+        let round = PolicyRound { members, previous, silent: &[], next, interval: 0 };
         self.planner.observe(&round);
         self.planner.plan(&round);
     }

@@ -16,10 +16,10 @@ pub(super) trait Routing {
     /// Returns the server for a request.
     fn send(&mut self, call: Call<'_>) -> usize;
 
-    /// Takes the first token of an answer.
+    /// Takes the first token of a response.
     fn answered(&mut self, _call: Call<'_>) {}
 
-    /// Takes the end of an answer.
+    /// Takes the end of a response.
     fn end(&mut self, _call: Call<'_>, _server: usize, _usage: TokenUsage) {}
 
     /// Takes the metrics of all servers.
@@ -63,7 +63,7 @@ impl SessionRing {
     pub(super) fn new(members: &[FleetMember]) -> Self {
         let mut ring = ConsistentHash::new(VIRTUAL_NODES);
         let next = &Interval::default();
-        ring.plan(&PolicyRound { members, seen: None, silent: &[], next, interval: 0 });
+        ring.plan(&PolicyRound { members, previous: None, silent: &[], next, interval: 0 });
         Self(ring.layout())
     }
 }

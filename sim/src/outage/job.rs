@@ -186,15 +186,15 @@ impl SimulatedJob {
         }
         let generation = assignment.generation;
         let window = spec.report_every;
-        let mut most = Load::ZERO;
+        let mut max_load = Load::ZERO;
         for (session, slices) in (0..).zip(slices).filter(|(_, slices)| !slices.is_empty()) {
-            most = most.max(slices.iter().map(|(_, load)| *load).sum());
+            max_load = max_load.max(slices.iter().map(|(_, load)| *load).sum());
             let report = Report::new(SessionId(session), generation, window, slices);
             let report = report.try_into().expect("the slices are in order");
             let reported = LeaderEvent::Reported { job: self.name.clone(), report };
             self.leader.handle(self.now, &self.state, reported, &mut Vec::new());
         }
-        most.milli() as f64 * self.processes.living.len() as f64 / self.total_milli
+        max_load.milli() as f64 * self.processes.living.len() as f64 / self.total_milli
     }
 
     fn unserved_share(&self) -> f64 {

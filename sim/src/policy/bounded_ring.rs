@@ -2,9 +2,9 @@
 //! yet full.
 //!
 //! This is the method of Mirrokni, Thorup and Zadimoghaddam (SODA'18), applied to requests, which
-//! come in random order. From the place of its key on, a request goes to the first task below `c`
-//! times its share. The share is the task's part, by capacity, of all load so far in the interval.
-//! So a hot key is served by as many tasks as its load fills.
+//! come in random order. From the position of its key on, a request goes to the first task below
+//! `c` times its share. The share is the task's part, by capacity, of all load so far in the
+//! interval. So a hot key is served by as many tasks as its load fills.
 //!
 //! The simulation is idealised. Every caller knows the load of all tasks at once and forgets it at
 //! the end of the interval, and requests take no time. Real implementations (HAProxy, Envoy,
@@ -60,53 +60,55 @@ impl CompetingPolicy for BoundedRing {
     }
 
     fn plan(&mut self, round: &PolicyRound<'_>) {
-        self.ring.place(round.members);
+        self.ring.set_members(round.members);
     }
 
     fn serve(&mut self, members: &[FleetMember], interval: &Interval) -> IntervalResult {
-        self.ring.place(members);
+        self.ring.set_members(members);
         let points = &self.ring.points;
         let capacity: f64 = members.iter().map(|member| f64::from(member.capacity)).sum();
-        let due: Vec<f64> = members
+        let max_shares: Vec<f64> = members
             .iter()
             .map(|member| self.bound * f64::from(member.capacity) / capacity)
             .collect();
-        let seat = |point: &(u64, u32)| {
+        let task_index = |point: &(u64, u32)| {
             fleet::index_of(members, point.1).expect("only members stand on the ring")
         };
-        let seats: Vec<usize> = points.iter().map(seat).collect();
+        let point_tasks: Vec<usize> = points.iter().map(task_index).collect();
         let starts: Vec<usize> =
             interval.loads().iter().map(|(key, _)| self.ring.next(*key)).collect();
 
         let mut loads = vec![0.0; members.len()];
         let mut served = Vec::new();
-        let mut so_far = 0.0;
-        for RequestChunk { place, cost } in chunks(interval, members.len(), &mut self.prng) {
-            so_far += cost as f64;
-            let start = starts[place as usize];
-            let clockwise = seats[start..].iter().chain(&seats[..start]);
+        let mut load_so_far = 0.0;
+        for RequestChunk { key_index, cost } in chunks(interval, members.len(), &mut self.prng) {
+            load_so_far += cost as f64;
+            let start = starts[key_index as usize];
+            let clockwise = point_tasks[start..].iter().chain(&point_tasks[..start]);
             // All bounds together exceed the load, so some task is below its own. If rounding hides
             // it, the key's own task takes the chunk.
-            let taker = clockwise.copied().find(|seat| loads[*seat] < due[*seat] * so_far);
-            let taker = taker.unwrap_or(seats[start]);
+            let taker = clockwise
+                .copied()
+                .find(|task_index| loads[*task_index] < max_shares[*task_index] * load_so_far);
+            let taker = taker.unwrap_or(point_tasks[start]);
             loads[taker] += cost as f64;
-            served.push(((place, members[taker].id), cost));
+            served.push(((key_index, members[taker].id), cost));
         }
 
         served.sort_unstable();
         let mut pairs = Vec::with_capacity(served.len());
-        let mut news = 0;
+        let mut moved_load = 0;
         for chunks in served.chunk_by(|a, b| a.0 == b.0) {
-            let (place, id) = chunks[0].0;
-            let key = interval.loads()[place as usize].0;
+            let (key_index, id) = chunks[0].0;
+            let key = interval.loads()[key_index as usize].0;
             if self.before.as_ref().is_some_and(|before| !before.served(key, id)) {
-                news += chunks.iter().map(|chunk| chunk.1).sum::<u64>();
+                moved_load += chunks.iter().map(|chunk| chunk.1).sum::<u64>();
             }
             pairs.push((key, id));
         }
         self.before = Some(PreviousInterval { ring: self.ring.clone(), pairs });
         // There is no plan, so there are no moves and no churn by key range.
-        let load = news as f64 / interval.total().max(1) as f64;
+        let load = moved_load as f64 / interval.total().max(1) as f64;
         let churn = LayoutChurn { load, ..LayoutChurn::default() };
         IntervalResult { loads, churn, unserved: 0.0 }
     }
@@ -130,7 +132,7 @@ impl PreviousInterval {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::callers::CHUNKS_A_TASK;
+    use crate::callers::CHUNKS_PER_TASK;
     use crate::policy::draft_layout::tests::members;
 
     fn ring() -> BoundedRing {
@@ -156,9 +158,9 @@ mod tests {
                 let total: f64 = served.loads.iter().sum();
                 assert_eq!(total, interval.total() as f64);
                 for (load, task) in served.loads.iter().zip(&tasks) {
-                    let due = total * f64::from(task.capacity) / capacity;
-                    let chunk = (total / 10.0 / CHUNKS_A_TASK as f64).max(10.0);
-                    assert!(*load <= 1.15 * due + chunk, "{hot}: {load} of {due}");
+                    let share_due = total * f64::from(task.capacity) / capacity;
+                    let chunk = (total / 10.0 / CHUNKS_PER_TASK as f64).max(10.0);
+                    assert!(*load <= 1.15 * share_due + chunk, "{hot}: {load} of {share_due}");
                 }
             }
         }

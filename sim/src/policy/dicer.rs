@@ -59,10 +59,10 @@ pub struct Dicer {
     layout: Option<Layout>,
     // The last reported load of each slice of the layout.
     loads: Vec<f64>,
-    // The keys reported by themselves, sorted.
+    // The top keys with their loads, sorted.
     tops: Vec<(u64, f64)>,
     // The tasks with a slice after the last plan, sorted. All others are new.
-    known: Vec<u32>,
+    known_tasks: Vec<u32>,
 }
 
 impl Dicer {
@@ -70,8 +70,8 @@ impl Dicer {
     pub fn new(config: DicerConfig) -> Self {
         let loads = Vec::new();
         let tops = Vec::new();
-        let known = Vec::new();
-        Self { config, layout: None, loads, tops, known }
+        let known_tasks = Vec::new();
+        Self { config, layout: None, loads, tops, known_tasks }
     }
 }
 
@@ -81,37 +81,40 @@ impl Planner for Dicer {
     }
 
     fn observe(&mut self, round: &PolicyRound<'_>) {
-        let (Some(layout), Some(seen)) = (&self.layout, round.seen) else { return };
-        layout::update_loads(layout, &mut self.loads, seen, round.silent);
+        let (Some(layout), Some(previous)) = (&self.layout, round.previous) else { return };
+        layout::update_loads(layout, &mut self.loads, previous, round.silent);
         self.tops = top_keys(layout, round);
     }
 
     fn plan(&mut self, round: &PolicyRound<'_>) {
-        let layout = self.layout.take().unwrap_or_else(|| first(&self.config, round.members));
+        let layout =
+            self.layout.take().unwrap_or_else(|| initial_layout(&self.config, round.members));
         self.loads.resize(layout.count(), 0.0);
         let mut draft =
             DicerDraft::new(&self.config, round.members, &layout, &self.loads, &self.tops);
-        for (seat, member) in draft.new.iter_mut().zip(round.members) {
-            *seat = self.known.binary_search(&member.id).is_err();
+        for (is_new, member) in draft.is_new.iter_mut().zip(round.members) {
+            *is_new = self.known_tasks.binary_search(&member.id).is_err();
         }
-        let least = draft.replicas_min();
-        let most = draft.replicas_max();
+        let min_replicas = draft.replicas_min();
+        let max_replicas = draft.replicas_max();
         let pieces: Vec<u32> = draft.board.chain().collect();
-        pieces.into_iter().for_each(|piece| draft.board.keep_replicas(piece, least, most));
-        if round.seen.is_some() {
+        pieces
+            .into_iter()
+            .for_each(|piece| draft.board.clamp_replicas(piece, min_replicas, max_replicas));
+        if round.previous.is_some() {
             // No replica of a slice may have more load than the tolerance, and there must be 32
             // replicas a task.
             let tolerance = draft.tolerance;
-            let replicas = draft.replicas_least();
+            let replicas = draft.total_replicas_min();
             draft.cut_hottest(|_, each| each > tolerance);
             draft.merge();
             draft.cut_hottest(|board, _| board.replicas < replicas);
-            draft.place();
+            draft.move_replicas();
             draft.merge();
         }
         let (layout, _) = draft.board.layout();
-        self.loads = draft.board.chain().map(|piece| draft.measured(piece)).collect();
-        self.known = round.members.iter().map(|member| member.id).collect();
+        self.loads = draft.board.chain().map(|piece| draft.measured_load(piece)).collect();
+        self.known_tasks = round.members.iter().map(|member| member.id).collect();
         self.layout = Some(layout);
     }
 
@@ -121,9 +124,9 @@ impl Planner for Dicer {
 }
 
 /// Returns the first layout: a power of two of equal slices, dealt in turn.
-fn first(config: &DicerConfig, members: &[FleetMember]) -> Layout {
+fn initial_layout(config: &DicerConfig, members: &[FleetMember]) -> Layout {
     let replicas = (config.replicas_min.max(1) as usize).min(members.len());
-    let slices = (config.replicas_a_task as usize * members.len()).div_ceil(replicas);
+    let slices = (config.replicas_per_task as usize * members.len()).div_ceil(replicas);
     layout::even(slices.next_power_of_two(), |at| {
         (0..replicas).map(|nth| members[(at * replicas + nth) % members.len()].id).collect()
     })

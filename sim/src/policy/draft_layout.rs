@@ -5,6 +5,9 @@
 //! takes the logarithm of the number of tasks, or the slices of one task, so even a thousand tasks
 //! are cheap. Loads are floating-point numbers, as in the originals. The order of every sum is
 //! fixed, so a round always gives the same result.
+//!
+//! A *piece* is a slice of the draft. Pieces and tasks are named by their indexes. The *fullness*
+//! of a task is its load over its capacity.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +37,12 @@ impl DraftSlice {
     }
 
     /// Returns the load for each holder.
-    pub(super) fn each(&self) -> f64 {
+    pub(super) fn load_per_replica(&self) -> f64 {
         if self.holders.is_empty() { 0.0 } else { self.load / self.holders.len() as f64 }
     }
 
-    pub(super) fn holds(&self, seat: u32) -> bool {
-        self.holders.contains(&seat)
+    pub(super) fn holds(&self, task: u32) -> bool {
+        self.holders.contains(&task)
     }
 }
 
@@ -64,7 +67,7 @@ impl DraftTask {
 #[derive(Debug)]
 pub(super) struct DraftLayout {
     pieces: Vec<DraftSlice>,
-    seats: Vec<DraftTask>,
+    tasks: Vec<DraftTask>,
     // Invariant: one entry for each task. Equally full tasks are sorted by their number of slices,
     // so they fill evenly before loads are known.
     order: BTreeSet<(u64, usize, u32)>,
@@ -86,13 +89,13 @@ impl DraftLayout {
     pub(super) fn new(members: &[FleetMember], layout: &Layout, loads: &[f64]) -> Self {
         let capacity: f64 = members.iter().map(|member| f64::from(member.capacity)).sum();
         let mean = capacity / members.len() as f64;
-        let seat = |member: &FleetMember| DraftTask {
+        let task = |member: &FleetMember| DraftTask {
             id: member.id,
             capacity: f64::from(member.capacity) / mean,
             load: 0.0,
             pieces: Vec::new(),
         };
-        let mut seats: Vec<DraftTask> = members.iter().map(seat).collect();
+        let mut tasks: Vec<DraftTask> = members.iter().map(task).collect();
         let mut pieces = Vec::with_capacity(layout.count() * 2);
         let mut replicas = 0;
         for (at, (slice, holders)) in layout.iter().enumerate() {
@@ -101,22 +104,22 @@ impl DraftLayout {
                 first: slice.first().0,
                 last: slice.last().0,
                 load: loads[at],
-                holders: living.map(|place| place as u32).collect(),
+                holders: living.map(|index| index as u32).collect(),
                 previous: at.checked_sub(1).map(|at| at as u32),
                 next: (at + 1 < layout.count()).then_some(at as u32 + 1),
                 joined: false,
             };
             replicas += piece.holders.len();
             for holder in &piece.holders {
-                let seat = &mut seats[*holder as usize];
-                seat.load += piece.each();
-                seat.pieces.push(at as u32);
+                let task = &mut tasks[*holder as usize];
+                task.load += piece.load_per_replica();
+                task.pieces.push(at as u32);
             }
             pieces.push(piece);
         }
         let slices = pieces.len();
-        let mut board = Self { pieces, seats, order: BTreeSet::new(), slices, replicas };
-        board.order = (0..board.seats.len() as u32).map(|seat| board.rank(seat)).collect();
+        let mut board = Self { pieces, tasks, order: BTreeSet::new(), slices, replicas };
+        board.order = (0..board.tasks.len() as u32).map(|task| board.rank(task)).collect();
         board
     }
 
@@ -124,7 +127,7 @@ impl DraftLayout {
     pub(super) fn layout(&self) -> (Layout, Vec<f64>) {
         let runs = self.chain().map(|piece| {
             let piece = self.piece(piece);
-            let ids: Holders = piece.holders.iter().map(|seat| self.seat(*seat).id).collect();
+            let ids: Holders = piece.holders.iter().map(|task| self.task(*task).id).collect();
             (SliceKey(piece.first), ids)
         });
         let layout = Layout::from_runs(runs.collect());
@@ -132,12 +135,12 @@ impl DraftLayout {
         (layout, self.chain().map(|piece| self.piece(piece).load).collect())
     }
 
-    pub(super) fn seats(&self) -> &[DraftTask] {
-        &self.seats
+    pub(super) fn tasks(&self) -> &[DraftTask] {
+        &self.tasks
     }
 
-    pub(super) fn seat(&self, seat: u32) -> &DraftTask {
-        &self.seats[seat as usize]
+    pub(super) fn task(&self, task: u32) -> &DraftTask {
+        &self.tasks[task as usize]
     }
 
     pub(super) fn piece(&self, piece: u32) -> &DraftSlice {
@@ -156,27 +159,27 @@ impl DraftLayout {
 
     /// Returns the tasks, fullest first.
     pub(super) fn hottest(&self) -> impl Iterator<Item = u32> {
-        self.order.iter().rev().map(|(_, _, seat)| *seat)
+        self.order.iter().rev().map(|(_, _, task)| *task)
     }
 
     /// Returns the tasks, emptiest first.
     pub(super) fn coldest(&self) -> impl Iterator<Item = u32> {
-        self.order.iter().map(|(_, _, seat)| *seat)
+        self.order.iter().map(|(_, _, task)| *task)
     }
 
     /// Returns the emptiest task that does not hold the slice.
     pub(super) fn coldest_without(&self, piece: u32) -> Option<u32> {
-        self.coldest().find(|seat| !self.piece(piece).holds(*seat))
+        self.coldest().find(|task| !self.piece(piece).holds(*task))
     }
 
     /// Brings the number of a slice's replicas within bounds.
-    pub(super) fn keep_replicas(&mut self, piece: u32, least: usize, most: usize) {
-        while self.piece(piece).holders.len() < least {
+    pub(super) fn clamp_replicas(&mut self, piece: u32, min: usize, max: usize) {
+        while self.piece(piece).holders.len() < min {
             let coldest = self.coldest_without(piece).expect("there are more tasks than holders");
             self.attach(piece, coldest);
         }
-        while self.piece(piece).holders.len() > most {
-            let hottest = self.hottest().find(|seat| self.piece(piece).holds(*seat));
+        while self.piece(piece).holders.len() > max {
+            let hottest = self.hottest().find(|task| self.piece(piece).holds(*task));
             self.detach(piece, hottest.expect("it has holders"));
         }
     }
@@ -184,28 +187,28 @@ impl DraftLayout {
     /// Changes a slice of the task `from`.
     pub(super) fn apply(&mut self, piece: u32, from: u32, change: SliceChange) {
         match change {
-            SliceChange::Reassign(to) => self.hand(piece, from, to),
+            SliceChange::Reassign(to) => self.move_replica(piece, from, to),
             SliceChange::Replicate(to) => self.attach(piece, to),
             SliceChange::Remove => self.detach(piece, from),
         }
     }
 
     /// Adds a replica on a task.
-    pub(super) fn attach(&mut self, piece: u32, seat: u32) {
-        debug_assert!(!self.piece(piece).holds(seat), "a task holds a slice once");
-        let holders = self.piece(piece).holders.iter().copied().chain([seat]).collect();
+    pub(super) fn attach(&mut self, piece: u32, task: u32) {
+        debug_assert!(!self.piece(piece).holds(task), "a task holds a slice once");
+        let holders = self.piece(piece).holders.iter().copied().chain([task]).collect();
         self.assign(piece, holders);
     }
 
     /// Removes the replica of a task.
-    pub(super) fn detach(&mut self, piece: u32, seat: u32) {
+    pub(super) fn detach(&mut self, piece: u32, task: u32) {
         let holders = &self.piece(piece).holders;
-        let holders = holders.iter().copied().filter(|holder| *holder != seat).collect();
+        let holders = holders.iter().copied().filter(|holder| *holder != task).collect();
         self.assign(piece, holders);
     }
 
     /// Moves a replica from one task to another, at the same position among the holders.
-    pub(super) fn hand(&mut self, piece: u32, from: u32, to: u32) {
+    pub(super) fn move_replica(&mut self, piece: u32, from: u32, to: u32) {
         let holders = &self.piece(piece).holders;
         let swap = |holder: &u32| if *holder == from { to } else { *holder };
         let holders = holders.iter().map(swap).collect();
@@ -214,26 +217,26 @@ impl DraftLayout {
 
     /// Sets the holders of a slice.
     pub(super) fn assign(&mut self, piece: u32, holders: Vec<u32>) {
-        let each = self.piece(piece).each();
+        let each = self.piece(piece).load_per_replica();
         let before = std::mem::replace(&mut self.pieces[piece as usize].holders, holders.clone());
-        let gain = self.piece(piece).each() - each;
+        let gain = self.piece(piece).load_per_replica() - each;
         self.replicas = self.replicas + holders.len() - before.len();
-        for seat in &before {
-            if holders.contains(seat) {
-                self.shift(*seat, |seat| seat.load = (seat.load + gain).max(0.0));
+        for task in &before {
+            if holders.contains(task) {
+                self.update_task(*task, |task| task.load = (task.load + gain).max(0.0));
             } else {
-                self.shift(*seat, |seat| {
-                    seat.pieces.retain(|held| *held != piece);
+                self.update_task(*task, |task| {
+                    task.pieces.retain(|held| *held != piece);
                     // A task without slices has no load; this removes rounding errors.
-                    seat.load =
-                        if seat.pieces.is_empty() { 0.0 } else { (seat.load - each).max(0.0) };
+                    task.load =
+                        if task.pieces.is_empty() { 0.0 } else { (task.load - each).max(0.0) };
                 });
             }
         }
-        for seat in holders.iter().filter(|seat| !before.contains(seat)) {
-            self.shift(*seat, |seat| {
-                seat.pieces.push(piece);
-                seat.load += each + gain;
+        for task in holders.iter().filter(|task| !before.contains(task)) {
+            self.update_task(*task, |task| {
+                task.pieces.push(piece);
+                task.load += each + gain;
             });
         }
     }
@@ -256,8 +259,8 @@ impl DraftLayout {
         }
         self.slices += 1;
         self.replicas += right.holders.len();
-        for seat in right.holders.clone() {
-            self.shift(seat, |seat| seat.pieces.push(new));
+        for task in right.holders.clone() {
+            self.update_task(task, |task| task.pieces.push(new));
         }
         self.pieces.push(right);
         new
@@ -268,12 +271,12 @@ impl DraftLayout {
         let next = self.next(piece).expect("there is a slice to join");
         let right = self.pieces[next as usize].clone();
         debug_assert!(
-            right.holders.iter().all(|seat| self.piece(piece).holds(*seat))
+            right.holders.iter().all(|task| self.piece(piece).holds(*task))
                 && right.holders.len() == self.piece(piece).holders.len(),
             "slices with the same holders join"
         );
-        for seat in &right.holders {
-            self.shift(*seat, |seat| seat.pieces.retain(|held| *held != next));
+        for task in &right.holders {
+            self.update_task(*task, |task| task.pieces.retain(|held| *held != next));
         }
         self.pieces[next as usize].joined = true;
         let left = &mut self.pieces[piece as usize];
@@ -287,18 +290,18 @@ impl DraftLayout {
         self.replicas -= right.holders.len();
     }
 
-    fn shift(&mut self, seat: u32, change: impl FnOnce(&mut DraftTask)) {
-        let rank = self.rank(seat);
+    fn update_task(&mut self, task: u32, change: impl FnOnce(&mut DraftTask)) {
+        let rank = self.rank(task);
         self.order.remove(&rank);
-        change(&mut self.seats[seat as usize]);
-        let rank = self.rank(seat);
+        change(&mut self.tasks[task as usize]);
+        let rank = self.rank(task);
         self.order.insert(rank);
     }
 
-    fn rank(&self, seat: u32) -> (u64, usize, u32) {
-        let held = self.seat(seat);
+    fn rank(&self, task: u32) -> (u64, usize, u32) {
+        let held = self.task(task);
         // The bits of non-negative floating-point numbers sort like the numbers.
-        (held.fullness().to_bits(), held.pieces.len(), seat)
+        (held.fullness().to_bits(), held.pieces.len(), task)
     }
 }
 
@@ -338,7 +341,7 @@ pub(super) mod tests {
     }
 
     fn loads(board: &DraftLayout) -> Vec<f64> {
-        board.seats().iter().map(|seat| seat.load).collect()
+        board.tasks().iter().map(|task| task.load).collect()
     }
 
     #[test]
@@ -348,7 +351,7 @@ pub(super) mod tests {
         assert_eq!(board.hottest().collect::<Vec<_>>(), [0, 1, 2]);
         board.attach(0, 2);
         assert_eq!(loads(&board), [3.0, 4.0, 3.0]);
-        board.hand(0, 0, 1);
+        board.move_replica(0, 0, 1);
         assert_eq!(loads(&board), [0.0, 7.0, 3.0]);
         assert_eq!(board.coldest_without(0), Some(0));
         board.detach(0, 1);
@@ -361,7 +364,7 @@ pub(super) mod tests {
         let right = board.cut(0, 32 * PART, 5.0);
         let cut = [(0.0, 5.0, vec![0]), (32.0, 1.0, vec![0]), (64.0, 4.0, vec![1])];
         assert_eq!(slices(&board), cut);
-        assert_eq!((board.slices, board.seat(0).pieces.len()), (3, 2));
+        assert_eq!((board.slices, board.task(0).pieces.len()), (3, 2));
         board.join(0);
         assert!(board.piece(right).joined);
         assert_eq!(slices(&board), [(0.0, 6.0, vec![0]), (64.0, 4.0, vec![1])]);

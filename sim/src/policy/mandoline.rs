@@ -26,7 +26,7 @@ use crate::layout::Layout;
 use crate::policy::{Planner, PolicyRound};
 
 /// A key is reported if it has more than one part in this many of a mean task's load.
-const NAMED: u64 = 50;
+const HOT_KEY_DIVISOR: u64 = 50;
 
 /// Mandoline's planner.
 #[derive(Debug)]
@@ -98,7 +98,7 @@ impl Mandoline {
         &self.assignment
     }
 
-    fn meet(&mut self, members: &[FleetMember]) {
+    fn set_members(&mut self, members: &[FleetMember]) {
         let is_gone = |id: &u32| fleet::index_of(members, *id).is_none();
         let gone: Vec<(u32, SessionId)> =
             self.sessions.iter().map(|(id, s)| (*id, *s)).filter(|(id, _)| is_gone(id)).collect();
@@ -129,19 +129,19 @@ impl Mandoline {
     }
 
     /// The clairvoyant planner has no forecast error.
-    fn known(&self, error: Ratio) -> Ratio {
+    fn unless_clairvoyant(&self, error: Ratio) -> Ratio {
         if self.clairvoyant { Ratio::from_millionths(0) } else { error }
     }
 
-    fn reports(&self, seen: &Interval, silent: &[u32]) -> LoadTable {
-        let loads = seen.by_slice(&self.assignment.slices);
-        let mean = seen.total() / (self.assignment.tasks.len() as u64).max(1);
-        let hot = seen.hotter_than(mean / NAMED);
+    fn reports(&self, previous: &Interval, silent: &[u32]) -> LoadTable {
+        let loads = previous.by_slice(&self.assignment.slices);
+        let mean = previous.total() / (self.assignment.tasks.len() as u64).max(1);
+        let hot = previous.hotter_than(mean / HOT_KEY_DIVISOR);
         let report = |(_, session): (&u32, &SessionId)| {
             (*session, Report::new(*session, self.assignment.generation, self.window, Vec::new()))
         };
-        let heard = self.sessions.iter().filter(|(id, _)| !silent.contains(id));
-        let mut reports: BTreeMap<SessionId, Report> = heard.map(report).collect();
+        let reporters = self.sessions.iter().filter(|(id, _)| !silent.contains(id));
+        let mut reports: BTreeMap<SessionId, Report> = reporters.map(report).collect();
         let each = |load: u64, replicas: usize| {
             let milli = load.saturating_mul(self.count_milli) / replicas.max(1) as u64;
             Load::from_milli((milli as f64 / self.window.as_secs_f64()) as u64)
@@ -191,18 +191,18 @@ impl Planner for Mandoline {
 
     fn observe(&mut self, round: &PolicyRound<'_>) {
         if self.clairvoyant {
-            self.meet(round.members);
+            self.set_members(round.members);
             let table = self.reports(round.next, &[]);
             self.forecast = Forecast::new(&self.assignment);
             self.forecast.update(&self.assignment, &table);
             self.loads = self.forecast.loads(&self.assignment);
             return;
         }
-        if let Some(seen) = round.seen {
-            let table = self.reports(seen, round.silent);
+        if let Some(previous) = round.previous {
+            let table = self.reports(previous, round.silent);
             self.forecast.update(&self.assignment, &table);
         }
-        self.meet(round.members);
+        self.set_members(round.members);
         (self.loads, self.usual) = self.forecast.loads_now_and_usual(&self.assignment);
     }
 
@@ -213,8 +213,8 @@ impl Planner for Mandoline {
         let planning = Planning {
             usual: self.usual.clone(),
             hot: self.forecast.hot().to_vec(),
-            forecast_error: self.known(self.forecast.error()),
-            surprise: self.known(self.forecast.surprise()),
+            forecast_error: self.unless_clairvoyant(self.forecast.error()),
+            surprise: self.unless_clairvoyant(self.forecast.surprise()),
             fresh: self.forecast.is_fresh(),
             ..Planning::new(Arc::clone(&self.assignment), self.loads.clone(), policy)
         };
@@ -263,20 +263,25 @@ mod tests {
         let members = fleet.members(0);
         let mut policy = planned(Mandoline::new(None));
         let mut prng = SplitMix64::seed_from_u64(u64::from(tasks));
-        let mut seen: Option<Interval> = None;
+        let mut previous: Option<Interval> = None;
         let mut moves = 0;
         for interval in 0..=rounds {
             let requests = 0..u64::from(tasks) * REQUESTS;
             let next = Interval::new(requests.map(|_| (SliceKey(prng.next_u64()), 1)).collect());
             let members = &members[..];
-            let round =
-                PolicyRound { members, seen: seen.as_ref(), silent: &[], next: &next, interval };
+            let round = PolicyRound {
+                members,
+                previous: previous.as_ref(),
+                silent: &[],
+                next: &next,
+                interval,
+            };
             policy.observe(&round);
             policy.plan(&round);
             let served = policy.serve(members, &next);
             assert_eq!(served.unserved, 0.0, "{tasks} tasks, round {interval}");
             moves += if interval == 0 { 0 } else { served.churn.moves };
-            seen = Some(next);
+            previous = Some(next);
         }
         moves
     }

@@ -24,7 +24,7 @@ pub struct PolicyRound<'a> {
     /// The tasks of the coming interval, sorted by id. Never empty.
     pub members: &'a [FleetMember],
     /// The load of the last interval; `None` in the first.
-    pub seen: Option<&'a Interval>,
+    pub previous: Option<&'a Interval>,
     /// Tasks with a missing or late report of that interval, sorted. `layout::update_loads` leaves
     /// them out.
     pub silent: &'a [u32],
@@ -57,7 +57,7 @@ pub trait Planner: Send {
 pub struct IntervalResult {
     /// The load of each task, in the order of the members.
     pub loads: Vec<f64>,
-    /// What went over to other tasks since the interval before; nothing in the first.
+    /// The load and keys that moved since the interval before; nothing in the first.
     pub churn: LayoutChurn,
     /// The share of the load without a task.
     pub unserved: f64,
@@ -154,11 +154,11 @@ mod tests {
         let interval = Interval::new(vec![(SliceKey(5), 8)]);
         let mut policy = planned(Turns(9));
         let mut serve = |number| {
-            let seen = None;
+            let previous = None;
             let silent = &[][..];
             policy.plan(&PolicyRound {
                 members: &members,
-                seen,
+                previous,
                 silent,
                 next: &interval,
                 interval: number,

@@ -1,11 +1,11 @@
-//! Consistent hashing: each task has many places on a ring of keys, and a key belongs to the next
-//! place clockwise.
+//! Consistent hashing: each task has many points on a ring of keys, and a key belongs to the next
+//! point clockwise.
 //!
 //! This is the method of Karger and others (STOC'97), with virtual nodes in proportion to capacity.
 //! It ignores loads: a hot key stays on one task, however hot it is. Keys move only when tasks come
 //! or go.
 //!
-//! A place is XXH3-64 of the task's id and the number of the virtual node. Other implementations
+//! A point is XXH3-64 of the task's id and the number of the virtual node. Other implementations
 //! hash other data, with the same spread.
 
 use mandoline_core::key_hash::SliceKey;
@@ -14,11 +14,11 @@ use crate::fleet::FleetMember;
 use crate::layout::{Holders, Layout};
 use crate::policy::{Planner, PolicyRound};
 
-/// The places on the ring, with their tasks.
+/// The points on the ring, with their tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HashRing {
-    /// The places in order, each with the id of its task.
-    // Invariant: strictly sorted by place.
+    /// The points in order, each with the id of its task.
+    // Invariant: strictly sorted by point.
     pub(crate) points: Vec<(u64, u32)>,
     virtual_nodes: u32,
     members: Vec<FleetMember>,
@@ -30,7 +30,7 @@ impl HashRing {
     }
 
     /// Sets the tasks.
-    pub(crate) fn place(&mut self, members: &[FleetMember]) {
+    pub(crate) fn set_members(&mut self, members: &[FleetMember]) {
         if self.members != members {
             self.members = members.to_vec();
             self.points =
@@ -40,7 +40,7 @@ impl HashRing {
         }
     }
 
-    /// Returns the index of the first place clockwise from a key.
+    /// Returns the index of the first point clockwise from a key.
     pub(crate) fn next(&self, key: SliceKey) -> usize {
         let at = self.points.partition_point(|point| point.0 < key.0);
         if at == self.points.len() { 0 } else { at }
@@ -52,7 +52,7 @@ impl HashRing {
     }
 }
 
-/// Returns the places of a task: at least one.
+/// Returns the points of a task: at least one.
 fn points(member: FleetMember, virtual_nodes: u32) -> impl Iterator<Item = (u64, u32)> {
     let count = (u64::from(virtual_nodes) * u64::from(member.capacity)).div_ceil(1_000).max(1);
     (0..count).map(move |nth| {
@@ -80,7 +80,7 @@ impl Planner for ConsistentHash {
     }
 
     fn plan(&mut self, round: &PolicyRound<'_>) {
-        self.0.place(round.members);
+        self.0.set_members(round.members);
     }
 
     fn layout(&self) -> Layout {
@@ -88,16 +88,16 @@ impl Planner for ConsistentHash {
     }
 }
 
-/// Cuts the key space behind each place: a key at a place still belongs to it. Behind the last
-/// place the ring closes, unless that is the last key.
+/// Cuts the key space behind each point: a key at a point still belongs to it. Behind the last
+/// point the ring closes, unless that is the last key.
 fn arcs(points: &[(u64, u32)]) -> Layout {
-    let starts = points.iter().map_while(|(place, _)| SliceKey(*place).next());
+    let starts = points.iter().map_while(|(position, _)| SliceKey(*position).next());
     let next_ids = points.iter().map(|(_, id)| *id).cycle().skip(1);
     let mut runs = vec![(SliceKey::MIN, points.first().expect("there is a member").1)];
     runs.extend(starts.zip(next_ids));
     runs.dedup_by_key(|(_, id)| *id);
     let runs = runs.into_iter().map(|(start, id)| (start, Holders::from(id))).collect();
-    Layout::from_runs(runs).expect("places are sorted, and the runs begin at the first key")
+    Layout::from_runs(runs).expect("points are sorted, and the runs begin at the first key")
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
 
     fn plan(ring: &mut ConsistentHash, members: &[FleetMember]) -> Layout {
         let next = Interval::default();
-        ring.plan(&PolicyRound { members, seen: None, silent: &[], next: &next, interval: 0 });
+        ring.plan(&PolicyRound { members, previous: None, silent: &[], next: &next, interval: 0 });
         ring.layout()
     }
 

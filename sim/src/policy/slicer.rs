@@ -65,7 +65,7 @@ pub struct SlicerConfig {
     /// Weighted moves stop while the fullest task is at most this far above the mean. This is not
     /// in the paper (`slicer+band`).
     pub band: Option<f64>,
-    /// The most tasks for a slice; all of them if unset.
+    /// The maximum number of tasks for a slice; all of them if unset.
     pub replicas_max: Option<u32>,
 }
 
@@ -107,8 +107,8 @@ impl Planner for Slicer {
     }
 
     fn observe(&mut self, round: &PolicyRound<'_>) {
-        if let (Some(layout), Some(seen)) = (&self.layout, round.seen) {
-            layout::update_loads(layout, &mut self.loads, seen, round.silent);
+        if let (Some(layout), Some(previous)) = (&self.layout, round.previous) {
+            layout::update_loads(layout, &mut self.loads, previous, round.silent);
         }
     }
 
@@ -117,7 +117,7 @@ impl Planner for Slicer {
         self.loads.resize(layout.count(), 0.0);
         let mut board = DraftLayout::new(round.members, &layout, &self.loads);
         redundancy(&self.config, &mut board);
-        if round.seen.is_some() {
+        if round.previous.is_some() {
             merge(&self.config, &mut board);
             moves(&self.config, &mut board);
             split(&self.config, &mut board);
@@ -140,18 +140,18 @@ fn even(config: &SlicerConfig, members: &[FleetMember]) -> Layout {
 
 /// Repairs slices without a task, or with too few or too many.
 fn redundancy(config: &SlicerConfig, board: &mut DraftLayout) {
-    let most = config.replicas_max.map_or(usize::MAX, |most| most as usize);
+    let max_replicas = config.replicas_max.map_or(usize::MAX, |max_replicas| max_replicas as usize);
     // The heaviest slices come first, so the light ones even out the rest.
     let mut pieces: Vec<u32> = board.chain().collect();
-    pieces.retain(|piece| !(1..=most).contains(&board.piece(*piece).holders.len()));
+    pieces.retain(|piece| !(1..=max_replicas).contains(&board.piece(*piece).holders.len()));
     pieces.sort_by(|a, b| board.piece(*b).load.total_cmp(&board.piece(*a).load));
-    pieces.into_iter().for_each(|piece| board.keep_replicas(piece, 1, most));
+    pieces.into_iter().for_each(|piece| board.clamp_replicas(piece, 1, max_replicas));
 }
 
 /// Joins cold neighbours.
 fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
-    let tasks = board.seats().len();
-    let total: f64 = board.seats().iter().map(|seat| seat.load).sum();
+    let tasks = board.tasks().len();
+    let total: f64 = board.tasks().iter().map(|task| task.load).sum();
     let floor = config.slices_min as usize * tasks;
     if board.slices <= floor {
         return;
@@ -179,13 +179,13 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
         if pair.costs {
             let (moves, to) = if a.load <= b.load { (pair.left, b) } else { (right, a) };
             let moved = board.piece(moves);
-            let news = to.holders.iter().filter(|seat| !moved.holds(**seat)).count();
-            let churn = moved.width() * news as f64 / to.holders.len() as f64;
-            let fullest = board.hottest().next().map_or(0.0, |seat| board.seat(seat).fullness());
+            let new_holders = to.holders.iter().filter(|task| !moved.holds(**task)).count();
+            let churn = moved.width() * new_holders as f64 / to.holders.len() as f64;
+            let fullest = board.hottest().next().map_or(0.0, |task| board.task(task).fullness());
             let gain = moved.load / to.holders.len() as f64;
-            let overfull = |seat: &u32| {
-                let held = board.seat(*seat);
-                !moved.holds(*seat) && (held.load + gain) / held.capacity > fullest
+            let overfull = |task: &u32| {
+                let held = board.task(*task);
+                !moved.holds(*task) && (held.load + gain) / held.capacity > fullest
             };
             if spent + churn > config.merge_budget || to.holders.iter().any(overfull) {
                 continue;
@@ -220,7 +220,7 @@ impl MergeCandidate {
         let a = board.piece(left);
         let b = board.piece(board.next(left)?);
         let free =
-            a.holders.len() == b.holders.len() && a.holders.iter().all(|seat| b.holds(*seat));
+            a.holders.len() == b.holders.len() && a.holders.iter().all(|task| b.holds(*task));
         let load_bits = (a.load + b.load).to_bits();
         Some(Self { costs: !free, load_bits, left, last: b.last })
     }
@@ -228,14 +228,14 @@ impl MergeCandidate {
 
 /// Makes the moves with the most gain for the keys they move, each time from the fullest task.
 fn moves(config: &SlicerConfig, board: &mut DraftLayout) {
-    let mean = board.seats().iter().map(|seat| seat.load).sum::<f64>() / board.seats().len() as f64;
-    let steps = board.seats().len() * STEPS_A_TASK;
+    let mean = board.tasks().iter().map(|task| task.load).sum::<f64>() / board.tasks().len() as f64;
+    let steps = board.tasks().len() * STEPS_PER_TASK;
     let mut spent = 0.0;
     for _ in 0..steps {
         let hottest = board.hottest().next().expect("there are tasks");
-        let fullness = board.seat(hottest).fullness();
+        let fullness = board.task(hottest).fullness();
         let calm = config.band.is_some_and(|band| fullness <= (1.0 + band) * mean)
-            || config.suppress_below.is_some_and(|least| fullness < least);
+            || config.suppress_below.is_some_and(|threshold| fullness < threshold);
         if calm || mean <= 0.0 {
             return;
         }
@@ -263,17 +263,18 @@ fn best_move(
     mean: f64,
     budget: f64,
 ) -> Option<WeightedMove> {
-    let seats = board.seats();
-    let most = config.replicas_max.map_or(usize::MAX, |most| most as usize).min(seats.len());
-    let narrow = 1.0 / (config.slices_max as usize * seats.len()) as f64;
+    let tasks = board.tasks().len();
+    let max_replicas =
+        config.replicas_max.map_or(usize::MAX, |max_replicas| max_replicas as usize).min(tasks);
+    let narrow = 1.0 / (config.slices_max as usize * tasks) as f64;
     let mut best: Option<WeightedMove> = None;
-    for &piece in &board.seat(hottest).pieces {
+    for &piece in &board.task(hottest).pieces {
         let held = board.piece(piece);
         let replicas = held.holders.len();
         let coldest = board.coldest_without(piece);
         let changes = [
             coldest.map(SliceChange::Reassign),
-            coldest.filter(|_| replicas < most).map(SliceChange::Replicate),
+            coldest.filter(|_| replicas < max_replicas).map(SliceChange::Replicate),
             (replicas > 1).then_some(SliceChange::Remove),
         ];
         for change in changes.into_iter().flatten() {
@@ -316,7 +317,7 @@ fn relief(
 ) -> ImbalanceDrop {
     let held = board.piece(piece);
     let replicas = held.holders.len();
-    let each = held.each();
+    let each = held.load_per_replica();
     let (after, leaves, joins) = match change {
         SliceChange::Reassign(to) => (each, Some(hottest), Some(to)),
         SliceChange::Replicate(to) => (held.load / (replicas + 1) as f64, None, Some(to)),
@@ -325,39 +326,39 @@ fn relief(
     let mut worst = 0.0_f64;
     let mut worst_after = 0.0_f64;
     let mut everyone = 0.0;
-    let mut affect = |seat: u32, gain: f64| {
-        let seat = board.seat(seat);
-        let now = seat.fullness();
-        let then = (seat.load + gain) / seat.capacity;
+    let mut affect = |task: u32, gain: f64| {
+        let task = board.task(task);
+        let now = task.fullness();
+        let then = (task.load + gain) / task.capacity;
         worst = worst.max(now);
         worst_after = worst_after.max(then);
         everyone += (now - mean).max(0.0) - (then - mean).max(0.0);
     };
-    for seat in &held.holders {
-        if leaves == Some(*seat) {
-            affect(*seat, -each);
+    for task in &held.holders {
+        if leaves == Some(*task) {
+            affect(*task, -each);
         } else if after != each {
-            affect(*seat, after - each);
+            affect(*task, after - each);
         }
     }
-    if let Some(seat) = joins {
-        affect(seat, after);
+    if let Some(task) = joins {
+        affect(task, after);
     }
     ImbalanceDrop { fullest: (worst - worst_after) / mean, everyone: everyone / mean }
 }
 
 /// Cuts hot slices in the middle.
 fn split(config: &SlicerConfig, board: &mut DraftLayout) {
-    let total: f64 = board.seats().iter().map(|seat| seat.load).sum();
+    let total: f64 = board.tasks().iter().map(|task| task.load).sum();
     let hot = config.split_factor * total / board.slices as f64;
-    let most = config.slices_max as usize * board.seats().len();
+    let max_slices = config.slices_max as usize * board.tasks().len();
     let mut pieces: Vec<u32> = board.chain().collect();
     pieces.retain(|piece| {
         let piece = board.piece(*piece);
         piece.load > 0.0 && piece.load >= hot && piece.first < piece.last
     });
     pieces.sort_by(|a, b| board.piece(*b).load.total_cmp(&board.piece(*a).load));
-    for piece in pieces.into_iter().take(most.saturating_sub(board.slices)) {
+    for piece in pieces.into_iter().take(max_slices.saturating_sub(board.slices)) {
         let held = board.piece(piece);
         let middle = held.first + (held.last - held.first) / 2 + 1;
         let half = held.load / 2.0;
@@ -368,9 +369,9 @@ fn split(config: &SlicerConfig, board: &mut DraftLayout) {
 /// The least gain of a move, as a share of the mean load. Without it the planner would chase noise
 /// with narrow slices, which hardly use the budget.
 const GAIN_MIN: f64 = 1e-3;
-/// The most moves in a round for each task. 9 % of the key space is nine slices of average width,
-/// and hot ones are narrower.
-const STEPS_A_TASK: usize = 50;
+/// The maximum number of moves in a round for each task. 9 % of the key space is nine slices of
+/// average width, and hot ones are narrower.
+const STEPS_PER_TASK: usize = 50;
 
 #[cfg(test)]
 mod tests {
@@ -393,7 +394,7 @@ mod tests {
     }
 
     fn loads(board: &DraftLayout) -> Vec<f64> {
-        board.seats().iter().map(|seat| seat.load).collect()
+        board.tasks().iter().map(|task| task.load).collect()
     }
 
     #[test]
@@ -536,9 +537,9 @@ mod tests {
         assert!(!still(SlicerConfig { band: Some(0.10), ..config() }));
     }
 
-    fn plan(slicer: &mut Slicer, members: &[FleetMember], seen: Option<&Interval>) -> Layout {
+    fn plan(slicer: &mut Slicer, members: &[FleetMember], previous: Option<&Interval>) -> Layout {
         let next = Interval::default();
-        let round = PolicyRound { members, seen, silent: &[], next: &next, interval: 0 };
+        let round = PolicyRound { members, previous, silent: &[], next: &next, interval: 0 };
         slicer.observe(&round);
         slicer.plan(&round);
         slicer.layout()
@@ -575,16 +576,17 @@ mod tests {
         let ends = Interval::new(vec![(SliceKey(0), 1), (SliceKey(u64::MAX), u64::MAX / 2)]);
         let none = Interval::default();
         let mut policy = planned(Slicer::new(config()));
-        let mut seen = None;
+        let mut previous = None;
         for (count, next) in [(1, &one), (5, &ends), (70, &none), (70, &one), (2, &one), (2, &none)]
         {
             let members = members(count);
             let silent: Vec<u32> = (0..count / 3).collect();
-            let round = PolicyRound { members: &members, seen, silent: &silent, next, interval: 0 };
+            let round =
+                PolicyRound { members: &members, previous, silent: &silent, next, interval: 0 };
             policy.observe(&round);
             policy.plan(&round);
             assert_eq!(policy.serve(&members, next).unserved, 0.0, "{count} tasks");
-            seen = Some(next);
+            previous = Some(next);
         }
     }
 }

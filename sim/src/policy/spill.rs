@@ -25,7 +25,7 @@ use crate::policy::{CompetingPolicy, IntervalResult, Planner, PolicyRound};
 pub struct SpillPolicy<P> {
     planner: P,
     callers: Callers,
-    network: CallerModel,
+    model: CallerModel,
     prng: SplitMix64,
     // The number of finished intervals.
     interval: u32,
@@ -42,10 +42,10 @@ struct PreviousRound {
 
 impl<P: Planner> SpillPolicy<P> {
     /// Adds spill above a cap to a planner.
-    pub fn new(planner: P, cap: Ratio, network: CallerModel, seed: u64) -> Self {
+    pub fn new(planner: P, cap: Ratio, model: CallerModel, seed: u64) -> Self {
         let mut prng = SplitMix64::seed_from_u64(seed);
-        let callers = Callers::new(network, cap, prng.next_u64());
-        Self { planner, callers, network, prng, interval: 0, before: None }
+        let callers = Callers::new(model, cap, prng.next_u64());
+        Self { planner, callers, model, prng, interval: 0, before: None }
     }
 }
 
@@ -63,47 +63,47 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
     }
 
     fn serve(&mut self, members: &[FleetMember], interval: &Interval) -> IntervalResult {
-        self.callers.seat(members);
+        self.callers.set_members(members);
         let layout = self.planner.layout();
-        let seats = seats(&layout, members);
+        let holder_indexes = holder_indexes(&layout, members);
         let slices: Vec<usize> =
             interval.loads().iter().map(|(key, _)| layout.index_of(*key)).collect();
         let chunks = chunks(interval, members.len(), &mut self.prng);
-        let began = self.network.round.as_nanos() as u64 * u64::from(self.interval);
-        let step = self.network.round.as_nanos() as f64 / chunks.len().max(1) as f64;
+        let began = self.model.round.as_nanos() as u64 * u64::from(self.interval);
+        let step = self.model.round.as_nanos() as f64 / chunks.len().max(1) as f64;
         let mut served =
             IntervalResult { loads: vec![0.0; members.len()], ..IntervalResult::default() };
-        let mut landed: HashMap<(u32, u32), u64> = HashMap::new();
+        let mut cost_by_key_and_task: HashMap<(u32, u32), u64> = HashMap::new();
         let mut unserved = 0;
         for (number, chunk) in chunks.iter().enumerate() {
             let now = Time::from_nanos(began + (number as f64 * step) as u64);
-            let holders = &seats[slices[chunk.place as usize]];
+            let holders = &holder_indexes[slices[chunk.key_index as usize]];
             if holders.is_empty() {
                 unserved += chunk.cost;
                 continue;
             }
-            let key = interval.loads()[chunk.place as usize].0;
-            let seat = self.callers.send(now, key, holders, chunk.cost);
-            served.loads[seat as usize] += chunk.cost as f64;
-            *landed.entry((chunk.place, seat)).or_default() += chunk.cost;
+            let key = interval.loads()[chunk.key_index as usize].0;
+            let task_index = self.callers.send(now, key, holders, chunk.cost);
+            served.loads[task_index as usize] += chunk.cost as f64;
+            *cost_by_key_and_task.entry((chunk.key_index, task_index)).or_default() += chunk.cost;
         }
 
         let mut spilled = HashSet::new();
-        let mut news = 0;
-        for ((place, seat), cost) in landed {
-            let key = interval.loads()[place as usize].0;
-            let id = members[seat as usize].id;
-            if !layout.value_at(slices[place as usize]).contains(&id) {
+        let mut moved_load = 0;
+        for ((key_index, task_index), cost) in cost_by_key_and_task {
+            let key = interval.loads()[key_index as usize].0;
+            let id = members[task_index as usize].id;
+            if !layout.value_at(slices[key_index as usize]).contains(&id) {
                 spilled.insert((key, id));
             }
-            if self.before.as_ref().is_some_and(|before| !before.had(key, id)) {
-                news += cost;
+            if self.before.as_ref().is_some_and(|before| !before.held_or_served(key, id)) {
+                moved_load += cost;
             }
         }
         let total = interval.total().max(1) as f64;
         if let Some(before) = &self.before {
             let moved = layout::churn(&before.layout, &layout, interval);
-            served.churn = LayoutChurn { load: news as f64 / total, ..moved };
+            served.churn = LayoutChurn { load: moved_load as f64 / total, ..moved };
         }
         served.unserved = unserved as f64 / total;
         self.interval += 1;
@@ -117,16 +117,17 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
 }
 
 impl PreviousRound {
-    fn had(&self, key: SliceKey, id: u32) -> bool {
+    fn held_or_served(&self, key: SliceKey, id: u32) -> bool {
         self.layout.get(key).1.contains(&id) || self.spilled.contains(&(key, id))
     }
 }
 
 /// Returns the holders of each slice, as indexes of the living tasks.
-fn seats(layout: &Layout, members: &[FleetMember]) -> Vec<Vec<u32>> {
-    let seat = |id: &u32| fleet::index_of(members, *id).map(|seat| seat as u32);
-    let seats = |(_, holders): (Slice, &Holders)| holders.iter().filter_map(seat).collect();
-    layout.iter().map(seats).collect()
+fn holder_indexes(layout: &Layout, members: &[FleetMember]) -> Vec<Vec<u32>> {
+    let task_index = |id: &u32| fleet::index_of(members, *id).map(|task_index| task_index as u32);
+    let holder_indexes =
+        |(_, holders): (Slice, &Holders)| holders.iter().filter_map(task_index).collect();
+    layout.iter().map(holder_indexes).collect()
 }
 
 #[cfg(test)]
@@ -158,8 +159,8 @@ mod tests {
         let mut imbalances = Vec::new();
         let mut churn = 0.0;
         for (interval, next) in intervals.iter().enumerate() {
-            let seen = interval.checked_sub(1).map(|before| &intervals[before]);
-            let round = PolicyRound { members, seen, silent: &[], next, interval };
+            let previous = interval.checked_sub(1).map(|before| &intervals[before]);
+            let round = PolicyRound { members, previous, silent: &[], next, interval };
             policy.observe(&round);
             policy.plan(&round);
             let served = policy.serve(members, next);

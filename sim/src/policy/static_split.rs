@@ -38,7 +38,7 @@ impl Planner for StaticSplit {
 
 /// Splits the key space again, with as few moves as an even split allows.
 fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u32)> {
-    let mut due = dues(members);
+    let mut quota = quotas(members);
     // Each task keeps its keys up to its share. The rest is free.
     let mut pieces: Vec<(SliceKey, u128, Option<u32>)> = Vec::new();
     let whole = [(SliceKey::MIN, u32::MAX)];
@@ -46,20 +46,24 @@ fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u3
     for (index, (start, id)) in runs.iter().enumerate() {
         let end = runs.get(index + 1).map_or(1 << 64, |(next, _)| u128::from(next.0));
         let width = end - u128::from(start.0);
-        let kept = fleet::index_of(members, *id).map_or(0, |place| {
-            let kept = width.min(due[place]);
-            due[place] -= kept;
-            kept
+        let retained_width = fleet::index_of(members, *id).map_or(0, |task_index| {
+            let retained_width = width.min(quota[task_index]);
+            quota[task_index] -= retained_width;
+            retained_width
         });
-        if kept > 0 {
-            pieces.push((*start, kept, Some(*id)));
+        if retained_width > 0 {
+            pieces.push((*start, retained_width, Some(*id)));
         }
-        if kept < width {
-            pieces.push((SliceKey((u128::from(start.0) + kept) as u64), width - kept, None));
+        if retained_width < width {
+            pieces.push((
+                SliceKey((u128::from(start.0) + retained_width) as u64),
+                width - retained_width,
+                None,
+            ));
         }
     }
     // Free keys go to the tasks below their share, in order.
-    let mut takers = members.iter().zip(due).filter(|(_, due)| *due > 0).peekable();
+    let mut takers = members.iter().zip(quota).filter(|(_, quota)| *quota > 0).peekable();
     let mut split: Vec<(SliceKey, u32)> = Vec::new();
     let mut give = |start: SliceKey, id: u32| {
         if split.last().is_none_or(|(_, last)| *last != id) {
@@ -74,13 +78,13 @@ fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u3
             continue;
         }
         while width > 0 {
-            let (member, due) = takers.peek_mut().expect("dues add up to the key space");
-            let taken = width.min(*due);
+            let (member, quota) = takers.peek_mut().expect("quotas add up to the key space");
+            let taken = width.min(*quota);
             give(SliceKey(start as u64), member.id);
             start += taken;
             width -= taken;
-            *due -= taken;
-            if *due == 0 {
+            *quota -= taken;
+            if *quota == 0 {
                 takers.next();
             }
         }
@@ -89,18 +93,18 @@ fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u3
 }
 
 /// Returns the share of each task in the 2^64 keys. The shares add up exactly.
-fn dues(members: &[FleetMember]) -> Vec<u128> {
+fn quotas(members: &[FleetMember]) -> Vec<u128> {
     let total: u128 = members.iter().map(|member| u128::from(member.capacity)).sum();
     let mut before = 0;
     let mut sum = 0;
-    let due = |member: &FleetMember| {
+    let quota = |member: &FleetMember| {
         sum += u128::from(member.capacity);
         let until = (sum << 64) / total.max(1);
-        let due = until - before;
+        let quota = until - before;
         before = until;
-        due
+        quota
     };
-    members.iter().map(due).collect()
+    members.iter().map(quota).collect()
 }
 
 #[cfg(test)]

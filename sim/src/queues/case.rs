@@ -45,7 +45,7 @@ pub(super) enum Trouble {
     Slow(f64),
     /// It also waits this long, without a worker.
     Wait(f64),
-    /// Its answer takes this long to reach the caller.
+    /// Its response takes this long to reach the caller.
     Link(f64),
     /// It waits for up to 25 s, and needs no work.
     Poll,
@@ -134,7 +134,7 @@ impl QueueCase {
         ]
     }
 
-    /// Returns the cases in which answers are slow or fail, but moves do not help.
+    /// Returns the cases in which responses are slow or fail, but moves do not help.
     fn traps() -> Vec<Self> {
         use Trouble::{Error, Link, Poll, Slow, Wait};
         let stall = |it: &Request| {

@@ -9,7 +9,7 @@ use mandoline_core::spec::{BalanceBy, Consistency, JobSpec};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
-use crate::cache_service::balancer::{self, Balancer, TaskAnswer};
+use crate::cache_service::balancer::{self, Balancer, TaskResponse};
 use crate::queues::case::{CHANGE_AT, QueueCase, Request, SECONDS, Trouble};
 use crate::queues::server::{Outcome, Server};
 use crate::virtual_job::{Reporters, VirtualJob};
@@ -89,8 +89,8 @@ struct CaseRun<'a> {
     seed: u32,
     servers: BTreeMap<u32, Server>,
     keys: BTreeMap<u64, KeyHistory>,
-    /// The answers under way, by the second in which they arrive.
-    answers: BTreeMap<u32, Vec<TaskAnswer>>,
+    /// The responses under way, by the second in which they arrive.
+    responses: BTreeMap<u32, Vec<TaskResponse>>,
     tally: Tally,
 }
 
@@ -118,8 +118,8 @@ impl<'a> CaseRun<'a> {
         balancer: Box<dyn Balancer>,
         seed: u32,
     ) -> Self {
-        let (servers, keys, answers, tally) = Default::default();
-        Self { experiment, case, balancer, seed, servers, keys, answers, tally }
+        let (servers, keys, responses, tally) = Default::default();
+        Self { experiment, case, balancer, seed, servers, keys, responses, tally }
     }
 
     fn serve(mut self) -> Tally {
@@ -136,8 +136,8 @@ impl<'a> CaseRun<'a> {
                 self.request(now, ranks.draw(&mut prng) - 1, &mut prng);
                 now -= (1.0 - prng.random::<f64>()).ln() / rate;
             }
-            let answers = self.answers.remove(&second).unwrap_or_default();
-            answers.iter().for_each(|answer| self.balancer.answered(answer));
+            let responses = self.responses.remove(&second).unwrap_or_default();
+            responses.iter().for_each(|response| self.balancer.record_response(response));
             self.balancer.tick();
         }
         self.tally
@@ -180,7 +180,7 @@ impl<'a> CaseRun<'a> {
         let server = self.servers.get_mut(&task).expect("only running tasks get requests");
         let (outcome, took) = server.serve(&request, entry, trouble);
         let delay = if let Some(Trouble::Link(delay)) = trouble { delay } else { 0.0 };
-        self.answers.entry((now + took + delay) as u32).or_default().push(TaskAnswer {
+        self.responses.entry((now + took + delay) as u32).or_default().push(TaskResponse {
             key,
             task,
             took: Duration::from_secs_f64(took),

@@ -1,4 +1,5 @@
-//! Servers with workers and a queue, which become slow or fail. The real leader gets their answers.
+//! Servers with workers and a queue, which become slow or fail. The real leader gets their
+//! responses.
 //!
 //! A run lasts eleven minutes, and its trouble begins after five.
 

@@ -33,7 +33,7 @@ impl Server {
         }
     }
 
-    /// Serves a request for this entry of the cache. Also returns the seconds until the answer.
+    /// Serves a request for this entry of the cache. Also returns the seconds until the response.
     pub(super) fn serve(
         &mut self,
         request: &Request,

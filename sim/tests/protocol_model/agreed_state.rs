@@ -101,11 +101,11 @@ impl AgreedState {
         let mut next = *self;
         match command {
             Command::Register { process, life, stopped } => {
-                let place = usize::from(process);
-                let same = self.live[place] == LiveSession { session: stopped, life };
+                let index = usize::from(process);
+                let same = self.live[index] == LiveSession { session: stopped, life };
                 let had = rules.resumes && same && stopped != 0;
-                next.make_room(place, life, stopped, generation, rules)?;
-                next.live[place] = LiveSession { session: mint, life };
+                next.end_previous_session(index, life, stopped, generation, rules)?;
+                next.live[index] = LiveSession { session: mint, life };
                 if had && self.owner == stopped {
                     // No other process has had the slice since.
                     next.give(mint, generation, self.since);
@@ -162,7 +162,7 @@ impl AgreedState {
     }
 
     /// Ends any other session with the same name.
-    fn make_room(
+    fn end_previous_session(
         &mut self,
         process: usize,
         life: u8,
@@ -173,9 +173,9 @@ impl AgreedState {
         for (other, living) in self.live.into_iter().enumerate() {
             let in_the_way = living.session != 0 && (other == process || rules.one_name);
             let same_process = other == process && living.life == life;
-            let believed = same_process || !rules.hold(Rule::SameProcess);
+            let is_trusted = same_process || !rules.hold(Rule::SameProcess);
             if in_the_way {
-                (stopped == living.session && believed).then_some(())?;
+                (stopped == living.session && is_trusted).then_some(())?;
                 self.end(stopped, generation)?;
             }
         }

@@ -98,7 +98,7 @@ pub(crate) enum ModelAction {
     /// The written command is committed.
     Commit,
     /// The other leader is elected. The written command is kept or lost.
-    Elect { kept: bool },
+    Elect { keeps_pending: bool },
     /// A leader learns that it was deposed.
     Notice { leader: u8 },
     /// The cluster is restored from a backup.
@@ -127,9 +127,9 @@ impl Model for Protocol {
             self.writes(world, acts);
         }
         if world.left.elections > 0 {
-            acts.push(ModelAction::Elect { kept: true });
+            acts.push(ModelAction::Elect { keeps_pending: true });
             if world.written.is_some() {
-                acts.push(ModelAction::Elect { kept: false });
+                acts.push(ModelAction::Elect { keeps_pending: false });
             }
         }
         if world.left.restores > 0 && world.newest < self.log {
@@ -145,8 +145,8 @@ impl Model for Protocol {
             ModelAction::Arrive { process, renewal, leader } => {
                 let session = world.processes[usize::from(process)].session;
                 let leads = &mut next.leaders[usize::from(leader)];
-                if let Some(place) = world.as_of(leads.applied).process(session) {
-                    leads.wait[place] = self.wait();
+                if let Some(index) = world.as_of(leads.applied).process(session) {
+                    leads.wait[index] = self.wait();
                 }
                 next.renewal(process, renewal).stage = RenewalStage::Waits { leader };
             }
@@ -188,7 +188,7 @@ impl Model for Protocol {
                 next.written = Some(PendingCommand { command, inherited: false });
             }
             ModelAction::Commit => self.commit(&mut next),
-            ModelAction::Elect { kept } => self.elect(&mut next, kept),
+            ModelAction::Elect { keeps_pending } => self.elect(&mut next, keeps_pending),
             ModelAction::Notice { leader } => next.depose(leader),
             ModelAction::Restore => self.restore(&mut next),
         }
@@ -371,15 +371,15 @@ impl Protocol {
             return;
         }
         for (process, living) in (0..).zip(&world.as_of(it.applied).live) {
-            let place = usize::from(process);
-            let silent = living.session != 0 && it.wait[place] == 0;
+            let index = usize::from(process);
+            let silent = living.session != 0 && it.wait[index] == 0;
             // The decisions of a deposed leader end with its belief.
             let matters = if world.leading == leader {
                 world.written.is_none() && world.newest < self.log
             } else {
                 !self.rules.hold(Rule::EndInItsTerm)
             };
-            if silent && matters && it.ending[place] != living.session {
+            if silent && matters && it.ending[index] != living.session {
                 acts.push(ModelAction::Decide { leader, process });
             }
         }
@@ -536,12 +536,12 @@ impl Protocol {
         }
     }
 
-    fn elect(&self, world: &mut ModelState, kept: bool) {
+    fn elect(&self, world: &mut ModelState, keeps_pending: bool) {
         world.left.elections -= 1;
         world.leading = 1 - world.leading;
         world.written = world
             .written
-            .filter(|_| kept)
+            .filter(|_| keeps_pending)
             .map(|PendingCommand { command, .. }| PendingCommand { command, inherited: true });
         let mut begins = self.begin_to_lead(world.now(), world.newest);
         let leader = &mut world.leaders[usize::from(world.leading)];

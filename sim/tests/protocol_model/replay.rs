@@ -87,13 +87,18 @@ struct RealProcess {
     /// The number of its crashes.
     life: u64,
     /// The number of the renewal on its way in the model, and the grant for it.
-    asked: u64,
+    renewal_request: u64,
     granted: Option<CoreGeneration>,
 }
 
 impl RealProcess {
     const fn new() -> Self {
-        Self { holder: LeaseHolder::new(Margin::STANDARD), life: 0, asked: 0, granted: None }
+        Self {
+            holder: LeaseHolder::new(Margin::STANDARD),
+            life: 0,
+            renewal_request: 0,
+            granted: None,
+        }
     }
 }
 
@@ -209,7 +214,7 @@ impl RealReplay {
         act: ModelAction,
         after: &ModelState,
     ) -> Result<(), Mismatch> {
-        let place = usize::from;
+        let index = usize::from;
         match act {
             ModelAction::Tick => {
                 self.ticks += 1;
@@ -222,55 +227,55 @@ impl RealReplay {
                     }
                 }
             }
-            ModelAction::Send { process } => self.send(place(process))?,
+            ModelAction::Send { process } => self.send(index(process))?,
             ModelAction::Arrive { process, leader, .. } => {
-                self.arrive(place(process), place(leader))?;
+                self.arrive(index(process), index(leader))?;
             }
-            ModelAction::Grant { process, .. } => self.grant(before, place(process))?,
+            ModelAction::Grant { process, .. } => self.grant(before, index(process))?,
             // Only a `LeaseTable` makes grants, and only the leader has one.
             ModelAction::RelayAnswers { .. } => return Err(Mismatch::NotGranted),
             // A real grant keeps the number of its renewal.
             ModelAction::RelayMerges { process, .. } => {
                 let now = self.process_time();
-                self.processes[place(process)].holder.heartbeat(now, &mut Vec::new());
+                self.processes[index(process)].holder.heartbeat(now, &mut Vec::new());
             }
-            ModelAction::Take { process, .. } => self.take(place(process)),
+            ModelAction::Take { process, .. } => self.take(index(process)),
             ModelAction::Install { process, generation, .. } => {
-                self.install(place(process), generation, after);
+                self.install(index(process), generation, after);
             }
-            ModelAction::Finish { process } => self.let_go(place(process)),
+            ModelAction::Finish { process } => self.let_go(index(process)),
             ModelAction::Acknowledge { process } => {
-                let it = &before.processes[place(process)];
+                let it = &before.processes[index(process)];
                 let transit = before.as_of(it.installed).transit.expect("the model releases");
                 self.let_go
                     .contains(&self.id(transit.id))
                     .then_some(())
                     .ok_or(Mismatch::NotReleased)?;
             }
-            ModelAction::Join { process } => self.join(place(process), after),
+            ModelAction::Join { process } => self.join(index(process), after),
             ModelAction::Dismiss { process } => {
                 let now = self.process_time();
-                self.processes[place(process)].holder.handle(
+                self.processes[index(process)].holder.handle(
                     now,
                     lease::LeaseEvent::Ended,
                     &mut Vec::new(),
                 );
             }
             ModelAction::Crash { process } => {
-                let it = &mut self.processes[place(process)];
+                let it = &mut self.processes[index(process)];
                 it.holder = LeaseHolder::new(Margin::STANDARD);
                 it.life += 1;
             }
             ModelAction::Decide { leader, process } => {
-                self.decide(after, place(leader), place(process))?;
+                self.decide(after, index(leader), index(process))?;
             }
             ModelAction::Write(command) => self.written = Some(self.write(before, command)?),
             ModelAction::Commit => self.commit(before, after)?,
-            ModelAction::Elect { kept } => {
-                self.written.take_if(|_| !kept);
-                self.elect(place(after.leading));
+            ModelAction::Elect { keeps_pending } => {
+                self.written.take_if(|_| !keeps_pending);
+                self.elect(index(after.leading));
             }
-            ModelAction::Notice { leader } => self.leaders[place(leader)] = None,
+            ModelAction::Notice { leader } => self.leaders[index(leader)] = None,
             ModelAction::Restore => {
                 let incarnation = self.state.incarnation + 1;
                 self.state = self.state.restored(ClusterId(incarnation.into()), incarnation);
@@ -309,7 +314,7 @@ impl RealReplay {
             lease::LeaseAction::Renew(number) => Some(*number),
             _ => None,
         });
-        self.processes[process].asked = number.ok_or(Mismatch::NothingToAskFor)?;
+        self.processes[process].renewal_request = number.ok_or(Mismatch::NothingToAskFor)?;
         self.processes[process].granted = None;
         Ok(())
     }
@@ -319,7 +324,7 @@ impl RealReplay {
         let generation = self.processes[process].granted.take().expect("the model has a grant");
         let event = lease::LeaseEvent::Granted {
             session,
-            request: self.processes[process].asked,
+            request: self.processes[process].renewal_request,
             generation,
         };
         let now = self.process_time();
@@ -389,7 +394,7 @@ impl RealReplay {
         let now = self.leader_time();
         let job = self.job.clone();
         let session = self.processes[process].holder.session().ok_or(Mismatch::NothingToAskFor)?;
-        let renewal = Renewal { job, session, request: self.processes[process].asked };
+        let renewal = Renewal { job, session, request: self.processes[process].renewal_request };
         let lead =
             self.leaders[leader].as_mut().expect("the model's leader believes that it leads");
         let known = lead.ledger.over_at(session).is_some() && !lead.ending.contains(&session);
@@ -415,7 +420,7 @@ impl RealReplay {
             for Renewal { session, request, .. } in granted {
                 let asks = |it: usize| {
                     self.processes[it].holder.session() == Some(session)
-                        && self.processes[it].asked == request
+                        && self.processes[it].renewal_request == request
                 };
                 if let Some(process) = (0..2).find(|it| asks(*it)) {
                     self.processes[process].granted.get_or_insert(generation);
@@ -471,8 +476,8 @@ impl RealReplay {
             Command::Lapsed { id } => {
                 // The next owner must be heard first: a slice never goes to a task that is away.
                 let to = before.now().transit.expect("the model has a hand-off").to;
-                let heard = leader::LeaderEvent::Heartbeat { job, session: self.sessions[&to] };
-                (steps(self.id(id), CoreAct::Lapsed), Some(heard))
+                let heartbeat = leader::LeaderEvent::Heartbeat { job, session: self.sessions[&to] };
+                (steps(self.id(id), CoreAct::Lapsed), Some(heartbeat))
             }
             Command::Release { id } => {
                 let to = before.now().transit.expect("the model has a hand-off").to;

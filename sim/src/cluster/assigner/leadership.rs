@@ -17,6 +17,7 @@ use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::flaw::Flaw;
 
 impl SimulatedAssigner {
+    /// Starts or stops the leader when the node's role in the log has changed.
     pub(super) fn follow_role(&mut self, env: &mut Environment) {
         let term = self.log.leading_term();
         if term == self.leading.as_ref().map(|leading| leading.term) {
@@ -40,45 +41,47 @@ impl SimulatedAssigner {
         }
     }
 
-    pub(super) fn confirmed(&mut self, env: &mut Environment) {
+    /// Goes on with the work that has waited for confirmed leadership.
+    pub(super) fn handle_confirmations(&mut self, env: &mut Environment) {
         let alone = env.flaw == Some(Flaw::ConfirmsAlone);
         for question in self.log.take_confirmed(self.applied.count, alone) {
             match question {
                 LeadershipQuestion::Admission(stream) => self.admit(env, stream),
                 LeadershipQuestion::Leader => {
-                    self.tell_leader(env, LeaderEvent::LeadershipConfirmed(true));
+                    self.notify_leader(env, LeaderEvent::LeadershipConfirmed(true));
                 }
             }
         }
     }
 
-    pub(super) fn tell_leader(&mut self, env: &mut Environment, event: LeaderEvent) {
-        self.lead(env, |leader, now, state, out| leader.handle(now, state, event, out));
+    pub(super) fn notify_leader(&mut self, env: &mut Environment, event: LeaderEvent) {
+        self.drive_leader(env, |leader, now, state, out| leader.handle(now, state, event, out));
     }
 
-    pub(super) fn lead(
+    /// Calls the leader, if this node leads, and carries out its actions.
+    pub(super) fn drive_leader(
         &mut self,
         env: &mut Environment,
-        ask: impl FnOnce(&mut Leader, Time, &ClusterState, &mut Vec<LeaderAction>),
+        call: impl FnOnce(&mut Leader, Time, &ClusterState, &mut Vec<LeaderAction>),
     ) {
         let Some(leading) = &mut self.leading else { return };
         let now = env.clock();
         let term = leading.term;
         let mut out = Vec::new();
-        ask(&mut leading.leader, now, &self.applied.state, &mut out);
+        call(&mut leading.leader, now, &self.applied.state, &mut out);
         for action in out {
             match action {
                 LeaderAction::Propose(command) => {
                     // The proposal waits for its turn. Meanwhile this node may be deposed and
                     // elected again.
-                    let most = if env.prng.random_range(0..20_u64) == 0 {
-                        QUEUE_MICROS
+                    let max_micros = if env.prng.random_range(0..20_u64) == 0 {
+                        QUEUED_PROPOSAL_DELAY_MICROS
                     } else {
-                        TURN_MICROS
+                        PROPOSAL_DELAY_MICROS
                     };
-                    let turn = Duration::from_micros(env.prng.random_range(0..most));
+                    let delay = Duration::from_micros(env.prng.random_range(0..max_micros));
                     let command = Arc::new(command);
-                    env.schedule_in_process(turn, ProcessEvent::Proposed { term, command });
+                    env.schedule_in_process(delay, ProcessEvent::Proposed { term, command });
                 }
                 LeaderAction::ConfirmLeadership => {
                     self.log.confirm_leadership(now, LeadershipQuestion::Leader);
@@ -100,6 +103,6 @@ impl SimulatedAssigner {
 }
 
 /// The longest ordinary wait before a proposal enters the log.
-const TURN_MICROS: u64 = 5_000;
+const PROPOSAL_DELAY_MICROS: u64 = 5_000;
 /// The longest wait when other proposals are queued before it.
-const QUEUE_MICROS: u64 = 2_000_000;
+const QUEUED_PROPOSAL_DELAY_MICROS: u64 = 2_000_000;

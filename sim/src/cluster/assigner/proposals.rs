@@ -1,4 +1,4 @@
-//! The way of a command: the node proposes it, applies it once it is committed, and delivers the
+//! The path of a command: the node proposes it, applies it once it is committed, and delivers the
 //! result to its origin.
 
 use std::sync::Arc;
@@ -10,44 +10,58 @@ use mandoline_core::session::AttachedSession;
 use mandoline_core::state::{ApplyResult, CommandError};
 
 use crate::check::Observation;
-use crate::cluster::assigner::{ProposalOrigin, SimulatedAssigner};
+use crate::cluster::assigner::{PendingProposal, ProposalOrigin, SimulatedAssigner};
 use crate::cluster::environment::{Environment, ProcessEvent};
 
 impl SimulatedAssigner {
     /// Writes a proposal of the leader to the log. The end of a lost session is written only in the
     /// term of its decision.
-    pub(super) fn proposed(&mut self, env: &mut Environment, term: u64, command: Arc<Command>) {
+    pub(super) fn propose_for_leader(
+        &mut self,
+        env: &mut Environment,
+        term: u64,
+        command: Arc<Command>,
+    ) {
         let lost = matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
         if self.log.leading_term().is_none_or(|now| lost && now != term) {
-            return self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
+            return self.fail_proposal(env, &command);
         }
-        let waiter = ProposalOrigin::Leader(Arc::clone(&command));
-        self.propose(env, command, waiter);
+        let origin = ProposalOrigin::Leader(Arc::clone(&command));
+        self.propose(env, command, origin);
     }
 
     pub(super) fn propose(
         &mut self,
         env: &mut Environment,
         command: Arc<Command>,
-        waiter: ProposalOrigin,
+        origin: ProposalOrigin,
     ) {
         let now = env.clock();
-        if let (Some(term), Some(at)) = (self.log.leading_term(), self.log.propose(now, command)) {
-            if matches!(waiter, ProposalOrigin::Leader(_)) {
+        if let (Some(term), Some(index)) = (self.log.leading_term(), self.log.propose(now, command))
+        {
+            if matches!(origin, ProposalOrigin::Leader(_)) {
                 env.schedule_in_process(
-                    PROPOSAL_PATIENCE,
-                    ProcessEvent::ProposalTimedOut { term, at },
+                    PROPOSAL_TIMEOUT,
+                    ProcessEvent::ProposalTimedOut { term, index },
                 );
             }
-            self.proposals.insert(at, (term, waiter));
+            self.proposals.insert(index, PendingProposal { term, origin });
         }
     }
 
-    pub(super) fn apply_agreed(&mut self, env: &mut Environment) {
-        while self.applied.count < self.log.agreed() {
-            let at = self.applied.count;
-            let entry = self.log.entry(at).clone();
-            let waiter = self.proposals.remove(&at).filter(|(term, _)| *term == entry.term);
+    /// Gives a proposal of the leader up. Its outcome is unknown: it may still be committed.
+    pub(super) fn time_out_proposal(&mut self, env: &mut Environment, term: u64, index: usize) {
+        if let Some(ProposalOrigin::Leader(command)) = self.take_proposal(index, term) {
+            self.fail_proposal(env, &command);
+        }
+    }
+
+    /// Applies the committed entries, and publishes each new assignment.
+    pub(super) fn apply_committed(&mut self, env: &mut Environment) {
+        while self.applied.count < self.log.committed() {
+            let index = self.applied.count;
+            let entry = self.log.entry(index).clone();
+            let origin = self.take_proposal(index, entry.term);
             let Some(command) = entry.command else {
                 self.applied.count += 1;
                 continue;
@@ -55,37 +69,37 @@ impl SimulatedAssigner {
             let before = self.assignment().map(|now| now.generation);
             let applied = self.applied.apply(env.flaw, &command);
             if let Err(why) = &applied {
-                env.record(None, || format!("refuses {at}: {command}: {why}"));
+                env.record(None, || format!("refuses {index}: {command}: {why}"));
             }
             if self.assignment().map(|now| now.generation) != before {
                 let assignment = Arc::clone(self.assignment().expect("it has just changed"));
                 env.record(None, || {
-                    format!("applies {at}: {command} -> {}", assignment.generation)
+                    format!("applies {index}: {command} -> {}", assignment.generation)
                 });
-                env.check(&Observation::Holds { who: env.place, assignment: &assignment });
+                env.check(&Observation::Holds { process: env.machine_id, assignment: &assignment });
                 let delta = applied.as_ref().ok().and_then(|applied| applied.delta.clone());
                 self.hub.publish(env, &assignment, delta);
                 self.close_streams_of_ended_sessions(env);
             }
             if self.leading.is_some() {
                 let job = self.job();
-                self.tell_leader(env, LeaderEvent::Applied { job });
+                self.notify_leader(env, LeaderEvent::Applied { job });
             }
-            if let Some((_, waiter)) = waiter {
-                self.answer(env, waiter, applied);
+            if let Some(origin) = origin {
+                self.deliver_result(env, origin, applied);
             }
         }
     }
 
-    fn answer(
+    fn deliver_result(
         &mut self,
         env: &mut Environment,
-        waiter: ProposalOrigin,
+        origin: ProposalOrigin,
         applied: Result<ApplyResult, CommandError>,
     ) {
-        match (waiter, applied) {
+        match (origin, applied) {
             (ProposalOrigin::Leader(command), Err(_)) => {
-                self.tell_leader(env, LeaderEvent::ProposalFailed(Command::clone(&command)));
+                self.fail_proposal(env, &command);
             }
             (ProposalOrigin::Register(stream), applied) => {
                 self.registered(env, stream, applied.map(|applied| applied.reply));
@@ -97,7 +111,17 @@ impl SimulatedAssigner {
             | (ProposalOrigin::Drain(_) | ProposalOrigin::Nobody, _) => {}
         }
     }
+
+    /// Removes the proposal at an index. Returns its origin if it was proposed in this term.
+    fn take_proposal(&mut self, index: usize, term: u64) -> Option<ProposalOrigin> {
+        let proposal = self.proposals.remove(&index)?;
+        (proposal.term == term).then_some(proposal.origin)
+    }
+
+    fn fail_proposal(&mut self, env: &mut Environment, command: &Command) {
+        self.notify_leader(env, LeaderEvent::ProposalFailed(command.clone()));
+    }
 }
 
 /// The time after which the leader gives a proposal up and plans again, as in the real assigner.
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use crate::cluster::assigner::{LeadershipQuestion, ProposalOrigin, SimulatedAssi
 use crate::cluster::environment::Environment;
 use crate::cluster::event_counts::CountedEvent;
 use crate::cluster::flaw::Flaw;
-use crate::cluster::hub::HERE;
+use crate::cluster::hub::ASSIGNER_SIDE;
 use crate::cluster::messages::{StreamMessage, address_of};
 use crate::cluster::network::SimulatedStreamId;
 
@@ -38,7 +38,7 @@ impl SessionStreams {
 }
 
 impl SimulatedAssigner {
-    /// Handles the first message of a task. `relay` has brought it.
+    /// Handles the first message of a task. `relay` is the node that has forwarded it, if any.
     pub(super) fn open_session(
         &mut self,
         env: &mut Environment,
@@ -52,7 +52,7 @@ impl SimulatedAssigner {
         if env.flaw == Some(Flaw::OwnershipByName) {
             self.attach_by_name(&mut opening);
         }
-        let leader = Some(NodeId(env.place as u64));
+        let leader = Some(NodeId(env.machine_id as u64));
         self.sessions.admissions.insert(id, Admission::new(opening, None, leader, relay));
         self.admit(env, id);
     }
@@ -61,7 +61,7 @@ impl SimulatedAssigner {
     pub(super) fn admit(&mut self, env: &mut Environment, id: SimulatedStreamId) {
         while let Some(admission) = self.sessions.admissions.get_mut(&id) {
             match admission.next_step(&self.applied.state) {
-                AdmissionStep::Tell(event) => self.tell_leader(env, event),
+                AdmissionStep::Tell(event) => self.notify_leader(env, event),
                 // There is only one job.
                 AdmissionStep::CheckAddress(_) => {}
                 AdmissionStep::ConfirmLeadership => {
@@ -70,7 +70,7 @@ impl SimulatedAssigner {
                 }
                 AdmissionStep::Register { info, mut stopped } => {
                     let job = self.job();
-                    self.lead(env, |leader, now, state, out| {
+                    self.drive_leader(env, |leader, now, state, out| {
                         stopped = leader.replaced_session(now, state, &job, &info, stopped, out);
                     });
                     let command = Arc::new(Command::Register { job, info: *info, stopped });
@@ -78,7 +78,11 @@ impl SimulatedAssigner {
                 }
                 AdmissionStep::Attach(session, known) => self.attach(env, id, session, known),
                 AdmissionStep::Refuse(refusal) => {
-                    env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Refused(refusal)));
+                    env.send(
+                        id,
+                        ASSIGNER_SIDE,
+                        StreamMessage::Leader(LeaderMessage::Refused(refusal)),
+                    );
                     self.close(env, id);
                 }
             }
@@ -129,7 +133,7 @@ impl SimulatedAssigner {
             return self.close(env, id);
         };
         if let TaskMessage::Acknowledge(hand_off) = &mut message {
-            *hand_off = self.believed(env, session, *hand_off);
+            *hand_off = self.acknowledged_hand_off(env, session, *hand_off);
         }
         self.drive_session(env, id, |session, state, out| session.receive(state, message, out));
     }
@@ -141,7 +145,11 @@ impl SimulatedAssigner {
         request: u64,
         generation: Option<Generation>,
     ) {
-        env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Grant { request, generation }));
+        env.send(
+            id,
+            ASSIGNER_SIDE,
+            StreamMessage::Leader(LeaderMessage::Grant { request, generation }),
+        );
     }
 
     /// Calls the session of a stream, and carries out its actions.
@@ -157,7 +165,7 @@ impl SimulatedAssigner {
         for action in actions {
             match action {
                 AttachedAction::Reply(message) => {
-                    env.send(id, HERE, StreamMessage::Leader(message));
+                    env.send(id, ASSIGNER_SIDE, StreamMessage::Leader(message));
                 }
                 AttachedAction::Grant(request) => {
                     Self::grant(
@@ -170,7 +178,7 @@ impl SimulatedAssigner {
                 AttachedAction::Resync => {
                     self.hub.subscribe(env, id, None, self.applied.assignment());
                 }
-                AttachedAction::Tell(event) => self.tell_leader(env, event),
+                AttachedAction::Tell(event) => self.notify_leader(env, event),
                 AttachedAction::Drain(drain) => {
                     self.propose(env, Arc::new(drain), ProposalOrigin::Drain(id));
                 }
@@ -198,16 +206,16 @@ impl SimulatedAssigner {
         has_broken: bool,
     ) {
         if let Some(session) = self.forget(id) {
-            self.tell_leader(env, session.ended(has_broken));
+            self.notify_leader(env, session.ended(has_broken));
         }
     }
 
     fn end_stream(&mut self, env: &mut Environment, id: SimulatedStreamId) {
-        env.close(id, HERE);
+        env.close(id, ASSIGNER_SIDE);
         self.stream_ended(env, id, false);
     }
 
-    /// Sends all tasks to the next leader.
+    /// Redirects all tasks to the next leader.
     pub(super) fn redirect_all(&mut self, env: &mut Environment) {
         let SessionStreams { admissions, attached } = std::mem::take(&mut self.sessions);
         for id in admissions.into_keys().chain(attached.into_keys()) {
@@ -216,14 +224,15 @@ impl SimulatedAssigner {
     }
 
     fn redirect(&mut self, env: &mut Environment, id: SimulatedStreamId) {
-        let leader = self.log.leader().map(|place| (NodeId(place as u64), address_of(place)));
-        env.send(id, HERE, StreamMessage::Leader(LeaderMessage::Redirect(leader)));
+        let leader =
+            self.log.leader().map(|machine_id| (NodeId(machine_id as u64), address_of(machine_id)));
+        env.send(id, ASSIGNER_SIDE, StreamMessage::Leader(LeaderMessage::Redirect(leader)));
         self.close(env, id);
     }
 
-    /// Ends a stream without a word to the leader.
+    /// Ends a stream without notifying the leader.
     fn close(&mut self, env: &mut Environment, id: SimulatedStreamId) {
-        env.close(id, HERE);
+        env.close(id, ASSIGNER_SIDE);
         self.forget(id);
     }
 
@@ -247,7 +256,12 @@ impl SimulatedAssigner {
 
     /// Returns the hand-off for which an acknowledgement counts. Only the flaw
     /// `StaleAcknowledgement` makes it another one.
-    fn believed(&mut self, env: &mut Environment, session: SessionId, id: HandOffId) -> HandOffId {
+    fn acknowledged_hand_off(
+        &mut self,
+        env: &mut Environment,
+        session: SessionId,
+        id: HandOffId,
+    ) -> HandOffId {
         let Some(now) = self.assignment() else { return id };
         let transit = now.get(id.first).1.transit.as_deref();
         match (env.flaw, transit) {

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use mandoline_core::command::Command;
 use mandoline_core::time::Time;
 
-use crate::cluster::replicated_log::messages::{LogMessage, SimulatedLogEntry};
-use crate::cluster::replicated_log::{BEAT, LogRole, SimulatedLog};
+use crate::cluster::replicated_log::messages::{LogEnd, LogMessage, SimulatedLogEntry};
+use crate::cluster::replicated_log::{HEARTBEAT_EVERY, LogRole, SimulatedLog, reached_by_majority};
 
 impl<Q> SimulatedLog<Q> {
     pub(super) fn push(&mut self, command: Option<Arc<Command>>) -> usize {
-        let at = self.memory.entries.len();
+        let index = self.memory.entries.len();
         self.memory.entries.push(SimulatedLogEntry { term: self.memory.term, command });
-        self.mark_dirty(at);
-        at
+        self.mark_dirty(index);
+        index
     }
 
     pub(super) fn broadcast(&mut self, now: Time) {
         let LogRole::Leader(leading) = &mut self.role else { return };
         leading.round += 1;
-        leading.beat = now + BEAT;
+        leading.next_heartbeat = now + HEARTBEAT_EVERY;
         let me = self.me;
         for to in (0..self.nodes).filter(|to| *to != me) {
             self.send(to);
@@ -28,70 +28,70 @@ impl<Q> SimulatedLog<Q> {
 
     fn send(&mut self, to: usize) {
         let LogRole::Leader(leading) = &self.role else { return };
-        let next = leading.next[to];
-        let upto = self.memory.entries.len().min(next + BATCH);
-        let packet = LogMessage::Append {
+        let next = leading.nodes[to].next;
+        let upto = self.memory.entries.len().min(next + BATCH_ENTRIES_MAX);
+        let message = LogMessage::Append {
             term: self.memory.term,
-            after: (next, next.checked_sub(1).map_or(0, |last| self.memory.entries[last].term)),
+            after: LogEnd::of(&self.memory.entries[..next]),
             entries: self.memory.entries[next..upto].to_vec(),
-            agreed: self.agreed,
+            committed: self.committed,
             round: leading.round,
         };
-        self.out.push((to, packet));
+        self.outbox.push((to, message));
     }
 
     pub(super) fn append(
         &mut self,
-        after: (usize, u64),
+        after: LogEnd,
         entries: Vec<SimulatedLogEntry>,
-        agreed: usize,
+        committed: usize,
     ) -> Result<usize, usize> {
-        let (count, term) = after;
+        let LogEnd { term, count } = after;
         let known = count.checked_sub(1).map(|last| self.memory.entries.get(last).map(|e| e.term));
         if known.is_some_and(|known| known != Some(term)) {
             return Err(count.saturating_sub(1).min(self.memory.entries.len()));
         }
-        let held = count + entries.len();
-        for (at, entry) in (count..).zip(entries) {
-            if self.memory.entries.get(at).is_some_and(|known| known.term == entry.term) {
+        let matched = count + entries.len();
+        for (index, entry) in (count..).zip(entries) {
+            if self.memory.entries.get(index).is_some_and(|known| known.term == entry.term) {
                 continue;
             }
-            if at < self.memory.entries.len() {
-                assert!(at >= self.agreed, "what was agreed on is never taken back");
-                self.memory.entries.truncate(at);
+            if index < self.memory.entries.len() {
+                assert!(index >= self.committed, "what was agreed on is never taken back");
+                self.memory.entries.truncate(index);
             }
             self.memory.entries.push(entry);
-            self.mark_dirty(at);
+            self.mark_dirty(index);
         }
-        self.agreed = self.agreed.max(agreed.min(held));
-        Ok(held)
+        self.committed = self.committed.max(committed.min(matched));
+        Ok(matched)
     }
 
-    pub(super) fn appended(
+    pub(super) fn handle_appended(
         &mut self,
         now: Time,
         from: usize,
-        held: Result<usize, usize>,
+        matched: Result<usize, usize>,
         round: u64,
     ) {
         let LogRole::Leader(leading) = &mut self.role else { return };
-        let (newest, heard) = &mut leading.answered[from];
-        *newest = (*newest).max(round);
-        *heard = now;
-        match held {
-            Ok(held) => {
-                leading.held[from] = leading.held[from].max(held);
-                leading.next[from] = leading.next[from].max(held);
-                let more = leading.next[from] < self.memory.entries.len()
-                    && held + BATCH <= self.memory.entries.len();
-                self.update_agreed();
+        let node = &mut leading.nodes[from];
+        node.acked_round = node.acked_round.max(round);
+        node.acked_at = now;
+        match matched {
+            Ok(matched) => {
+                node.matched = node.matched.max(matched);
+                node.next = node.next.max(matched);
+                let more = node.next < self.memory.entries.len()
+                    && matched + BATCH_ENTRIES_MAX <= self.memory.entries.len();
+                self.advance_commit();
                 if more {
                     self.send(from);
                 }
             }
             Err(upto) => {
-                // An older message may be long overtaken.
-                leading.next[from] = upto.max(leading.held[from]);
+                // The refusal may be stale, so do not go back behind entries that match.
+                node.next = upto.max(node.matched);
                 self.send(from);
             }
         }
@@ -99,16 +99,17 @@ impl<Q> SimulatedLog<Q> {
 
     /// Commits the entries on a majority of nodes. Entries of older terms are committed only
     /// through one of this term.
-    pub(super) fn update_agreed(&mut self) {
+    pub(super) fn advance_commit(&mut self) {
         let LogRole::Leader(leading) = &self.role else { return };
-        let mut held = leading.held.clone();
-        held.sort_unstable();
-        let by_most = held[self.nodes - (self.nodes / 2 + 1)];
-        if by_most > self.agreed && self.memory.entries[by_most - 1].term == self.memory.term {
-            self.agreed = by_most;
+        let replicated =
+            reached_by_majority(leading.nodes.iter().map(|node| node.matched).collect());
+        if replicated > self.committed
+            && self.memory.entries[replicated - 1].term == self.memory.term
+        {
+            self.committed = replicated;
         }
     }
 }
 
-/// The most entries in one message.
-const BATCH: usize = 256;
+/// The maximum number of entries in one message.
+const BATCH_ENTRIES_MAX: usize = 256;

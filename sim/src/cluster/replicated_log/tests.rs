@@ -19,10 +19,10 @@ struct Net {
     /// The leader of each term, and the start of its lead.
     led: BTreeMap<u64, (usize, Time)>,
     /// The term of each committed entry.
-    agreed: Vec<u64>,
+    committed: Vec<u64>,
     /// Each question for leadership: the node, its term, the time, and the number of committed
     /// entries then.
-    asked: Vec<(usize, u64, Time, usize)>,
+    questions: Vec<(usize, u64, Time, usize)>,
     confirmed: usize,
     /// The flaw `ConfirmsAlone`.
     confirms_alone: bool,
@@ -38,8 +38,8 @@ impl Net {
             under_way: Vec::new(),
             cut: None,
             led: BTreeMap::new(),
-            agreed: Vec::new(),
-            asked: Vec::new(),
+            committed: Vec::new(),
+            questions: Vec::new(),
             confirmed: 0,
             confirms_alone,
         }
@@ -55,12 +55,12 @@ impl Net {
                 0..=9 => drop(log.propose(*now, Arc::new(Command::MintNode))),
                 10..=29 => {
                     if let Some(term) = log.leading_term() {
-                        log.confirm_leadership(*now, self.asked.len());
-                        self.asked.push((at, term, *now, self.agreed.len()));
+                        log.confirm_leadership(*now, self.questions.len());
+                        self.questions.push((at, term, *now, self.committed.len()));
                     }
                 }
                 30 => log.restart(*now, 0, prng),
-                31..=200 => log.synced(),
+                31..=200 => log.mark_synced(),
                 _ => {}
             }
         }
@@ -69,20 +69,22 @@ impl Net {
                 .then(|| prng.random_range(0..NODES as u64) as usize);
         }
         self.carry();
-        self.look()
+        self.check_claims()
     }
 
     fn carry(&mut self) {
         for from in 0..NODES {
-            for (to, packet) in self.logs[from].outgoing() {
+            for (to, message) in self.logs[from].take_outgoing() {
                 let lost = self.cut.is_some_and(|cut| cut == from || cut == to);
                 let copies =
                     u64::from(!lost) * (1 + u64::from(self.prng.random_range(0..20_u64) == 0));
                 for _ in 0..copies {
                     // Some messages arrive after their sender was deposed and leads again.
-                    let most = if self.prng.random_range(0..50_u64) == 0 { 5_000 } else { 120 };
-                    let at = self.now + Duration::from_millis(self.prng.random_range(0..most));
-                    self.under_way.push((at, from, to, packet.clone()));
+                    let max_millis =
+                        if self.prng.random_range(0..50_u64) == 0 { 5_000 } else { 120 };
+                    let at =
+                        self.now + Duration::from_millis(self.prng.random_range(0..max_millis));
+                    self.under_way.push((at, from, to, message.clone()));
                 }
             }
         }
@@ -90,32 +92,32 @@ impl Net {
             std::mem::take(&mut self.under_way).into_iter().partition(|(at, ..)| *at <= self.now);
         self.under_way = later;
         let due: Vec<_> = due;
-        for (_, from, to, packet) in due {
-            self.logs[to].handle(self.now, from, packet, &mut self.prng);
+        for (_, from, to, message) in due {
+            self.logs[to].handle(self.now, from, message, &mut self.prng);
         }
     }
 
-    fn look(&mut self) -> Result<(), String> {
+    fn check_claims(&mut self) -> Result<(), String> {
         for (at, log) in self.logs.iter_mut().enumerate() {
             if let Some(term) = log.leading_term() {
-                let (who, _) = *self.led.entry(term).or_insert((at, self.now));
-                if who != at {
-                    return Err(format!("claim 1: {who} and {at} lead in term {term}"));
+                let (node, _) = *self.led.entry(term).or_insert((at, self.now));
+                if node != at {
+                    return Err(format!("claim 1: {node} and {at} lead in term {term}"));
                 }
             }
-            let count = log.agreed();
-            self.agreed.extend((self.agreed.len()..count).map(|place| log.entry(place).term));
-            if (0..count).any(|place| log.entry(place).term != self.agreed[place]) {
+            let count = log.committed();
+            self.committed.extend((self.committed.len()..count).map(|index| log.entry(index).term));
+            if (0..count).any(|index| log.entry(index).term != self.committed[index]) {
                 return Err(format!("claims 2 and 3: {at} has something else"));
             }
             for question in log.take_confirmed(count, self.confirms_alone) {
-                let (who, term, asked, agreed) = self.asked[question];
-                let later = self.led.range(term + 1..).find(|(_, (_, since))| *since < asked);
+                let (node, term, asked_at, committed) = self.questions[question];
+                let later = self.led.range(term + 1..).find(|(_, (_, since))| *since < asked_at);
                 if let Some((newer, _)) = later {
-                    return Err(format!("claim 7: {who} led in {term}, though {newer} had begun"));
+                    return Err(format!("claim 7: {node} led in {term}, though {newer} had begun"));
                 }
-                if count < agreed {
-                    return Err(format!("claim 8: {who} has {count} of {agreed}"));
+                if count < committed {
+                    return Err(format!("claim 8: {node} has {count} of {committed}"));
                 }
                 self.confirmed += 1;
             }
@@ -131,23 +133,26 @@ fn the_contract_holds_over_a_bad_network() {
         for _ in 0..6_000 {
             net.step().unwrap_or_else(|broken| panic!("seed {seed} at {}: {broken}", net.now));
         }
-        assert!(net.led.len() > 3 && net.agreed.len() > 50 && net.confirmed > 20, "seed {seed}");
+        assert!(net.led.len() > 3 && net.committed.len() > 50 && net.confirmed > 20, "seed {seed}");
     }
 }
 
 /// Delivers all messages until no node has more to send.
-fn talk(logs: &mut [SimulatedLog<u32>], now: Time, prng: &mut SplitMix64) {
+fn deliver_all(logs: &mut [SimulatedLog<u32>], now: Time, prng: &mut SplitMix64) {
     loop {
-        logs.iter_mut().for_each(SimulatedLog::synced);
-        let said = |(from, log): (usize, &mut SimulatedLog<u32>)| {
-            log.outgoing().into_iter().map(|(to, packet)| (from, to, packet)).collect::<Vec<_>>()
+        logs.iter_mut().for_each(SimulatedLog::mark_synced);
+        let take_outgoing = |(from, log): (usize, &mut SimulatedLog<u32>)| {
+            log.take_outgoing()
+                .into_iter()
+                .map(|(to, message)| (from, to, message))
+                .collect::<Vec<_>>()
         };
-        let all: Vec<_> = logs.iter_mut().enumerate().flat_map(said).collect();
+        let all: Vec<_> = logs.iter_mut().enumerate().flat_map(take_outgoing).collect();
         if all.is_empty() {
             return;
         }
-        for (from, to, packet) in all {
-            logs[to].handle(now, from, packet, prng);
+        for (from, to, message) in all {
+            logs[to].handle(now, from, message, prng);
         }
     }
 }
@@ -158,26 +163,26 @@ fn what_an_older_term_sent_confirms_nothing_in_a_later_one() {
     let mut logs: Vec<SimulatedLog<u32>> =
         (0..NODES).map(|me| SimulatedLog::new(me, NODES, &[])).collect();
     logs[0].start_election(Time::ZERO, &mut prng);
-    talk(&mut logs, Time::ZERO, &mut prng);
+    deliver_all(&mut logs, Time::ZERO, &mut prng);
     assert_eq!(logs[0].leading_term(), Some(1));
     for _ in 0..20 {
         logs[0].broadcast(Time::ZERO);
     }
-    let (to, late) = logs[0].outgoing().pop().expect("it says that it leads");
-    for who in [1, 0] {
-        logs[who].start_election(Time::ZERO, &mut prng);
-        talk(&mut logs, Time::ZERO, &mut prng);
+    let (to, late) = logs[0].take_outgoing().pop().expect("it says that it leads");
+    for node in [1, 0] {
+        logs[node].start_election(Time::ZERO, &mut prng);
+        deliver_all(&mut logs, Time::ZERO, &mut prng);
     }
     assert_eq!(logs[0].leading_term(), Some(3));
     logs[0].confirm_leadership(Time::ZERO, 7);
-    let _nobody_hears_it = logs[0].outgoing();
+    let _nobody_hears_it = logs[0].take_outgoing();
     logs[to].handle(Time::ZERO, 0, late, &mut prng);
-    let (_, answer) = logs[to].outgoing().pop().expect("it says that its term is a later one");
+    let (_, answer) = logs[to].take_outgoing().pop().expect("it says that its term is a later one");
     logs[0].handle(Time::ZERO, to, answer, &mut prng);
-    let count = logs[0].agreed();
+    let count = logs[0].committed();
     assert!(logs[0].take_confirmed(count, false).is_empty());
     logs[0].broadcast(Time::ZERO);
-    talk(&mut logs, Time::ZERO, &mut prng);
+    deliver_all(&mut logs, Time::ZERO, &mut prng);
     assert_eq!(logs[0].take_confirmed(count, false), [7]);
 }
 

@@ -15,11 +15,11 @@ pub struct DicerConfig {
     pub reservation: f64,
     /// The cost of moved load in the objective, in relation to load on a task above its bound.
     pub churn_penalty: f64,
-    /// The fewest slice replicas for each task. The most are twice as many.
-    pub replicas_a_task: u32,
-    /// The fewest tasks for a slice, if there are as many.
+    /// The minimum number of slice replicas for each task. The most are twice as many.
+    pub replicas_per_task: u32,
+    /// The minimum number of tasks for a slice, if there are as many.
     pub replicas_min: u32,
-    /// The most tasks for a slice; all of them if unset.
+    /// The maximum number of tasks for a slice; all of them if unset.
     pub replicas_max: Option<u32>,
     /// The number of emptiest tasks to try as targets.
     pub targets: usize,
@@ -33,7 +33,7 @@ impl Default for DicerConfig {
             utilisation: 0.7,
             reservation: 0.01,
             churn_penalty: 0.25,
-            replicas_a_task: 32,
+            replicas_per_task: 32,
             replicas_min: 1,
             replicas_max: None,
             targets: 24,

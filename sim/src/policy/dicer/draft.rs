@@ -9,7 +9,7 @@ use crate::fleet::FleetMember;
 use crate::layout::{Layout, share_of};
 use crate::policy::dicer::config::DicerConfig;
 use crate::policy::dicer::objective::LoadBounds;
-use crate::policy::dicer::top_keys::{cut_of, within};
+use crate::policy::dicer::top_keys::{find_even_cut, within};
 use crate::policy::draft_layout::{DraftLayout, DraftTask, SliceChange};
 
 /// A layout during planning.
@@ -21,7 +21,8 @@ pub(super) struct DicerDraft<'a> {
     pub(super) density: Vec<f64>,
     // For each slice: its previous holders.
     pub(super) home: Vec<Vec<u32>>,
-    pub(super) new: Vec<bool>,
+    // For each task: whether it has joined since the last plan.
+    pub(super) is_new: Vec<bool>,
     // The reserved load for the whole key space.
     pub(super) reserved: f64,
     pub(super) mean: f64,
@@ -37,36 +38,37 @@ impl<'a> DicerDraft<'a> {
         tops: &'a [(u64, f64)],
     ) -> Self {
         let tasks = members.len() as f64;
-        let measured = loads.iter().sum::<f64>() / tasks;
-        let follows = if measured > 0.0 { measured / config.utilisation } else { 1.0 };
-        let hint = config.max_load_hint.unwrap_or(follows);
+        let measured_load = loads.iter().sum::<f64>() / tasks;
+        let default_hint =
+            if measured_load > 0.0 { measured_load / config.utilisation } else { 1.0 };
+        let hint = config.max_load_hint.unwrap_or(default_hint);
         let reserved = config.reservation * hint * tasks;
         let mut density = Vec::with_capacity(layout.count());
         let mut adjusted = Vec::with_capacity(layout.count());
         for ((slice, _), load) in layout.iter().zip(loads) {
             let width = share_of(slice.first().0, slice.last().0);
-            let known: f64 =
+            let top_load: f64 =
                 within(tops, slice.first().0, slice.last().0).iter().map(|top| top.1).sum();
-            density.push((load - known).max(0.0) / width);
-            adjusted.push(load.max(known) + reserved * width);
+            density.push((load - top_load).max(0.0) / width);
+            adjusted.push(load.max(top_load) + reserved * width);
         }
         let board = DraftLayout::new(members, layout, &adjusted);
         let mean = adjusted.iter().sum::<f64>() / tasks;
         let tolerance = config.tolerance * hint.max(mean);
         let home = board.chain().map(|piece| board.piece(piece).holders.clone()).collect();
-        let new = vec![false; members.len()];
-        Self { config, board, tops, density, home, new, reserved, mean, tolerance }
+        let is_new = vec![false; members.len()];
+        Self { config, board, tops, density, home, is_new, reserved, mean, tolerance }
     }
 
     /// Returns the load of a slice without the reserved part.
-    pub(super) fn measured(&self, piece: u32) -> f64 {
+    pub(super) fn measured_load(&self, piece: u32) -> f64 {
         let held = self.board.piece(piece);
         (held.load - self.reserved * held.width()).max(0.0)
     }
 
     pub(super) fn replicas_max(&self) -> usize {
-        let most = self.config.replicas_max.map_or(usize::MAX, |most| most as usize);
-        most.min(self.board.seats().len())
+        let max = self.config.replicas_max.map_or(usize::MAX, |max| max as usize);
+        max.min(self.board.tasks().len())
     }
 
     pub(super) fn replicas_min(&self) -> usize {
@@ -76,32 +78,40 @@ impl<'a> DicerDraft<'a> {
     /// Cuts the hottest slices while that is needed, given the load on one replica of the next.
     pub(super) fn cut_hottest(&mut self, needed: impl Fn(&DraftLayout, f64) -> bool) {
         let mut hottest: BinaryHeap<SplitCandidate> =
-            self.board.chain().map(|piece| self.hot(piece)).collect();
+            self.board.chain().map(|piece| self.split_candidate(piece)).collect();
         while let Some(hot) = hottest.pop() {
             if !needed(&self.board, f64::from_bits(hot.each_bits)) {
                 break;
             }
             if let Some(right) = self.cut(hot.piece) {
-                hottest.extend([self.hot(hot.piece), self.hot(right)]);
+                hottest.extend([self.split_candidate(hot.piece), self.split_candidate(right)]);
             }
         }
     }
 
-    pub(super) fn replicas_least(&self) -> usize {
-        self.config.replicas_a_task as usize * self.board.seats().len()
+    pub(super) fn total_replicas_min(&self) -> usize {
+        self.config.replicas_per_task as usize * self.board.tasks().len()
     }
 
-    fn hot(&self, piece: u32) -> SplitCandidate {
+    fn split_candidate(&self, piece: u32) -> SplitCandidate {
         let held = self.board.piece(piece);
-        SplitCandidate { each_bits: held.each().to_bits(), first: Reverse(held.first), piece }
+        SplitCandidate {
+            each_bits: held.load_per_replica().to_bits(),
+            first: Reverse(held.first),
+            piece,
+        }
     }
 
     /// Cuts a slice into halves of equal load, unless it has a single key.
     fn cut(&mut self, piece: u32) -> Option<u32> {
         let held = self.board.piece(piece);
         let density = self.density[piece as usize] + self.reserved;
-        let (at, left) =
-            cut_of(held.first, held.last, density, within(self.tops, held.first, held.last))?;
+        let (at, left) = find_even_cut(
+            held.first,
+            held.last,
+            density,
+            within(self.tops, held.first, held.last),
+        )?;
         let right = self.board.cut(piece, at, left);
         self.density.push(self.density[piece as usize]);
         self.home.push(self.home[piece as usize].clone());
@@ -110,20 +120,20 @@ impl<'a> DicerDraft<'a> {
 
     /// Joins the coldest neighbours until there are at most 64 replicas a task.
     pub(super) fn merge(&mut self) {
-        let most = 2 * self.replicas_least();
+        let max_replicas = 2 * self.total_replicas_min();
         let pair = |board: &DraftLayout, left: u32| {
             let a = board.piece(left);
             let b = board.piece(board.next(left)?);
             Some(Reverse(((a.load + b.load).to_bits(), a.first, b.last, left)))
         };
-        if self.board.replicas <= most {
+        if self.board.replicas <= max_replicas {
             return;
         }
         let mut coldest: BinaryHeap<_> =
             self.board.chain().filter_map(|piece| pair(&self.board, piece)).collect();
-        while self.board.replicas > most {
+        while self.board.replicas > max_replicas {
             let Some(top) = coldest.pop() else { break };
-            let left = top.0.3;
+            let Reverse((.., left)) = top;
             // Pairs that changed were added again.
             if self.board.piece(left).joined || pair(&self.board, left).as_ref() != Some(&top) {
                 continue;
@@ -140,20 +150,20 @@ impl<'a> DicerDraft<'a> {
         let right = self.board.next(left).expect("a pair has a right half");
         let a = self.board.piece(left);
         let b = self.board.piece(right);
-        let mut keep: Vec<(f64, u32)> = Vec::new();
+        let mut load_by_holder: Vec<(f64, u32)> = Vec::new();
         for held in [a, b] {
-            for seat in &held.holders {
-                match keep.iter_mut().find(|kept| kept.1 == *seat) {
-                    Some(kept) => kept.0 += held.each(),
-                    None => keep.push((held.each(), *seat)),
+            for task in &held.holders {
+                match load_by_holder.iter_mut().find(|entry| entry.1 == *task) {
+                    Some(entry) => entry.0 += held.load_per_replica(),
+                    None => load_by_holder.push((held.load_per_replica(), *task)),
                 }
             }
         }
-        keep.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-        let mut holders: Vec<u32> = keep.into_iter().map(|(_, seat)| seat).collect();
+        load_by_holder.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+        let mut holders: Vec<u32> = load_by_holder.into_iter().map(|(_, task)| task).collect();
         holders.truncate(self.replicas_min());
         let more = self.replicas_min() - holders.len();
-        let coldest = self.board.coldest().filter(|seat| !holders.contains(seat));
+        let coldest = self.board.coldest().filter(|task| !holders.contains(task));
         let coldest: Vec<u32> = coldest.take(more).collect();
         holders.extend(coldest);
 
@@ -175,15 +185,15 @@ impl<'a> DicerDraft<'a> {
     }
 
     /// Makes the best change to the fullest task, until no change lowers the objective.
-    pub(super) fn place(&mut self) {
-        let tasks = self.board.seats().len();
+    pub(super) fn move_replicas(&mut self) {
+        let tasks = self.board.tasks().len();
         let mut excluded = BTreeSet::new();
-        for _ in 0..STEPS_A_TASK * tasks {
-            let Some(hot) = self.board.hottest().find(|seat| !excluded.contains(seat)) else {
+        for _ in 0..STEPS_PER_TASK * tasks {
+            let Some(hot) = self.board.hottest().find(|task| !excluded.contains(task)) else {
                 return;
             };
-            match self.best(hot) {
-                Some((delta, piece, change)) if delta < -GAIN_MIN => {
+            match self.best_change(hot) {
+                Some(ScoredChange { delta, piece, change }) if delta < -GAIN_MIN => {
                     self.board.apply(piece, hot, change);
                 }
                 _ => {
@@ -194,43 +204,59 @@ impl<'a> DicerDraft<'a> {
     }
 
     /// Returns the change to a task's slices that lowers the objective most; the first on a tie.
-    pub(super) fn best(&self, hot: u32) -> Option<(f64, u32, SliceChange)> {
-        let source = self.board.seat(hot);
-        let least = self.replicas_min();
-        let most = self.replicas_max();
-        let alone = source.pieces.len() <= 1;
+    pub(super) fn best_change(&self, from: u32) -> Option<ScoredChange> {
+        let source = self.board.task(from);
+        let min_replicas = self.replicas_min();
+        let max_replicas = self.replicas_max();
+        let is_last_piece = source.pieces.len() <= 1;
         let targets: Vec<u32> = self.board.coldest().take(self.config.targets).collect();
-        let mut best: Option<(f64, u32, SliceChange)> = None;
+        let mut best: Option<ScoredChange> = None;
         let mut offer = |delta: f64, piece: u32, change: SliceChange| {
-            if best.is_none_or(|best| delta < best.0) {
-                best = Some((delta, piece, change));
+            if best.is_none_or(|best| delta < best.delta) {
+                best = Some(ScoredChange { delta, piece, change });
             }
         };
         for &piece in &source.pieces {
             let held = self.board.piece(piece);
             let replicas = held.holders.len();
-            let each = held.each();
+            let each = held.load_per_replica();
             let others = || targets.iter().copied().filter(|to| !held.holds(*to));
-            if !alone {
-                let moved = if self.home[piece as usize].contains(&hot) { each } else { 0.0 };
-                let fixed = self.change(hot, -each, -1) + self.config.churn_penalty * moved;
+            if !is_last_piece {
+                let moved = if self.home[piece as usize].contains(&from) { each } else { 0.0 };
+                let fixed = self.penalty_delta(from, -each, -1) + self.config.churn_penalty * moved;
                 for to in others() {
-                    offer(fixed + self.change(to, each, 1), piece, SliceChange::Reassign(to));
+                    offer(
+                        fixed + self.penalty_delta(to, each, 1),
+                        piece,
+                        SliceChange::Reassign(to),
+                    );
                 }
-                if replicas > least && self.board.replicas > self.replicas_least() {
+                if replicas > min_replicas && self.board.replicas > self.total_replicas_min() {
                     let after = held.load / (replicas - 1) as f64;
-                    let rest = held.holders.iter().filter(|seat| **seat != hot);
-                    let rest: f64 = rest.map(|seat| self.change(*seat, after - each, 0)).sum();
-                    offer(self.change(hot, -each, -1) + rest - after, piece, SliceChange::Remove);
+                    let rest = held.holders.iter().filter(|task| **task != from);
+                    let rest: f64 =
+                        rest.map(|task| self.penalty_delta(*task, after - each, 0)).sum();
+                    offer(
+                        self.penalty_delta(from, -each, -1) + rest - after,
+                        piece,
+                        SliceChange::Remove,
+                    );
                 }
             }
-            if replicas < most {
+            if replicas < max_replicas {
                 let after = held.load / (replicas + 1) as f64;
-                let shares: f64 =
-                    held.holders.iter().map(|seat| self.change(*seat, after - each, 0)).sum();
+                let shares: f64 = held
+                    .holders
+                    .iter()
+                    .map(|task| self.penalty_delta(*task, after - each, 0))
+                    .sum();
                 let fixed = shares + each + self.config.churn_penalty * after;
                 for to in others() {
-                    offer(fixed + self.change(to, after, 1), piece, SliceChange::Replicate(to));
+                    offer(
+                        fixed + self.penalty_delta(to, after, 1),
+                        piece,
+                        SliceChange::Replicate(to),
+                    );
                 }
             }
         }
@@ -238,20 +264,28 @@ impl<'a> DicerDraft<'a> {
     }
 
     /// Returns the change of the objective when the load and the slices of a task change.
-    pub(super) fn change(&self, seat: u32, load: f64, slices: isize) -> f64 {
-        let held: &DraftTask = self.board.seat(seat);
+    pub(super) fn penalty_delta(&self, task: u32, load: f64, slices: isize) -> f64 {
+        let current: &DraftTask = self.board.task(task);
         let bounds = LoadBounds {
-            least: if self.new[seat as usize] {
+            min: if self.is_new[task as usize] {
                 self.mean
             } else {
-                (self.mean - self.tolerance).max(TINY)
-            } * held.capacity,
-            most: (self.mean + self.tolerance) * held.capacity,
+                (self.mean - self.tolerance).max(LOWER_BOUND_MIN)
+            } * current.capacity,
+            max: (self.mean + self.tolerance) * current.capacity,
         };
-        let count = held.pieces.len().saturating_add_signed(slices);
-        bounds.penalty((held.load + load).max(0.0), count)
-            - bounds.penalty(held.load, held.pieces.len())
+        let count = current.pieces.len().saturating_add_signed(slices);
+        bounds.penalty((current.load + load).max(0.0), count)
+            - bounds.penalty(current.load, current.pieces.len())
     }
+}
+
+/// A change to a piece, and the amount by which it changes the objective.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScoredChange {
+    pub(super) delta: f64,
+    pub(super) piece: u32,
+    pub(super) change: SliceChange,
 }
 
 /// A slice, sorted by the load on one replica. On a tie, the first is cut first.
@@ -265,6 +299,6 @@ struct SplitCandidate {
 /// A change must lower the objective by more than this.
 const GAIN_MIN: f64 = 1e-10;
 /// The lower bound of a task is above zero, because penalties are divided by it.
-const TINY: f64 = 1e-12;
+const LOWER_BOUND_MIN: f64 = 1e-12;
 /// Stands for Dicer's 30 seconds. A doubled fleet takes about 40 steps.
-const STEPS_A_TASK: usize = 400;
+const STEPS_PER_TASK: usize = 400;

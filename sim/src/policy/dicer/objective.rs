@@ -3,23 +3,23 @@
 /// The bounds of a task's load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LoadBounds {
-    pub(super) least: f64,
-    pub(super) most: f64,
+    pub(super) min: f64,
+    pub(super) max: f64,
 }
 
 impl LoadBounds {
     /// Returns the penalty of a task in the objective.
     pub(super) fn penalty(self, load: f64, slices: usize) -> f64 {
         let mut penalty = 0.0;
-        if load < self.least {
-            let under = self.least - load;
-            penalty += UNDERSHOOT * (1.0 + under / self.least).powi(2) * under;
+        if load < self.min {
+            let under = self.min - load;
+            penalty += UNDERSHOOT * (1.0 + under / self.min).powi(2) * under;
         }
-        if load > self.most {
-            penalty += OVERSHOOT * (load / self.most).powi(2) * (load - self.most);
+        if load > self.max {
+            penalty += OVERSHOOT * (load / self.max).powi(2) * (load - self.max);
         }
         if slices == 0 {
-            penalty += EMPTY * self.most;
+            penalty += EMPTY * self.max;
         }
         penalty
     }

@@ -6,27 +6,27 @@ use std::collections::HashMap;
 use crate::layout::{KEYS, Layout, share_of};
 use crate::policy::PolicyRound;
 
-/// Returns the keys that tasks report by themselves.
+/// Returns the keys that tasks report one by one.
 pub(super) fn top_keys(layout: &Layout, round: &PolicyRound<'_>) -> Vec<(u64, f64)> {
-    let Some(seen) = round.seen else { return Vec::new() };
-    let measured = seen.by_slice(layout);
+    let Some(previous) = round.previous else { return Vec::new() };
+    let measured_load = previous.by_slice(layout);
     let mut tasks: HashMap<u32, f64> = HashMap::new();
-    for (load, (_, held)) in measured.iter().zip(layout.iter()) {
-        for id in held.iter() {
-            *tasks.entry(*id).or_default() += *load as f64 / held.len() as f64;
+    for (load, (_, holders)) in measured_load.iter().zip(layout.iter()) {
+        for id in holders.iter() {
+            *tasks.entry(*id).or_default() += *load as f64 / holders.len() as f64;
         }
     }
     let mut tops = Vec::new();
-    for (key, load) in seen.loads() {
+    for (key, load) in previous.loads() {
         let at = layout.index_of(*key);
-        let held = layout.value_at(at);
+        let holders = layout.value_at(at);
         let load = *load as f64;
         // A replica sees its share of the key and of the slice, and all of its own load.
         let reports = |id: &u32| {
             round.silent.binary_search(id).is_err()
-                && load / held.len() as f64 >= TOP_KEY_OF_TASK * tasks[id]
+                && load / holders.len() as f64 >= TOP_KEY_OF_TASK * tasks[id]
         };
-        if load >= TOP_KEY_OF_SLICE * measured[at] as f64 && held.iter().any(reports) {
+        if load >= TOP_KEY_OF_SLICE * measured_load[at] as f64 && holders.iter().any(reports) {
             tops.push((key.0, load));
         }
     }
@@ -42,7 +42,7 @@ pub(super) fn within(tops: &[(u64, f64)], first: u64, last: u64) -> &[(u64, f64)
 
 /// Finds the cut into halves of equal load. Returns the first key of the right half and the load of
 /// the left, or `None` for a single key.
-pub(super) fn cut_of(
+pub(super) fn find_even_cut(
     first: u64,
     last: u64,
     density: f64,
@@ -54,27 +54,27 @@ pub(super) fn cut_of(
     let uniform = |at: u64| density * share_of(first, at - 1);
     let half = (density * share_of(first, last) + tops.iter().map(|top| top.1).sum::<f64>()) / 2.0;
     let mut best: Option<(u64, f64)> = None;
-    let mut offer = |at: u64, known: f64| {
+    let mut offer = |at: u64, top_load: f64| {
         if first < at && at <= last {
-            let left = uniform(at) + known;
+            let left = uniform(at) + top_load;
             if best.is_none_or(|best| (left - half).abs() < (best.1 - half).abs()) {
                 best = Some((at, left));
             }
         }
     };
-    // Between two top keys the load grows evenly, so the half lies at a computed place. At a top
+    // Between two top keys the load grows evenly, so the half lies at a computed key. At a top
     // key, both sides of it are tried.
-    let mut known = 0.0;
+    let mut top_load = 0.0;
     let mut from = first;
     for (key, load) in tops.iter().copied().chain([(last, 0.0)]) {
-        let ahead = (half - known) / density * KEYS;
+        let ahead = (half - top_load) / density * KEYS;
         if density > 0.0 && (0.0..KEYS).contains(&ahead) {
-            offer(first.saturating_add(ahead as u64).clamp(from, key), known);
+            offer(first.saturating_add(ahead as u64).clamp(from, key), top_load);
         }
-        offer(key, known);
-        known += load;
+        offer(key, top_load);
+        top_load += load;
         let Some(after) = key.checked_add(1).filter(|after| *after <= last) else { break };
-        offer(after, known);
+        offer(after, top_load);
         from = after;
     }
     best

@@ -108,7 +108,7 @@ impl Assignment {
     }
 
     /// Returns when the hand-off of a key began, if it has asked for the owner's consent.
-    pub(super) fn asked(&self, key: Key) -> Option<Generation> {
+    pub(super) fn consent_request(&self, key: Key) -> Option<Generation> {
         let (began, phase) = self.keys[key].transit?;
         (phase != Phase::Preparing).then_some(began)
     }

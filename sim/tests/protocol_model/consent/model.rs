@@ -96,7 +96,7 @@ pub(super) enum Action {
     /// A command is committed.
     Commit(Command),
     /// Another node leads. The proposal is kept or lost.
-    Elect { kept: bool },
+    Elect { keeps_pending: bool },
 }
 
 /// The leader's reason for a step.
@@ -136,10 +136,10 @@ impl Model for Consent {
         state.session_actions(out);
         self.commits(state, out);
         match state.proposal {
-            Some(_) => out.push(Action::Elect { kept: false }),
+            Some(_) => out.push(Action::Elect { keeps_pending: false }),
             None => self.proposals(state, out),
         }
-        out.push(Action::Elect { kept: true });
+        out.push(Action::Elect { keeps_pending: true });
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
@@ -149,7 +149,7 @@ impl Model for Consent {
             Action::Work(key, work) => owner.keys[key].work = work,
             Action::Seal(key) => {
                 owner.keys[key].is_sealed = true;
-                owner.keys[key].report = owner.asked(key);
+                owner.keys[key].report = owner.consent_request(key);
             }
             Action::ReportSeal(key) => owner.report_seal(key, self.rules),
             Action::Open(key) => {
@@ -175,9 +175,9 @@ impl Model for Consent {
             Action::LeasePasses => self.pass_lease(&mut next),
             Action::Propose(id, step, _) => next.proposal = Some((id, step)),
             Action::Commit(command) => self.commit(&mut next, command),
-            Action::Elect { kept } => {
+            Action::Elect { keeps_pending } => {
                 next.leader = Leader::default();
-                next.proposal.take_if(|_| !kept);
+                next.proposal.take_if(|_| !keeps_pending);
             }
         }
         next.mail.extend(next.owner.answers(self.rules));
@@ -196,7 +196,8 @@ impl Model for Consent {
                 !KEYS.into_iter().any(|key| state.cuts(key))
             }),
             Property::always(SEALS_END, |_, State { owner, .. }: &State| {
-                let is_stuck = |key: Key| owner.keys[key].is_sealed && owner.asked(key).is_none();
+                let is_stuck =
+                    |key: Key| owner.keys[key].is_sealed && owner.consent_request(key).is_none();
                 owner.known.is_none() || !KEYS.into_iter().any(is_stuck)
             }),
             Property::sometimes(QUIET_KEY_GOES, |_, state: &State| {

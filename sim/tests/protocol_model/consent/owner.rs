@@ -63,8 +63,8 @@ impl Owner {
     }
 
     /// Returns when the hand-off of a key began, if A knows that it is asked for its consent.
-    pub(super) fn asked(&self, key: Key) -> Option<Generation> {
-        self.known?.asked(key)
+    pub(super) fn consent_request(&self, key: Key) -> Option<Generation> {
+        self.known?.consent_request(key)
     }
 
     /// Returns true if A may begin work on a key.
@@ -75,7 +75,10 @@ impl Owner {
     /// Installs an assignment. The first one of a new session comes with a lease.
     pub(super) fn install(&mut self, next: Assignment, rules: Rules) {
         for key in KEYS {
-            if self.asked(key).is_some_and(|began| Some(began) != next.asked(key)) {
+            if self
+                .consent_request(key)
+                .is_some_and(|began| Some(began) != next.consent_request(key))
+            {
                 let it = &mut self.keys[key];
                 it.is_sealed &= !rules.hold(Rule::EndOpensKeys);
                 it.counts_as_sealed &= !rules.hold(Rule::SealEndsWithHandOff);
@@ -102,9 +105,9 @@ impl Owner {
     /// Passes the application's report of a seal to the session.
     pub(super) fn report_seal(&mut self, key: Key, rules: Rules) {
         let began = self.keys[key].report.take();
-        let asked = self.asked(key);
-        self.keys[key].counts_as_sealed |=
-            asked == began || (asked.is_some() && !rules.hold(Rule::SealNamesHandOff));
+        let consent_request = self.consent_request(key);
+        self.keys[key].counts_as_sealed |= consent_request == began
+            || (consent_request.is_some() && !rules.hold(Rule::SealNamesHandOff));
     }
 
     /// Returns its answer to each hand-off that waits for one.

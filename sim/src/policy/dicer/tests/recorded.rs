@@ -8,7 +8,7 @@
 use mandoline_core::key_hash::SliceKey;
 use serde::Deserialize;
 
-use super::{Dicer, DicerConfig, first};
+use super::{Dicer, DicerConfig, initial_layout};
 use crate::fleet::{self, FleetMember};
 use crate::interval::Interval;
 use crate::layout::{self, Layout};
@@ -71,7 +71,7 @@ impl Recorded {
     /// Returns the load map as keys, spread evenly over each run. A run of a single key is a hot
     /// key.
     fn interval(&self) -> Interval {
-        let firsts: Vec<u64> = self.load_map.iter().map(|run| place(&run.0)).collect();
+        let firsts: Vec<u64> = self.load_map.iter().map(|run| slice_key_of(&run.0)).collect();
         let mut keys = Vec::new();
         for (at, (_, load)) in self.load_map.iter().enumerate() {
             let first = firsts[at];
@@ -86,7 +86,7 @@ impl Recorded {
 }
 
 /// Returns the place of a key of the recording: its first eight bytes, or one more if it is longer.
-fn place(hex: &str) -> u64 {
+fn slice_key_of(hex: &str) -> u64 {
     let head = format!("{:0<16}", &hex[..hex.len().min(16)]);
     u64::from_str_radix(&head, 16).unwrap() + u64::from(hex.len() > 16)
 }
@@ -94,11 +94,11 @@ fn place(hex: &str) -> u64 {
 /// The compared figures: over, under, churn, slices, replicas.
 type Figures = [f64; 5];
 
-fn figures(round: &Recorded, before: &Layout, after: &Layout, seen: &Interval) -> Figures {
+fn figures(round: &Recorded, before: &Layout, after: &Layout, previous: &Interval) -> Figures {
     let members = round.members();
     let hint = round.max_load_hint * UNITS;
     let reserved = round.reservation_ratio * hint * members.len() as f64;
-    let (mut loads, _) = layout::task_loads(after, seen, &members);
+    let (mut loads, _) = layout::task_loads(after, previous, &members);
     for (slice, held) in after.iter() {
         let share = slice.width() as f64 / 2.0_f64.powi(64) / held.len() as f64;
         for id in held.iter() {
@@ -106,10 +106,10 @@ fn figures(round: &Recorded, before: &Layout, after: &Layout, seen: &Interval) -
         }
     }
     let mean = loads.iter().sum::<f64>() / loads.len() as f64;
-    let most = loads.iter().copied().fold(0.0, f64::max);
-    let least = loads.iter().copied().fold(f64::MAX, f64::min);
+    let max = loads.iter().copied().fold(0.0, f64::max);
+    let min = loads.iter().copied().fold(f64::MAX, f64::min);
     let mut gained = 0.0;
-    for (key, load) in seen.loads() {
+    for (key, load) in previous.loads() {
         let held = before.get(*key).1;
         let holds = after.get(*key).1;
         for id in holds.iter() {
@@ -118,8 +118,8 @@ fn figures(round: &Recorded, before: &Layout, after: &Layout, seen: &Interval) -
         }
     }
     let replicas: usize = after.iter().map(|(_, held)| held.len()).sum();
-    let churn = gained / seen.total() as f64;
-    [(most - mean) / hint, (mean - least) / hint, churn, after.count() as f64, replicas as f64]
+    let churn = gained / previous.total() as f64;
+    [(max - mean) / hint, (mean - min) / hint, churn, after.count() as f64, replicas as f64]
 }
 
 #[test]
@@ -136,20 +136,21 @@ fn recorded_answers_are_like_those_of_the_original() {
     for line in text.lines().take(60) {
         let round: Recorded = serde_json::from_str(line).unwrap();
         let members = round.members();
-        let seen = round.interval();
+        let previous = round.interval();
         dicer.config = round.config();
-        let before = dicer.layout.take().unwrap_or_else(|| first(&dicer.config, &members));
+        let before = dicer.layout.take().unwrap_or_else(|| initial_layout(&dicer.config, &members));
         dicer.loads.resize(before.count(), 0.0);
         dicer.layout = Some(before.clone());
         let silent = &[][..];
-        let next = &seen;
-        let asked = PolicyRound { members: &members, seen: Some(&seen), silent, next, interval: 1 };
-        dicer.observe(&asked);
-        dicer.plan(&asked);
-        ours.push(figures(&round, &before, &dicer.layout(), &seen));
-        let told = round.dicer;
-        let churn = told.churn_add + told.churn_rem + told.churn_lb;
-        theirs.push([told.over, told.under, churn, told.slices, told.replicas]);
+        let next = &previous;
+        let input =
+            PolicyRound { members: &members, previous: Some(&previous), silent, next, interval: 1 };
+        dicer.observe(&input);
+        dicer.plan(&input);
+        ours.push(figures(&round, &before, &dicer.layout(), &previous));
+        let original = round.dicer;
+        let churn = original.churn_add + original.churn_rem + original.churn_lb;
+        theirs.push([original.over, original.under, churn, original.slices, original.replicas]);
     }
     let near =
         [("over", 0.005), ("under", 0.005), ("churn", 0.03), ("slices", 8.0), ("replicas", 8.0)];
