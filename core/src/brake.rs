@@ -1,12 +1,12 @@
-//! Decides whether to believe the loss of many tasks at once.
+//! Decides whether tasks are lost if many go missing at once.
 //!
 //! Losing one task of three is normal: its slices go to other tasks within seconds. Losing more
 //! than a set share of all tasks within one lease is not. Mostly the leader itself is cut off, or
 //! the tasks will be back soon. Giving all their slices to the few remaining tasks would bring
 //! those down too.
 //!
-//! So the leader reassigns nothing until it knows more. The tasks may come back, their callers may
-//! report success or failure, or an operator may declare them lost.
+//! So the brake *holds*: the leader reassigns nothing until it knows more. The tasks may come back,
+//! their callers may report success or failure, or an operator may declare them lost.
 //!
 //! A job of any size also keeps its last tasks, since nobody else could take their keys. If all are
 //! silent, their agent or their link to the assigners may be down. Tasks of an affinity job serve
@@ -15,8 +15,8 @@
 //! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But
 //! keys of tasks that really are gone stay unserved, so the shell must report a hold loudly.
 //!
-//! An assigner stays ready during a hold (`/readyz`), because it is well itself. So operators need
-//! the alarm `tasks_missing`, or the metric `mandoline_assigner_brake_holding`.
+//! An assigner stays ready during a hold (`/readyz`), because the assigner itself is healthy. So
+//! operators need the alarm `tasks_missing`, or the metric `mandoline_assigner_brake_holding`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -25,9 +25,9 @@ use crate::spec::{Consistency, JobSpec, Ratio};
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// In a smaller job most tasks may well be gone: two of three are easily stopped by hand or by bad
-/// luck.
-const FROM_TASKS: usize = 4;
+/// The smallest job in which a partial loss causes a hold. In a smaller job most tasks may well be
+/// gone: two of three are easily stopped by hand or by bad luck.
+const TASKS_MIN: usize = 4;
 
 /// When to hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub struct Hold {
     /// Whether all tasks are silent.
     pub is_total: bool,
     /// When a missing session last came back, or a task ended the silence of all.
-    returned: Option<Time>,
+    last_return: Option<Time>,
 }
 
 /// Confirms single losses, and holds when there are too many.
@@ -109,39 +109,40 @@ impl Brake {
         debug_assert!(count.quiet <= count.tasks, "quiet sessions are among all");
         let lease = self.limits.lease;
         self.lost.retain(|at| now.since(*at) < lease);
-        let known = self.known_lost(now, count);
+        let confirmed = self.known_lost(now, count);
         if let Some(hold) = &mut self.hold {
             hold.note(now, count);
         }
-        let left = count.missing.len() - known.len();
+        let unconfirmed = count.missing.len() - confirmed.len();
         // Sessions that are known to be lost say nothing about the others.
-        let too_many = self.too_many(count.quiet - known.len(), count.tasks - known.len());
+        let too_many = self.too_many(count.quiet - confirmed.len(), count.tasks - confirmed.len());
         let tasks = self.hold.as_ref().map_or(count.tasks + self.lost.len(), |hold| hold.tasks);
-        let are_last = count.quiet == count.tasks;
-        let doubts = too_many && (tasks >= FROM_TASKS || are_last);
-        let over = match &self.hold {
-            None => doubts,
+        let are_all_quiet = count.quiet == count.tasks;
+        let is_mass_loss = too_many && (tasks >= TASKS_MIN || are_all_quiet);
+        let should_hold = match &self.hold {
+            None => is_mass_loss,
             // While tasks come back, each return gives the others another lease of time.
             Some(hold) => {
-                left > 0 && (doubts || hold.returned.is_some_and(|at| now.since(at) < lease))
+                unconfirmed > 0
+                    && (is_mass_loss || hold.last_return.is_some_and(|at| now.since(at) < lease))
             }
         };
-        if !over {
+        if !should_hold {
             self.hold = None;
-            self.lost.extend(std::iter::repeat_n(now, left));
+            self.lost.extend(std::iter::repeat_n(now, unconfirmed));
             return count.missing.clone();
         }
-        if left > 0 {
+        if unconfirmed > 0 {
             let hold = self.hold.get_or_insert_with(|| Hold {
                 since: now,
                 missing: BTreeMap::new(),
                 tasks,
                 is_total: false,
-                returned: None,
+                last_return: None,
             });
             hold.note(now, count);
         }
-        known
+        confirmed
     }
 
     /// Takes back the newest loss, because the session did not end.
@@ -154,10 +155,10 @@ impl Brake {
     pub fn hear_callers(&mut self, now: Time, verdicts: &BTreeMap<SessionId, CallerVerdict>) {
         let Some(hold) = &mut self.hold else { return };
         // An owner without a lease fails all requests, though it lives and has its state.
-        let counts = !hold.is_total || self.limits.consistency == Consistency::Affinity;
-        for (session, heard) in &mut hold.missing {
-            let before = heard.take();
-            *heard = verdicts.get(session).filter(|_| counts).map(|verdict| match before {
+        let trusts_callers = !hold.is_total || self.limits.consistency == Consistency::Affinity;
+        for (session, entry) in &mut hold.missing {
+            let before = entry.take();
+            *entry = verdicts.get(session).filter(|_| trusts_callers).map(|verdict| match before {
                 Some((same, since)) if same == *verdict => (same, since),
                 _ => (*verdict, now),
             });
@@ -168,8 +169,8 @@ impl Brake {
     /// reported failure for a whole lease.
     fn known_lost(&self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         let fails = |session: &SessionId| {
-            let heard = self.hold.as_ref().and_then(|hold| hold.missing.get(session)).copied();
-            matches!(heard.flatten(), Some((CallerVerdict::Failing, since)) if now.since(since) >= self.limits.lease)
+            let entry = self.hold.as_ref().and_then(|hold| hold.missing.get(session)).copied();
+            matches!(entry.flatten(), Some((CallerVerdict::Failing, since)) if now.since(since) >= self.limits.lease)
         };
         let known = |session: &&SessionId| count.declared_lost.contains(session) || fails(session);
         count.missing.iter().filter(known).copied().collect()
@@ -189,7 +190,7 @@ impl Hold {
         self.missing.retain(|session, _| missing.contains(session));
         let was_total = std::mem::replace(&mut self.is_total, quiet == tasks);
         if self.missing.len() < before || (was_total && !self.is_total) {
-            self.returned = Some(now);
+            self.last_return = Some(now);
         }
         for session in missing {
             self.missing.entry(*session).or_insert(None);
@@ -215,7 +216,7 @@ mod tests {
     struct Scene {
         brake: Brake,
         tasks: usize,
-        believed: BTreeSet<SessionId>,
+        declared: BTreeSet<SessionId>,
     }
 
     impl Scene {
@@ -225,7 +226,7 @@ mod tests {
                 lease: LEASE,
                 consistency: Consistency::Exclusive,
             };
-            Self { brake: Brake::new(limits), tasks, believed: BTreeSet::new() }
+            Self { brake: Brake::new(limits), tasks, declared: BTreeSet::new() }
         }
 
         /// Returns the lost sessions, and removes them from the job.
@@ -233,17 +234,18 @@ mod tests {
             let missing = set(missing);
             let quiet = missing.len();
             let tasks = self.tasks;
-            let believed = &self.believed;
+            let declared = &self.declared;
             let lost = self.brake.judge(
                 at(second),
-                HeadCount { missing: &missing, quiet, tasks, declared_lost: believed },
+                HeadCount { missing: &missing, quiet, tasks, declared_lost: declared },
             );
             self.tasks -= lost.len();
             lost
         }
 
-        fn hear(&mut self, second: u64, verdicts: &[(u64, CallerVerdict)]) {
-            let verdicts = verdicts.iter().map(|(session, word)| (SessionId(*session), *word));
+        fn report(&mut self, second: u64, verdicts: &[(u64, CallerVerdict)]) {
+            let verdicts =
+                verdicts.iter().map(|(session, verdict)| (SessionId(*session), *verdict));
             self.brake.hear_callers(at(second), &verdicts.collect());
         }
     }
@@ -284,8 +286,8 @@ mod tests {
     fn those_about_to_go_missing_count() {
         let mut scene = Scene::new(5);
         let missing = set(&[1]);
-        let believed = set(&[]);
-        let count = HeadCount { missing: &missing, quiet: 3, tasks: 5, declared_lost: &believed };
+        let declared = set(&[]);
+        let count = HeadCount { missing: &missing, quiet: 3, tasks: 5, declared_lost: &declared };
         assert_eq!(scene.brake.judge(at(0), count), set(&[]));
     }
 
@@ -322,10 +324,10 @@ mod tests {
         let mut scene = Scene::new(10);
         let all = [1, 2, 3, 4, 5, 6, 7, 8];
         assert_eq!(scene.judge(0, &all), set(&[]));
-        scene.believed = set(&[1, 2]);
+        scene.declared = set(&[1, 2]);
         assert_eq!(scene.judge(1, &all), set(&[1, 2]));
         assert_eq!(scene.judge(9, &all[2..]), set(&[]), "six of eight are held still");
-        scene.believed = set(&all);
+        scene.declared = set(&all);
         assert_eq!(scene.judge(10, &all[2..]), set(&all[2..]));
         assert!(scene.brake.hold.is_none());
     }
@@ -337,11 +339,11 @@ mod tests {
         let gone =
             [(1, CallerVerdict::Failing), (2, CallerVerdict::Failing), (3, CallerVerdict::Served)];
         assert_eq!(scene.judge(0, &all), set(&[]));
-        scene.hear(1, &gone);
+        scene.report(1, &gone);
         assert_eq!(scene.judge(5, &all), set(&[]));
-        scene.hear(5, &gone);
+        scene.report(5, &gone);
         assert_eq!(scene.judge(6, &all), set(&[1, 2]));
-        scene.hear(6, &gone);
+        scene.report(6, &gone);
         assert_eq!(scene.judge(100, &all[2..]), set(&[]), "one is served, of five nobody says");
         let hold = scene.brake.hold.as_ref().unwrap();
         assert_eq!(hold.missing[&SessionId(3)], Some((CallerVerdict::Served, at(1))));
@@ -353,9 +355,9 @@ mod tests {
         for between in [vec![], vec![(1, CallerVerdict::Served)]] {
             let mut scene = Scene::new(4);
             assert_eq!(scene.judge(0, &[1, 2, 3]), set(&[]));
-            scene.hear(0, &[(1, CallerVerdict::Failing)]);
-            scene.hear(4, &between);
-            scene.hear(5, &[(1, CallerVerdict::Failing)]);
+            scene.report(0, &[(1, CallerVerdict::Failing)]);
+            scene.report(4, &between);
+            scene.report(5, &[(1, CallerVerdict::Failing)]);
             assert_eq!(scene.judge(9, &[1, 2, 3]), set(&[]));
             assert_eq!(scene.judge(10, &[1, 2, 3]), set(&[1]));
         }
@@ -366,7 +368,7 @@ mod tests {
         let mut scene = Scene::new(2);
         for second in 0..60 {
             assert_eq!(scene.judge(second, &[1, 2]), set(&[]));
-            scene.hear(second, &[(1, CallerVerdict::Failing), (2, CallerVerdict::Failing)]);
+            scene.report(second, &[(1, CallerVerdict::Failing), (2, CallerVerdict::Failing)]);
         }
         assert_eq!(scene.judge(60, &[2]), set(&[]), "the other may be about to return");
         assert_eq!(scene.judge(65, &[2]), set(&[2]));

@@ -59,8 +59,9 @@ impl Forecast {
         let estimate = assignment.slices.map(|_, assigned| {
             // A slice with several replicas was once hot enough for them. How long ago is unknown.
             let replicas = assigned.replicas.as_slice().len();
-            let once = mean.share(if replicas > 1 { replicas as u128 } else { 0 }, REPLICA_SHARE);
-            Estimate::new(assigned.load, assigned.load.max(once), 1)
+            let past_load =
+                mean.share(if replicas > 1 { replicas as u128 } else { 0 }, REPLICA_LOAD_DIVISOR);
+            Estimate::new(assigned.load, assigned.load.max(past_load), 1)
         });
         Self {
             has_measurements: has_load(&estimate),
@@ -81,14 +82,14 @@ impl Forecast {
         }
         let smoothing = self.smoothing;
         let window = table.window();
-        let news = smoothing.news_above(assignment.slices.count());
+        let threshold = smoothing.change_threshold(assignment.slices.count());
         let mut tasks = assignment.per_task::<Option<TaskLoads>>();
         let mut measurements = table.measurements(assignment).into_iter();
         for ((_, assigned), estimate) in assignment.slices.iter().zip(self.estimate.values_mut()) {
             let replicas = assigned.replicas.as_slice();
             let expected = estimate.load().each_of(replicas.len());
             let mut sum = Load::ZERO;
-            let mut longest = Duration::ZERO;
+            let mut max_window = Duration::ZERO;
             for (replica, measured) in replicas.iter().zip(&mut measurements) {
                 let (window, measured) = measured.unwrap_or((Duration::ZERO, expected));
                 if let Some(task) = tasks.get_mut(replica.session) {
@@ -97,14 +98,16 @@ impl Forecast {
                     task.measured += measured;
                 }
                 sum += measured;
-                longest = longest.max(window);
+                max_window = max_window.max(window);
             }
-            if !longest.is_zero() {
-                let sure = at_least(sum, longest);
-                let usual = smoothing.drift(estimate.usual, sure);
+            if !max_window.is_zero() {
+                let min_load = lower_bound(sum, max_window);
+                let usual = smoothing.drift(estimate.usual, min_load);
                 *estimate = match self.has_measurements {
-                    true => Estimate { usual, ..smoothing.blend(*estimate, sum, longest, news) },
-                    false => Estimate::new(sum, sure, 1),
+                    true => {
+                        Estimate { usual, ..smoothing.blend(*estimate, sum, max_window, threshold) }
+                    }
+                    false => Estimate::new(sum, min_load, 1),
                 };
             }
             for replica in replicas {
@@ -113,7 +116,7 @@ impl Forecast {
                 }
             }
         }
-        self.hot = self.hot_in(table, window);
+        self.hot = self.updated_hot_keys(table, window);
         let errors = RoundErrors::of(&tasks);
         self.tasks = tasks;
         // Without measurements there was no forecast to compare with.
@@ -121,12 +124,13 @@ impl Forecast {
             self.history.note_deviation(errors.deviation);
         }
         self.has_measurements = self.has_measurements || has_load(&self.estimate);
-        let measurements = self.measurements_behind();
+        let measurements = self.mean_sample_size();
         // An early round may have no reports. That makes the estimates no more certain.
         if !window.is_zero() {
             self.error = self.uncertainty(assignment, window, measurements);
             let seconds = window.as_secs_f64() * measurements;
-            self.telling_load = Load::from_milli((TELLING * 1_000.0 / seconds).ceil() as u64);
+            self.min_significant_load =
+                Load::from_milli((SIGNIFICANT_REQUESTS * 1_000.0 / seconds).ceil() as u64);
         }
         self.history.note_surprise(errors.surprise);
     }
@@ -148,35 +152,39 @@ impl Forecast {
     }
 
     /// Returns how many measurements the estimates are worth on average. Each counts by its load.
-    fn measurements_behind(&self) -> f64 {
-        let mut once = 0.0;
-        let mut averaged = 0.0;
+    fn mean_sample_size(&self) -> f64 {
+        let mut total = 0.0;
+        let mut variance = 0.0;
         for estimate in self.estimate.values() {
-            once += estimate.micro as f64;
-            averaged += estimate.micro as f64 / self.smoothing.measurements(estimate.age);
+            total += estimate.micro as f64;
+            variance += estimate.micro as f64 / self.smoothing.measurements(estimate.age);
         }
-        if once > 0.0 { once / averaged } else { 1.0 }
+        if total > 0.0 { total / variance } else { 1.0 }
     }
 
     /// Returns the hot keys: those reported since the last round, smoothed, and earlier ones at
     /// half their load. Keys with a slice of their own are left out, because their slice is
     /// measured.
-    fn hot_in(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
+    fn updated_hot_keys(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
         let find = |list: &[HotKey], hot: &HotKey| {
             list.binary_search_by_key(&hot.place(), HotKey::place).ok()
         };
-        let news = self.smoothing.news_above(self.estimate.count());
+        let threshold = self.smoothing.change_threshold(self.estimate.count());
         // A few requests for a key are chance.
         let seconds = window.as_secs_f64();
-        let known = |hot: &HotKey| hot.load.milli() as f64 * seconds >= COUNTS_MIN * 1_000.0;
-        let named: Vec<HotKey> = table.hot_keys().into_iter().filter(known).collect();
-        let faded = self.hot.iter().filter(|hot| find(&named, hot).is_none());
+        let is_significant =
+            |hot: &HotKey| hot.load.milli() as f64 * seconds >= HOT_REQUESTS_MIN * 1_000.0;
+        let reported: Vec<HotKey> = table.hot_keys().into_iter().filter(is_significant).collect();
+        let faded = self.hot.iter().filter(|hot| find(&reported, hot).is_none());
         let faded = faded.map(|hot| HotKey { load: hot.load.share(1, 2), ..*hot });
-        let smoothed = named.iter().map(|hot| match find(&self.hot, hot) {
-            Some(at) => {
-                let load = self.hot[at].load;
+        let smoothed = reported.iter().map(|hot| match find(&self.hot, hot) {
+            Some(index) => {
+                let load = self.hot[index].load;
                 let old = Estimate::new(load, load, u8::MAX);
-                HotKey { load: self.smoothing.blend(old, hot.load, window, news).load(), ..*hot }
+                HotKey {
+                    load: self.smoothing.blend(old, hot.load, window, threshold).load(),
+                    ..*hot
+                }
             }
             None => *hot,
         });
@@ -189,15 +197,15 @@ impl Forecast {
             let load: Load = around().map(|(_, estimate)| estimate.load()).sum();
             hot.load = hot.load.min(load);
             let is_cut_out = around().all(|(slice, _)| slice.overlap(own) == Some(slice));
-            !is_cut_out && hot.load.milli() * HOT_SHARE >= load.milli()
+            !is_cut_out && hot.load.milli() * HOT_LOAD_DIVISOR >= load.milli()
         });
         hot
     }
 
     /// Returns the previous estimate of a slice. If it was split or merged since, the long-run load
     /// is shared out like the load.
-    fn before(&self, known: &mut SliceCursor<'_, Estimate>, slice: Slice) -> Estimate {
-        if let Some(same) = known.exactly(slice) {
+    fn previous_estimate(&self, cursor: &mut SliceCursor<'_, Estimate>, slice: Slice) -> Estimate {
+        if let Some(same) = cursor.exactly(slice) {
             return *same;
         }
         let usual = |(part, estimate): (Slice, &Estimate)| {
@@ -227,8 +235,8 @@ impl Forecast {
         if self.estimate.has_slices_of(&assignment.slices) {
             return Cow::Borrowed(&self.estimate);
         }
-        let mut known = self.estimate.cursor();
-        Cow::Owned(assignment.slices.map(|slice, _| self.before(&mut known, slice)))
+        let mut cursor = self.estimate.cursor();
+        Cow::Owned(assignment.slices.map(|slice, _| self.previous_estimate(&mut cursor, slice)))
     }
 
     /// Returns the load of a task, as of the last update.
@@ -239,7 +247,7 @@ impl Forecast {
     /// Returns true if the load of a task rests on too few requests to tell it from chance.
     /// Requests add up over rounds.
     pub fn has_too_few_requests(&self, session: SessionId) -> bool {
-        self.load_of_task(session) < self.telling_load
+        self.load_of_task(session) < self.min_significant_load
     }
 
     /// Estimates the load of any slice. If it was split or merged since, hot keys count where they
@@ -283,25 +291,25 @@ impl Forecast {
 }
 
 /// Returns a lower bound of a load despite counting noise: two standard deviations less.
-fn at_least(load: Load, window: Duration) -> Load {
+fn lower_bound(load: Load, window: Duration) -> Load {
     let seconds = window.as_secs_f64();
-    let chance = 2.0 * (load.milli() as f64 * seconds / 1_000.0).sqrt() * 1_000.0 / seconds;
-    load.saturating_sub(Load::from_milli(chance as u64))
+    let noise = 2.0 * (load.milli() as f64 * seconds / 1_000.0).sqrt() * 1_000.0 / seconds;
+    load.saturating_sub(Load::from_milli(noise as u64))
 }
 
 /// The assumed load of a replica when it was added: the mean task load divided by this.
-const REPLICA_SHARE: u128 = 12;
+const REPLICA_LOAD_DIVISOR: u128 = 12;
 
 /// The load of a task is significant from this many requests on. Counting noise is still a fifth of
 /// the load then.
-const TELLING: f64 = 20.0;
+const SIGNIFICANT_REQUESTS: f64 = 20.0;
 
 /// A key can be hot from this many requests in a round on. That is three standard deviations of
 /// counting above zero.
-const COUNTS_MIN: f64 = 9.0;
+const HOT_REQUESTS_MIN: f64 = 9.0;
 
 /// A hot key is forgotten when its load falls below that of its slice divided by this.
-const HOT_SHARE: u64 = 1_000;
+const HOT_LOAD_DIVISOR: u64 = 1_000;
 
 fn has_load(estimate: &SliceMap<Estimate>) -> bool {
     estimate.values().any(|estimate| estimate.load() > Load::ZERO)

@@ -5,7 +5,7 @@
 //! A task that stood in for another and then left too remembers the same keys. The task that had
 //! them first wins.
 //!
-//! This is soft state. After a change of leader, the task gets any slices.
+//! This is soft state. After a change of leader, a returning task is treated like a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use crate::balance::FormerSlice;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::name::TaskName;
-use crate::returning_tasks::AGAIN;
+use crate::returning_tasks::REPEAT_CRASH_WINDOW;
 use crate::slice::Slice;
 use crate::state::Job;
 use crate::task::{RECOVERED, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const RETENTION: Duration = Duration::from_secs(3_600);
 
 /// The same without `return_slices`. By then the other tasks have filled their caches.
-const KEPT_FOR_RECOVERY: Duration = Duration::from_secs(90);
+const RECOVERY_RETENTION: Duration = Duration::from_secs(90);
 
 /// The slices that tasks had before they left.
 #[derive(Clone, Debug)]
@@ -41,8 +41,8 @@ pub(crate) struct FormerSlices {
 /// The last time that a task left.
 #[derive(Clone, Debug)]
 struct Departure {
-    left: Time,
-    returned: Option<Time>,
+    left_at: Time,
+    returned_at: Option<Time>,
     /// Its slices in order, each with the generation since which it had the slice.
     slices: Vec<(Slice, Generation)>,
 }
@@ -50,13 +50,13 @@ struct Departure {
 impl Departure {
     fn new(now: Time, assignment: &Assignment, session: SessionId) -> Self {
         let slices = assignment.of(session).map(|(slice, it)| (slice, it.since)).collect();
-        Self { left: now, returned: None, slices }
+        Self { left_at: now, returned_at: None, slices }
     }
 
     /// Returns true if the task has just come back. Slices in a hand-off need more than one plan to
     /// reach it.
     fn has_just_ended(&self, now: Time) -> bool {
-        self.returned.is_some_and(|returned| now.since(returned) < AGAIN)
+        self.returned_at.is_some_and(|returned_at| now.since(returned_at) < REPEAT_CRASH_WINDOW)
     }
 
     /// Returns since when the task had a key, if it had it.
@@ -80,8 +80,8 @@ impl FormerSlices {
     pub(crate) fn sync(&mut self, now: Time, job: &Job) {
         let after = &job.assignment;
         let before = std::mem::replace(&mut self.before, Arc::clone(after));
-        let kept_for = if job.spec.return_slices { KEPT_FOR } else { KEPT_FOR_RECOVERY };
-        self.departures.retain(|_, departure| now.since(departure.left) < kept_for);
+        let retention = if job.spec.return_slices { RETENTION } else { RECOVERY_RETENTION };
+        self.departures.retain(|_, departure| now.since(departure.left_at) < retention);
         for task in before.serving_tasks() {
             let phase = after.tasks.get(&task.session).map(|task| task.phase);
             if phase == Some(TaskPhase::Serving) || self.evicted.remove(&task.session) {
@@ -102,7 +102,7 @@ impl FormerSlices {
             after.serving_tasks().filter(|it| returns(it) && !self.evicted.contains(&it.session))
         {
             if let Some(departure) = self.departures.get_mut(&task.info.name) {
-                departure.returned.get_or_insert(now);
+                departure.returned_at.get_or_insert(now);
             }
         }
     }
@@ -125,7 +125,7 @@ impl FormerSlices {
             && let Some(task) = self.before.tasks.get(&session)
             && let Some(departure) = self.departures.get_mut(&task.info.name)
         {
-            departure.returned = Some(now);
+            departure.returned_at = Some(now);
             return true;
         }
         false
@@ -162,13 +162,13 @@ impl FormerSlices {
         let lacking = lacking.filter(move |(_, it)| it.replicas.of(claim.session).is_none());
         lacking.filter_map(move |(slice, assigned)| {
             let slice = slice.overlap(range)?;
-            let first_had = |replica: &Replica| {
+            let held_since = |replica: &Replica| {
                 let task = assignment.tasks.get(&replica.session);
                 let departure = task.and_then(|task| self.departures.get(&task.info.name));
                 departure.and_then(|it| it.since(slice.first())).unwrap_or(replica.since)
             };
-            let latest = assigned.replicas.as_slice().iter().max_by_key(|it| first_had(it));
-            let has_older_claim = latest.is_some_and(|latest| first_had(latest) <= claim.since);
+            let latest = assigned.replicas.as_slice().iter().max_by_key(|it| held_since(it));
+            let has_older_claim = latest.is_some_and(|latest| held_since(latest) <= claim.since);
             let from = latest.map(|replica| replica.session);
             (!has_older_claim).then_some(FormerSlice { slice, from, to: claim.session })
         })

@@ -7,7 +7,7 @@
 //! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the
 //! next command, so that a leaving task with a thousand slices does not cause a thousand
 //! generations. For the same reason, the hand-offs of a large job wait a moment for those that
-//! began their phase at the same time.
+//! began their phase at the same time. Such hand-offs are a *batch*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,16 +34,16 @@ const ANSWER_SLACK: Duration = Duration::from_secs(120);
 /// The hand-offs of one job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HandOffTracker {
-    seen: BTreeMap<HandOffId, TrackedHandOff>,
-    /// For each `gather_until`, the number of hand-offs without a due step.
-    silent: BTreeMap<Time, usize>,
+    hand_offs: BTreeMap<HandOffId, TrackedHandOff>,
+    /// For each `batch_until`, the number of hand-offs without a due step.
+    pending_in_batch: BTreeMap<Time, usize>,
     /// When the first step is to be proposed. It is kept up to date, so that a task's message
     /// causes no search.
     next_step: Option<Time>,
     /// Steps that were proposed, and neither applied nor rejected yet.
     proposed: Vec<(HandOffId, HandOffStep)>,
     /// When to propose again after a failed proposal.
-    again: Option<Time>,
+    retry_at: Option<Time>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ struct TrackedHandOff {
     /// When the phase ends, even without a message from the task.
     deadline: Time,
     /// Until then, the next step waits for the hand-offs that began this phase at the same time.
-    gather_until: Time,
+    batch_until: Time,
     /// The next step, if a message from a task has triggered it.
     due: Option<HandOffStep>,
     /// The further cuts, if that step divides the slice.
@@ -65,19 +65,19 @@ struct TrackedHandOff {
 impl HandOffTracker {
     /// Updates the hand-offs after a change of the assignment.
     ///
-    /// The preparing phase lasts for `prepare` at most. The releasing phase lasts until the owner's
-    /// right to the slice has certainly ended: one lease from when this leader first saw the phase.
-    /// That is no earlier than the start of its leadership, and no earlier than the release was
-    /// applied. `allows_consent` tells whether `Feature::Consent` is on.
+    /// The preparing phase lasts for `prepare_timeout` at most. The releasing phase lasts until the
+    /// owner's right to the slice has certainly ended: one lease from when this leader first saw
+    /// the phase. That is no earlier than the start of its leadership, and no earlier than the
+    /// release was applied. `allows_consent` tells whether `Feature::Consent` is on.
     pub(crate) fn sync(
         &mut self,
         now: Time,
         assignment: &Assignment,
-        prepare: Duration,
+        prepare_timeout: Duration,
         margin: Margin,
         allows_consent: bool,
     ) {
-        let mut old = std::mem::take(&mut self.seen);
+        let mut old = std::mem::take(&mut self.hand_offs);
         // From the end, so that the pieces of a divided slice still find it.
         for index in (0..assignment.slices.count()).rev() {
             let assigned = assignment.slices.value_at(index);
@@ -85,7 +85,7 @@ impl HandOffTracker {
             let slice = assignment.slices.slice_at(index);
             let consent = consent_within(assignment, &transit).filter(|_| allows_consent);
             let deadline = match transit.step {
-                HandOffPhase::Preparing => now + prepare,
+                HandOffPhase::Preparing => now + prepare_timeout,
                 HandOffPhase::Finishing => finishing_deadline(&old, transit.id)
                     .unwrap_or_else(|| now + consent.unwrap_or_default() + ANSWER_SLACK),
                 HandOffPhase::Releasing => {
@@ -98,45 +98,46 @@ impl HandOffTracker {
                 None if assigned.replicas.is_exclusive() => HandOffStep::Release,
                 None => HandOffStep::Switch,
             };
-            let gather_until = now + gather_time(transit.step, assignment.tasks.len());
+            let batch_until = now + batch_delay(transit.step, assignment.tasks.len());
             let cuts = Vec::new();
             let new = TrackedHandOff {
                 slice,
                 transit,
                 after_preparing,
                 deadline,
-                gather_until,
+                batch_until,
                 due: None,
                 cuts,
             };
             let known = old.remove(&transit.id);
-            let mut seen =
+            let mut hand_off =
                 known.filter(|it| (it.slice, it.transit) == (slice, transit)).unwrap_or(new);
             let leaves = |task: SessionId| {
                 assignment.tasks.get(&task).is_none_or(|task| task.phase == TaskPhase::Draining)
             };
             if leaves(transit.to) {
-                seen.due = Some(HandOffStep::Abort);
+                hand_off.due = Some(HandOffStep::Abort);
             }
-            self.seen.insert(transit.id, seen);
+            self.hand_offs.insert(transit.id, hand_off);
         }
-        self.silent.clear();
-        for seen in self.seen.values().filter(|seen| seen.due.is_none()) {
-            *self.silent.entry(seen.gather_until).or_default() += 1;
+        self.pending_in_batch.clear();
+        for hand_off in self.hand_offs.values().filter(|hand_off| hand_off.due.is_none()) {
+            *self.pending_in_batch.entry(hand_off.batch_until).or_default() += 1;
         }
-        self.next_step = self.seen.values().map(|seen| self.acts_at(seen)).min();
-        let Self { seen, proposed, .. } = self;
+        self.next_step = self.hand_offs.values().map(|hand_off| self.propose_at(hand_off)).min();
+        let Self { hand_offs, proposed, .. } = self;
         // A step that was applied has changed its hand-off.
-        proposed.retain(|(id, act)| seen.get(id).is_some_and(|seen| seen.fits(*act)));
+        proposed
+            .retain(|(id, step)| hand_offs.get(id).is_some_and(|hand_off| hand_off.allows(*step)));
     }
 
     /// Records that the next task is ready for a slice.
     pub(crate) fn note_ready(&mut self, session: SessionId, id: HandOffId) {
-        if let Some(seen) = self.seen.get(&id)
-            && seen.transit.to == session
-            && seen.transit.step == HandOffPhase::Preparing
+        if let Some(hand_off) = self.hand_offs.get(&id)
+            && hand_off.transit.to == session
+            && hand_off.transit.step == HandOffPhase::Preparing
         {
-            self.note_due(id, seen.after_preparing);
+            self.note_due(id, hand_off.after_preparing);
         }
     }
 
@@ -148,12 +149,12 @@ impl HandOffTracker {
         id: HandOffId,
         answer: OwnerAnswer,
     ) -> Option<Slice> {
-        let seen = self.seen.get_mut(&id).filter(|seen| {
-            seen.transit.from == Some(session)
-                && seen.transit.step == HandOffPhase::Finishing
-                && seen.due.is_none()
+        let hand_off = self.hand_offs.get_mut(&id).filter(|hand_off| {
+            hand_off.transit.from == Some(session)
+                && hand_off.transit.step == HandOffPhase::Finishing
+                && hand_off.due.is_none()
         })?;
-        let slice = seen.slice;
+        let slice = hand_off.slice;
         let step = match answer {
             OwnerAnswer::Clear => HandOffStep::Release,
             OwnerAnswer::Decline => HandOffStep::Abort,
@@ -161,7 +162,7 @@ impl HandOffTracker {
                 // The answer may be from before an earlier division.
                 cuts.retain(|at| slice.split_at(*at).is_some());
                 let at = cuts.pop()?;
-                seen.cuts = cuts;
+                hand_off.cuts = cuts;
                 HandOffStep::Divide { at }
             }
         };
@@ -172,37 +173,43 @@ impl HandOffTracker {
     /// Records that the former task has released a slice. Messages about another hand-off, task or
     /// phase are stale and ignored.
     pub(crate) fn note_acknowledged(&mut self, session: SessionId, id: HandOffId) {
-        if let Some(seen) = self.seen.get(&id)
-            && seen.transit.from == Some(session)
-            && seen.transit.step == HandOffPhase::Releasing
+        if let Some(hand_off) = self.hand_offs.get(&id)
+            && hand_off.transit.from == Some(session)
+            && hand_off.transit.step == HandOffPhase::Releasing
         {
             self.note_due(id, HandOffStep::Acknowledged { by: session });
         }
     }
 
     fn note_due(&mut self, id: HandOffId, step: HandOffStep) {
-        let Some(seen) = self.seen.get_mut(&id).filter(|seen| seen.due.is_none()) else { return };
-        seen.due = Some(step);
-        *self.silent.get_mut(&seen.gather_until).expect("`sync` has counted it") -= 1;
-        let acts_at = self.acts_at(&self.seen[&id]);
-        self.next_step = self.next_step.map(|next| next.min(acts_at));
+        let Some(hand_off) = self.hand_offs.get_mut(&id).filter(|hand_off| hand_off.due.is_none())
+        else {
+            return;
+        };
+        hand_off.due = Some(step);
+        *self.pending_in_batch.get_mut(&hand_off.batch_until).expect("`sync` has counted it") -= 1;
+        let propose_at = self.propose_at(&self.hand_offs[&id]);
+        self.next_step = self.next_step.map(|next| next.min(propose_at));
     }
 
     /// Returns when the next step of a hand-off is to be proposed.
-    fn acts_at(&self, seen: &TrackedHandOff) -> Time {
-        let has_silent_others = || self.silent.get(&seen.gather_until).is_some_and(|n| *n > 0);
-        match seen.due {
-            None => seen.deadline,
-            Some(step) if step != HandOffStep::Abort && has_silent_others() => seen.gather_until,
+    fn propose_at(&self, hand_off: &TrackedHandOff) -> Time {
+        let is_batch_incomplete =
+            || self.pending_in_batch.get(&hand_off.batch_until).is_some_and(|n| *n > 0);
+        match hand_off.due {
+            None => hand_off.deadline,
+            Some(step) if step != HandOffStep::Abort && is_batch_incomplete() => {
+                hand_off.batch_until
+            }
             Some(_) => Time::ZERO,
         }
     }
 
     /// Records a proposal that failed or has no known result. Steps that are still due are proposed
-    /// again at `again`.
-    pub(crate) fn note_failed(&mut self, again: Time) {
+    /// again at `retry_at`.
+    pub(crate) fn note_failed(&mut self, retry_at: Time) {
         self.proposed.clear();
-        self.again = Some(again);
+        self.retry_at = Some(retry_at);
     }
 
     /// Returns the command to propose, if a step is due and no command is in progress.
@@ -218,13 +225,13 @@ impl HandOffTracker {
         if self.deadline().is_none_or(|deadline| now < deadline) {
             return None;
         }
-        self.again = None;
-        let due = self.seen.iter().flat_map(|(id, seen)| {
-            let step = seen.act(now);
-            let step =
-                step.map(|step| if is_away(seen.transit.to) { HandOffStep::Abort } else { step });
+        self.retry_at = None;
+        let due = self.hand_offs.iter().flat_map(|(id, hand_off)| {
+            let step = hand_off.due_step(now);
+            let step = step
+                .map(|step| if is_away(hand_off.transit.to) { HandOffStep::Abort } else { step });
             let divides = matches!(step, Some(HandOffStep::Divide { .. }));
-            let cuts = seen.cuts.iter().filter(move |_| divides);
+            let cuts = hand_off.cuts.iter().filter(move |_| divides);
             let steps = step.into_iter().chain(cuts.map(|at| HandOffStep::Divide { at: *at }));
             steps.map(|step| (*id, step))
         });
@@ -240,17 +247,17 @@ impl HandOffTracker {
             return None;
         }
         let next = self.next_step?;
-        Some(self.again.map_or(next, |again| next.max(again)))
+        Some(self.retry_at.map_or(next, |retry_at| next.max(retry_at)))
     }
 
     /// Returns true if there is no hand-off.
     pub(crate) fn is_empty(&self) -> bool {
-        self.seen.is_empty()
+        self.hand_offs.is_empty()
     }
 }
 
 impl TrackedHandOff {
-    fn act(&self, now: Time) -> Option<HandOffStep> {
+    fn due_step(&self, now: Time) -> Option<HandOffStep> {
         self.due.or_else(|| {
             (self.deadline <= now).then_some(match self.transit.step {
                 HandOffPhase::Preparing => self.after_preparing,
@@ -262,9 +269,9 @@ impl TrackedHandOff {
     }
 
     /// Returns true if a step is possible in the current phase.
-    fn fits(&self, act: HandOffStep) -> bool {
+    fn allows(&self, step: HandOffStep) -> bool {
         let phase = self.transit.step;
-        match act {
+        match step {
             HandOffStep::Abort => true,
             HandOffStep::AskConsent | HandOffStep::Switch => phase == HandOffPhase::Preparing,
             HandOffStep::Divide { at } => {
@@ -281,14 +288,14 @@ impl TrackedHandOff {
 /// Returns the deadline of a slice that was finishing already, whole or as a part of another one.
 fn finishing_deadline(old: &BTreeMap<HandOffId, TrackedHandOff>, piece: HandOffId) -> Option<Time> {
     let (id, whole) = old.range(..=piece).next_back()?;
-    let is_of_it = id.began == piece.began && whole.slice.contains(piece.first);
-    (is_of_it && whole.transit.step == HandOffPhase::Finishing).then_some(whole.deadline)
+    let contains_piece = id.began == piece.began && whole.slice.contains(piece.first);
+    (contains_piece && whole.transit.step == HandOffPhase::Finishing).then_some(whole.deadline)
 }
 
 /// Returns how long hand-offs wait for each other at most. Each generation costs every task and
 /// caller some work, so a larger job waits longer. The times are from `bench moving`.
-fn gather_time(phase: HandOffPhase, tasks: usize) -> Duration {
-    let (each_task, most) = match phase {
+fn batch_delay(phase: HandOffPhase, tasks: usize) -> Duration {
+    let (delay_per_task, max_delay) = match phase {
         // The owner still serves.
         HandOffPhase::Preparing => (Duration::from_micros(2_500), Duration::from_millis(100)),
         // Requests for the slice wait.
@@ -296,5 +303,5 @@ fn gather_time(phase: HandOffPhase, tasks: usize) -> Duration {
             (Duration::from_micros(500), Duration::from_millis(20))
         }
     };
-    most.min(each_task * tasks.saturating_sub(SMALL_JOB_TASKS) as u32)
+    max_delay.min(delay_per_task * tasks.saturating_sub(SMALL_JOB_TASKS) as u32)
 }

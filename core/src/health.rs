@@ -48,7 +48,7 @@ pub(crate) struct HealthTable(BTreeMap<SessionId, TaskHealth>);
 struct TaskHealth {
     health: Health,
     /// When the latest check began, unless the task has reported none.
-    checked: Option<Time>,
+    checked_at: Option<Time>,
     /// When this state began.
     since: Time,
     /// When the wait of a new or recovered task ends.
@@ -58,7 +58,7 @@ struct TaskHealth {
 impl TaskHealth {
     /// Returns true if the task was healthy before `until`, and has passed a check after `from`.
     fn was_healthy(&self, from: Time, until: Time) -> bool {
-        let is_current = self.checked.is_none_or(|checked| from < checked);
+        let is_current = self.checked_at.is_none_or(|checked_at| from < checked_at);
         self.health == Health::Passing && self.since.max(self.trusted_from) < until && is_current
     }
 }
@@ -75,7 +75,7 @@ pub(crate) struct HealthVerdict {
 impl HealthVerdict {
     /// Returns true if a task keeps its slices, but should get no more. Tasks that lose their
     /// slices are no reason to stop balancing among the others.
-    pub(crate) fn doubts_a_staying_task(&self, assignment: &Assignment) -> bool {
+    pub(crate) fn avoids_a_staying_task(&self, assignment: &Assignment) -> bool {
         let mut sessions = assignment.serving_tasks().map(|task| task.session);
         sessions.any(|it| self.avoided.contains(&it) && !self.evicted.contains(&it))
     }
@@ -86,22 +86,22 @@ impl HealthTable {
     pub(crate) fn note_connected(&mut self, now: Time, session: SessionId) {
         let trusted_from = now + RECOVERY_SPREAD;
         let unchecked =
-            TaskHealth { health: Health::Passing, checked: None, since: now, trusted_from };
+            TaskHealth { health: Health::Passing, checked_at: None, since: now, trusted_from };
         self.0.entry(session).or_insert(unchecked);
     }
 
     /// Records a report.
     pub(crate) fn note(&mut self, now: Time, session: SessionId, report: HealthReport) {
         let HealthReport { health, age } = report;
-        let before = self.0.get(&session).filter(|before| before.checked.is_some());
+        let before = self.0.get(&session).filter(|before| before.checked_at.is_some());
         let since = before.filter(|it| it.health == health).map_or(now, |it| it.since);
         // A few failed checks do not restart the wait. A busy server fails one now and then, and
         // must still take the slices of a dead one.
         let trusted_from = before
             .filter(|it| it.health != Health::Unhealthy)
             .map_or(now + RECOVERY_SPREAD, |it| it.trusted_from);
-        let checked = Some(Time::ZERO + now.since(Time::ZERO + age));
-        self.0.insert(session, TaskHealth { health, checked, since, trusted_from });
+        let checked_at = Some(Time::ZERO + now.since(Time::ZERO + age));
+        self.0.insert(session, TaskHealth { health, checked_at, since, trusted_from });
     }
 
     /// Forgets the sessions that have ended.
@@ -131,7 +131,7 @@ impl HealthTable {
 
         // The period in which all of these tasks were unhealthy.
         let from = evicted.iter().map(|session| self.0[session].since).max();
-        let until = evicted.iter().filter_map(|session| self.0[session].checked).min();
+        let until = evicted.iter().filter_map(|session| self.0[session].checked_at).min();
         let (Some(from), Some(until)) = (from, until) else { return all_stay };
         let needs_keepers =
             assignment.serving_tasks().all(|it| is_keeper(it) || evicted.contains(&it.session));

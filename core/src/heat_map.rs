@@ -28,7 +28,7 @@ const CELL_SCALE: f64 = 1_400.0;
 pub struct HeatColumn {
     /// The minute since 1970.
     pub minute: u64,
-    /// The load of the busiest task over the mean, unless the load says too little.
+    /// The load of the busiest task over the mean, unless there is too little load to compare.
     pub busiest: Option<Ratio>,
     cells: Box<[u16]>,
 }
@@ -64,7 +64,7 @@ impl Default for HeatMaps {
 }
 
 impl HeatMaps {
-    /// Adds the load of each slice in this minute, and forgets what is older than the map is long.
+    /// Adds the load of each slice in this minute, and drops columns older than `HEAT_MINUTES`.
     pub fn record(
         &mut self,
         job: &JobName,
@@ -89,8 +89,8 @@ impl HeatMaps {
     }
 
     /// Forgets deleted jobs.
-    pub fn retain(&mut self, is_there: impl Fn(&JobName) -> bool) {
-        self.maps.retain(|job, _| is_there(job));
+    pub fn retain(&mut self, exists: impl Fn(&JobName) -> bool) {
+        self.maps.retain(|job, _| exists(job));
     }
 
     /// Returns the columns of a job after a minute, oldest first.

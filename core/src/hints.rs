@@ -1,8 +1,8 @@
 //! Hints: signs that a job is balanced worse than it could be, each with advice. Unlike an alarm, a
 //! hint means no harm to requests.
 //!
-//! The leader looks at a job every few rounds. A condition becomes a hint once it has held at
-//! several looks in a row.
+//! The leader checks a job every few rounds. A condition becomes a hint once it has held at several
+//! checks in a row.
 
 use std::collections::BTreeMap;
 
@@ -42,9 +42,9 @@ named_enum! {
 }
 
 impl HintKind {
-    /// Returns at how many looks in a row the condition must hold. The balancer mends most of them
+    /// Returns at how many checks in a row the condition must hold. The balancer mends most of them
     /// within minutes.
-    const fn looks(self) -> u32 {
+    const fn min_streak(self) -> u32 {
         match self {
             Self::TaskUnderused | Self::KeysKeepMoving => 4,
             Self::KeyTooHot => 2,
@@ -57,16 +57,16 @@ impl HintKind {
 #[derive(Clone, Debug, Default)]
 pub struct HintTracker {
     hints: Vec<Hint>,
-    rounds_since_look: u32,
-    /// At how many looks in a row each condition has held.
+    rounds_since_check: u32,
+    /// At how many checks in a row each condition has held.
     streaks: BTreeMap<HintKind, u32>,
-    /// The serving tasks and the moved keys at the last look.
+    /// The serving tasks and the moved keys at the last check.
     serving: Vec<SessionId>,
     moved_keys: u64,
 }
 
 impl HintTracker {
-    /// Counts a round, and looks at the job if that is due.
+    /// Counts a round, and checks the job if that is due.
     pub fn end_round(
         &mut self,
         job: &Job,
@@ -74,8 +74,8 @@ impl HintTracker {
         sizes: &Sizes,
         performance: &PerformanceMonitor,
     ) {
-        self.rounds_since_look = (self.rounds_since_look + 1) % LOOK_ROUNDS;
-        if self.rounds_since_look > 0 {
+        self.rounds_since_check = (self.rounds_since_check + 1) % CHECK_ROUNDS;
+        if self.rounds_since_check > 0 {
             return;
         }
         let found = [
@@ -89,13 +89,13 @@ impl HintTracker {
         for hint in found.into_iter().flatten() {
             let streak = before.get(&hint.kind).map_or(1, |streak| streak.saturating_add(1));
             self.streaks.insert(hint.kind, streak);
-            if streak >= hint.kind.looks() {
+            if streak >= hint.kind.min_streak() {
                 self.hints.push(hint);
             }
         }
     }
 
-    /// Returns the hints as of the last look.
+    /// Returns the hints as of the last check.
     pub fn hints(&self) -> &[Hint] {
         &self.hints
     }
@@ -108,7 +108,7 @@ impl HintTracker {
         (has_same_tasks && moved > MOVING_ABOVE).then(|| Hint {
             kind: HintKind::KeysKeepMoving,
             what: format!(
-                "{:.0} % of the keys moved in {LOOK_ROUNDS} rounds, although the tasks stay the same",
+                "{:.0} % of the keys moved in {CHECK_ROUNDS} rounds, although the tasks stay the same",
                 moved * 100.0
             ),
             advice: format!(
@@ -134,21 +134,21 @@ fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
     let mean_keys = shares.iter().sum::<f64>() / capacity;
     let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
     let is_busy = |task: &Task| {
-        forecast.load_of_task(task.session).units() > BUSY_ABOVE * mean_load * size(task)
+        forecast.load_of_task(task.session).units() > BUSY_ABOVE * mean_load * capacity_of(task)
     };
     let tasks = job.assignment.tasks.values().zip(shares);
     let (task, keys) = tasks
-        .filter(|(task, keys)| *keys < UNDERUSED_BELOW * mean_keys * size(task))
+        .filter(|(task, keys)| *keys < UNDERUSED_BELOW * mean_keys * capacity_of(task))
         .filter(|(task, _)| task.phase == TaskPhase::Serving && !is_keeper(task) && !is_busy(task))
         .min_by(|(_, one), (_, other)| one.total_cmp(other))?;
     let name = &task.info.name;
-    let due = mean_keys * size(task);
+    let fair_share = mean_keys * capacity_of(task);
     Some(Hint {
         kind: HintKind::TaskUnderused,
         what: format!(
             "{name} has {:.0} % of the keys, and its share is {:.0} %",
             keys * 100.0,
-            due * 100.0
+            fair_share * 100.0
         ),
         advice: format!(
             "`mandoline explain {} ANY_KEY` says whether balancing is paused. Pins, `homes`, `metrics` and a small `churn_budget` can also keep keys from a task",
@@ -159,16 +159,16 @@ fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
 
 fn too_hot_key(job: &Job, forecast: &Forecast) -> Option<Hint> {
     let assignment = &job.assignment;
-    let is_telling = assignment.tasks.keys().any(|task| !forecast.has_too_few_requests(*task));
-    if job.spec.spill.is_some() || forecast.is_idle() || !is_telling {
+    let is_significant = assignment.tasks.keys().any(|task| !forecast.has_too_few_requests(*task));
+    if job.spec.spill.is_some() || forecast.is_idle() || !is_significant {
         return None;
     }
     let (_, mean_load) = capacity_and_mean_load(job, forecast);
     let keys = assignment.slices.iter().filter(|(slice, _)| slice.width() == 1);
     let loads = keys.filter_map(|(slice, assigned)| {
         let tasks = assigned.replicas.as_slice().iter().map(|it| &assignment.tasks[&it.session]);
-        let due = mean_load * tasks.map(|task| size(task)).sum::<f64>();
-        (due > 0.0).then(|| (slice.first(), forecast.load_of(slice).units() / due))
+        let fair_share = mean_load * tasks.map(|task| capacity_of(task)).sum::<f64>();
+        (fair_share > 0.0).then(|| (slice.first(), forecast.load_of(slice).units() / fair_share))
     });
     let (key, times) = loads.max_by(|(_, one), (_, other)| one.total_cmp(other))?;
     let remedy = match job.spec.consistency {
@@ -188,7 +188,7 @@ fn too_hot_key(job: &Job, forecast: &Forecast) -> Option<Hint> {
 
 fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
     let metrics = job.spec.metrics.iter().enumerate();
-    let missing = metrics.filter(|(place, _)| !sizes.has_values(*place));
+    let missing = metrics.filter(|(index, _)| !sizes.has_values(*index));
     let names: Vec<&str> = missing.map(|(_, metric)| metric.name.as_str()).collect();
     (!names.is_empty() && !job.assignment.tasks.is_empty()).then(|| Hint {
         kind: HintKind::MetricMissing,
@@ -199,24 +199,25 @@ fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
 
 /// Returns the capacity of all serving tasks, and the load of an ordinary task if load were even.
 fn capacity_and_mean_load(job: &Job, forecast: &Forecast) -> (f64, f64) {
-    let capacity: f64 = job.assignment.serving_tasks().map(size).sum();
+    let capacity: f64 = job.assignment.serving_tasks().map(capacity_of).sum();
     let loads = job.assignment.tasks.keys().map(|task| forecast.load_of_task(*task).units());
     (capacity, loads.sum::<f64>() / capacity)
 }
 
 /// Returns a task's capacity as a multiple of an ordinary task.
-fn size(task: &Task) -> f64 {
+fn capacity_of(task: &Task) -> f64 {
     f64::from(task.info.capacity.thousandths()) / 1_000.0
 }
 
-/// The rounds between two looks: a minute by default. A look reads all slices.
-const LOOK_ROUNDS: u32 = 6;
+/// The rounds between two checks: a minute by default. A check reads all slices.
+const CHECK_ROUNDS: u32 = 6;
 /// The share of its keys below which a task is underused. The balancer keeps tasks within a quarter
 /// of a share.
 const UNDERUSED_BELOW: f64 = 0.5;
 /// A task with this much of the mean load has few keys because they are hot.
 const BUSY_ABOVE: f64 = 0.9;
-/// The share of all keys that may move between two looks. Load that comes in waves moves up to 8 %.
+/// The share of all keys that may move between two checks. Load that comes in waves moves up to
+/// 8 %.
 const MOVING_ABOVE: f64 = 0.1;
 /// The load of one key, over the mean of its tasks, above which moving other keys away cannot make
 /// the load even.

@@ -1,6 +1,6 @@
 //! Lists the hottest keys right now, for operators, with their load and their tasks.
 //!
-//! The balancer smooths loads over minutes. Somebody who looks for a hot key needs the last few
+//! The balancer smooths loads over minutes. An operator who looks for a hot key needs the last few
 //! seconds, so this module keeps the newest report of each task unchanged.
 
 use std::cmp::Reverse;
@@ -58,13 +58,13 @@ impl HotKeys {
         self.tasks.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
-    /// Returns the total load in the newest reports, without the `doubted` tasks.
-    pub fn total(&self, doubted: &BTreeSet<SessionId>) -> Load {
-        self.trusted(doubted).map(|newest| newest.total).sum()
+    /// Returns the total load in the newest reports, without the `suspects` tasks.
+    pub fn total(&self, suspects: &BTreeSet<SessionId>) -> Load {
+        self.trusted(suspects).map(|newest| newest.total).sum()
     }
 
-    fn trusted(&self, doubted: &BTreeSet<SessionId>) -> impl Iterator<Item = &HotKeyReport> {
-        self.tasks.iter().filter(|(task, _)| !doubted.contains(task)).map(|(_, newest)| newest)
+    fn trusted(&self, suspects: &BTreeSet<SessionId>) -> impl Iterator<Item = &HotKeyReport> {
+        self.tasks.iter().filter(|(task, _)| !suspects.contains(task)).map(|(_, newest)| newest)
     }
 
     /// Returns the hottest keys and groups, hottest first. If callers report more load on a key
@@ -73,16 +73,16 @@ impl HotKeys {
         &self,
         assignment: &Assignment,
         offered: &[HotKey],
-        doubted: &BTreeSet<SessionId>,
-        most: usize,
+        suspects: &BTreeSet<SessionId>,
+        limit: usize,
     ) -> Vec<HotRange> {
-        let loads = self.loads(offered, doubted);
-        let mut hot = hottest(assignment, loads.into_iter().collect(), most);
+        let loads = self.loads(offered, suspects);
+        let mut hot = hottest(assignment, loads.into_iter().collect(), limit);
         let texts = self.tasks.values().flat_map(|newest| &newest.texts);
         add_texts(&mut hot, texts);
         let (label, value) = PRIVATE_KEY_TEXTS;
         let mut labels = assignment.tasks.values().filter_map(|task| task.info.labels.get(label));
-        // Keys move, so the wish of one task holds for its whole job.
+        // Keys move, so the label of one task applies to its whole job.
         if labels.any(|given| given == value) {
             hot.iter_mut().filter_map(|hot| hot.text.as_mut()).for_each(KeyText::make_private);
         }
@@ -90,13 +90,13 @@ impl HotKeys {
     }
 
     /// Returns the load of all hot keys and groups together.
-    pub(crate) fn load_of_keys(&self, offered: &[HotKey], doubted: &BTreeSet<SessionId>) -> Load {
-        self.loads(offered, doubted).into_values().sum()
+    pub(crate) fn load_of_keys(&self, offered: &[HotKey], suspects: &BTreeSet<SessionId>) -> Load {
+        self.loads(offered, suspects).into_values().sum()
     }
 
-    fn loads(&self, offered: &[HotKey], doubted: &BTreeSet<SessionId>) -> BTreeMap<Slice, Load> {
+    fn loads(&self, offered: &[HotKey], suspects: &BTreeSet<SessionId>) -> BTreeMap<Slice, Load> {
         let mut loads: BTreeMap<Slice, Load> = BTreeMap::new();
-        for hot in self.trusted(doubted).flat_map(|newest| &newest.keys) {
+        for hot in self.trusted(suspects).flat_map(|newest| &newest.keys) {
             *loads.entry(hot.slice()).or_default() += hot.load;
         }
         for hot in offered {
@@ -125,15 +125,15 @@ pub fn add_texts<'a>(
 pub fn hottest_slices(
     assignment: &Assignment,
     load: impl Fn(Slice) -> Load,
-    most: usize,
+    limit: usize,
 ) -> Vec<HotRange> {
     let loads = assignment.slices.iter().map(|(slice, _)| (slice, load(slice)));
-    hottest(assignment, loads.filter(|(_, load)| *load > Load::ZERO).collect(), most)
+    hottest(assignment, loads.filter(|(_, load)| *load > Load::ZERO).collect(), limit)
 }
 
-fn hottest(assignment: &Assignment, mut loads: Vec<(Slice, Load)>, most: usize) -> Vec<HotRange> {
+fn hottest(assignment: &Assignment, mut loads: Vec<(Slice, Load)>, limit: usize) -> Vec<HotRange> {
     loads.sort_by_key(|(slice, load)| (Reverse(*load), *slice));
-    loads.truncate(most);
+    loads.truncate(limit);
     let hot = |(slice, load): (Slice, Load)| {
         let replicas = assignment.slices.touching(slice).flat_map(|(_, it)| it.replicas.as_slice());
         let tasks: BTreeSet<SessionId> = replicas.map(|replica| replica.session).collect();
@@ -189,9 +189,9 @@ mod tests {
         assert_eq!(found, [(5, 800, None, &[A][..]), (2, 700, Some(&user), &[A][..])]);
         assert_eq!(hottest.total(&nobody).milli(), 10_000);
         assert_eq!(hottest.keys(&assignment, &[hot(5, 800)], &nobody, 1).len(), 1);
-        let doubted = BTreeSet::from([A]);
-        assert_eq!(hottest.keys(&assignment, &[], &doubted, 9), []);
-        assert_eq!(hottest.total(&doubted), Load::ZERO);
+        let suspects = BTreeSet::from([A]);
+        assert_eq!(hottest.keys(&assignment, &[], &suspects, 9), []);
+        assert_eq!(hottest.total(&suspects), Load::ZERO);
     }
 
     #[test]

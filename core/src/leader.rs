@@ -77,7 +77,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Starts to lead. Every session counts as just heard from.
+    /// Starts to lead. The timeout of every session starts now.
     pub fn new(now: Time, state: &ClusterState) -> Self {
         Self::with_margin(now, state, Margin::STANDARD)
     }
@@ -108,72 +108,78 @@ impl Leader {
     ) {
         match event {
             LeaderEvent::Connected { job, session } => {
-                self.with_job(&job, |lead| {
-                    lead.failures.liveness.note_alive(now, session);
-                    lead.health.note_connected(now, session);
+                self.with_job(&job, |leader| {
+                    leader.failures.liveness.note_alive(now, session);
+                    leader.health.note_connected(now, session);
                 });
             }
             LeaderEvent::Heartbeat { job, session } => {
-                self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));
+                self.with_job(&job, |leader| leader.failures.liveness.note_alive(now, session));
             }
             LeaderEvent::Disconnected { job, session } => {
-                self.with_job(&job, |lead| lead.failures.liveness.note_disconnected(now, session));
+                self.with_job(&job, |leader| {
+                    leader.failures.liveness.note_disconnected(now, session);
+                });
             }
             LeaderEvent::RelayLost { job, session } => {
-                self.with_job(&job, |lead| lead.failures.liveness.note_relay_lost(now, session));
+                self.with_job(&job, |leader| {
+                    leader.failures.liveness.note_relay_lost(now, session);
+                });
             }
             LeaderEvent::DrainHurried { job, session } => {
-                self.with_job(&job, |lead| lead.drain_pace.hurry(now, session));
+                self.with_job(&job, |leader| leader.drain_pace.hurry(now, session));
             }
             LeaderEvent::HealthChecked { job, session, report } => {
                 // A late report of an ended session must not stay.
                 if state.job(&job).is_ok_and(|it| it.assignment.tasks.contains_key(&session)) {
-                    self.with_job(&job, |lead| lead.health_checked(now, session, report));
+                    self.with_job(&job, |leader| leader.on_health_report(now, session, report));
                 }
             }
             LeaderEvent::Crashed { job, session } => {
-                if let (Some(lead), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job)) {
-                    lead.crashed(now, job, session, &mut self.leases, out);
+                if let (Some(leader), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job)) {
+                    leader.on_crash(now, job, session, &mut self.leases, out);
                 }
             }
             LeaderEvent::NameContested { job, session } => {
-                self.with_job(&job, |lead| lead.failures.note_contested(session));
+                self.with_job(&job, |leader| leader.failures.note_name_conflict(session));
             }
             LeaderEvent::AddressClaimed { job, address } => {
                 self.claim_address(now, state, &job, &address);
             }
             LeaderEvent::RenewalRequested { job, session, request } => {
-                self.with_job(&job, |lead| lead.failures.liveness.note_alive(now, session));
+                self.with_job(&job, |leader| leader.failures.liveness.note_alive(now, session));
                 if self.leases.request(now, Renewal { job, session, request }) {
                     out.push(LeaderAction::ConfirmLeadership);
                 }
             }
-            LeaderEvent::LeadershipConfirmed(leads) => self.grant_renewals(leads, state, out),
-            LeaderEvent::Ready { job, session, id } => self.with_job(&job, |lead| {
-                lead.hand_offs.note_ready(session, id);
-                lead.advance_hand_offs(now, &job, out);
+            LeaderEvent::LeadershipConfirmed(is_leader) => {
+                self.grant_renewals(is_leader, state, out);
+            }
+            LeaderEvent::Ready { job, session, id } => self.with_job(&job, |leader| {
+                leader.hand_offs.note_ready(session, id);
+                leader.advance_hand_offs(now, &job, out);
             }),
-            LeaderEvent::Answered { job, session, id, answer } => self.with_job(&job, |lead| {
-                if let Some(slice) = lead.hand_offs.note_answer(session, id, answer) {
-                    lead.declined.note(now, slice, session);
+            LeaderEvent::Answered { job, session, id, answer } => self.with_job(&job, |leader| {
+                if let Some(slice) = leader.hand_offs.note_answer(session, id, answer) {
+                    leader.declined.note(now, slice, session);
                 }
-                lead.advance_hand_offs(now, &job, out);
+                leader.advance_hand_offs(now, &job, out);
             }),
-            LeaderEvent::Acknowledged { job, session, id } => self.with_job(&job, |lead| {
-                lead.hand_offs.note_acknowledged(session, id);
-                lead.advance_hand_offs(now, &job, out);
+            LeaderEvent::Acknowledged { job, session, id } => self.with_job(&job, |leader| {
+                leader.hand_offs.note_acknowledged(session, id);
+                leader.advance_hand_offs(now, &job, out);
             }),
             LeaderEvent::Reported { job, report } => {
-                self.with_job(&job, |lead| lead.reported(report));
+                self.with_job(&job, |leader| leader.on_report(report));
             }
             LeaderEvent::Planned { job, plan } => {
-                if let Some((lead, job)) = self.sync_job(now, state, &job) {
-                    lead.planned(now, job, plan, out);
+                if let Some((leader, job)) = self.sync_job(now, state, &job) {
+                    leader.on_plan(now, job, plan, out);
                 }
             }
             LeaderEvent::Applied { job } => {
-                if let Some((lead, job)) = self.sync_job(now, state, &job) {
-                    lead.applied(now, job, out);
+                if let Some((leader, job)) = self.sync_job(now, state, &job) {
+                    leader.on_applied(now, job, out);
                 }
             }
             LeaderEvent::FlagsChanged => self.pauses.sync(now, &state.flags),
@@ -187,9 +193,9 @@ impl Leader {
         self.forget_deleted(state);
         let pauses = self.pauses.due_commands(now, &state.flags);
         out.extend(pauses.into_iter().map(LeaderAction::Propose));
-        for (name, lead) in &mut self.jobs {
+        for (name, leader) in &mut self.jobs {
             if let Ok(job) = state.job(name) {
-                lead.tick(now, job, &mut self.leases, out);
+                leader.tick(now, job, &mut self.leases, out);
             }
         }
     }
@@ -203,9 +209,9 @@ impl Leader {
     /// Makes a job's next balancing round due now, without a wait for a spike to pass. `tick`
     /// begins it.
     pub fn balance_now(&mut self, now: Time, job: &JobName) {
-        self.with_job(job, |lead| {
-            lead.rounds.bring_forward(now);
-            lead.rounds.patience = 0;
+        self.with_job(job, |leader| {
+            leader.rounds.bring_forward(now);
+            leader.rounds.spike_wait_rounds = 0;
         });
     }
 
@@ -224,7 +230,7 @@ impl Leader {
         out: &mut Vec<LeaderAction>,
     ) -> Option<SessionId> {
         match self.sync_job(now, state, job) {
-            Some((lead, job)) => lead.replaced_session(now, job, info, stopped, out),
+            Some((leader, job)) => leader.replaced_session(now, job, info, stopped, out),
             None => stopped,
         }
     }
@@ -241,8 +247,8 @@ impl Leader {
         if !known.assignment.tasks.values().any(|known| known.info.name == *task) {
             return Err(CommandError::NoSuchTask(job.clone(), task.clone()));
         }
-        let (lead, job) = self.sync_job(now, state, job).expect("the job is there");
-        Ok(lead.may_restart(now, job, task))
+        let (leader, job) = self.sync_job(now, state, job).expect("the job is there");
+        Ok(leader.may_restart(now, job, task))
     }
 
     /// Takes the load report of a job's caller. Returns `None` if there is no such job.
@@ -250,11 +256,11 @@ impl Leader {
         &mut self,
         now: Time,
         job: &JobName,
-        mut offer: CheckedCallerReport,
+        mut report: CheckedCallerReport,
     ) -> Option<Result<(), CallerLimitError>> {
-        let lead = self.jobs.get_mut(job)?;
-        lead.performance.note_seen(&offer.take_answers());
-        Some(lead.loads.caller_reports.receive(now, offer))
+        let leader = self.jobs.get_mut(job)?;
+        leader.performance.note_caller_sample(&report.take_answers());
+        Some(leader.loads.caller_reports.receive(now, report))
     }
 
     /// Returns the hottest parts of a job and its total load. The parts are keys if tasks or
@@ -263,10 +269,10 @@ impl Leader {
         &self,
         state: &ClusterState,
         job: &JobName,
-        most: usize,
+        limit: usize,
     ) -> (Vec<HotRange>, Load) {
         match (self.jobs.get(job), state.job(job)) {
-            (Some(lead), Ok(job)) => lead.loads.hottest(&job.assignment, most),
+            (Some(leader), Ok(job)) => leader.loads.hottest(&job.assignment, limit),
             _ => Default::default(),
         }
     }
@@ -279,15 +285,15 @@ impl Leader {
         state: &ClusterState,
         job: &JobName,
     ) -> Option<NextRound> {
-        let (lead, job) = self.sync_job(now, state, job)?;
-        Some(lead.next_round(now, job))
+        let (leader, job) = self.sync_job(now, state, job)?;
+        Some(leader.next_round(now, job))
     }
 
     /// Returns a copy with a single job, to try out changes of it.
     pub fn copy_for(&self, job: &JobName) -> Option<Self> {
-        let lead = self.jobs.get(job)?.clone();
+        let leader = self.jobs.get(job)?.clone();
         Some(Self {
-            jobs: BTreeMap::from([(job.clone(), lead)]),
+            jobs: BTreeMap::from([(job.clone(), leader)]),
             leases: LeaseTable::new(self.margin),
             margin: self.margin,
             hold_off: self.hold_off.clone(),
@@ -297,44 +303,44 @@ impl Leader {
 
     /// Returns the load of a task, as of the last round.
     pub fn load_of(&self, job: &JobName, session: SessionId) -> Load {
-        self.jobs.get(job).map(|lead| lead.loads.load_of(session)).unwrap_or_default()
+        self.jobs.get(job).map(|leader| leader.loads.load_of(session)).unwrap_or_default()
     }
 
     /// Returns true if the load of a task rests on too few requests to tell it from chance.
     pub fn has_too_few_requests(&self, job: &JobName, session: SessionId) -> bool {
-        self.jobs.get(job).is_some_and(|lead| lead.loads.has_too_few_requests(session))
+        self.jobs.get(job).is_some_and(|leader| leader.loads.has_too_few_requests(session))
     }
 
-    /// Returns how a task has answered lately, and what follows from that.
+    /// Returns a task's recent latency and failure rate, and the resulting limit.
     pub fn performance_of(&self, job: &JobName, session: SessionId) -> TaskPerformance {
-        self.jobs.get(job).map(|lead| lead.performance.of(session)).unwrap_or_default()
+        self.jobs.get(job).map(|leader| leader.performance.of(session)).unwrap_or_default()
     }
 
     /// Returns true if a task is connected to this node.
     pub fn is_connected(&self, job: &JobName, session: SessionId) -> bool {
-        self.jobs.get(job).is_some_and(|lead| lead.failures.liveness.is_connected(session))
+        self.jobs.get(job).is_some_and(|leader| leader.failures.liveness.is_connected(session))
     }
 
     /// Returns the metrics of a task, as of the job's last round.
     pub fn metrics_of(&self, job: &JobName, session: SessionId) -> MetricValues {
-        self.jobs.get(job).map(|lead| lead.loads.sizes.of_task(session)).unwrap_or_default()
+        self.jobs.get(job).map(|leader| leader.loads.sizes.of_task(session)).unwrap_or_default()
     }
 
     /// Returns the open sockets of each task of a job that has any, as of the newest reports.
     pub fn sockets(&self, now: Time, job: &JobName) -> BTreeMap<SessionId, TaskSockets> {
-        self.jobs.get(job).map(|lead| lead.loads.sockets(now)).unwrap_or_default()
+        self.jobs.get(job).map(|leader| leader.loads.sockets(now)).unwrap_or_default()
     }
 
     /// Returns the hints of each job that has any.
     pub fn hints(&self) -> impl Iterator<Item = (&JobName, &[Hint])> {
-        let all = self.jobs.iter().map(|(job, lead)| (job, lead.loads.hints.hints()));
+        let all = self.jobs.iter().map(|(job, leader)| (job, leader.loads.hints.hints()));
         all.filter(|(_, hints)| !hints.is_empty())
     }
 
     /// Returns the tasks of each job whose servers are unhealthy.
     pub fn unhealthy_tasks(&self) -> BTreeMap<JobName, Vec<SessionId>> {
         let jobs = self.jobs.iter();
-        jobs.map(|(job, lead)| (job.clone(), lead.health.unhealthy().collect())).collect()
+        jobs.map(|(job, leader)| (job.clone(), leader.health.unhealthy().collect())).collect()
     }
 
     /// Returns the hold of a job's brake, if there is one.
@@ -344,12 +350,12 @@ impl Leader {
 
     /// Returns all holds in progress.
     pub fn brake_holds(&self) -> impl Iterator<Item = (&JobName, &Hold)> {
-        self.jobs.iter().filter_map(|(job, lead)| Some((job, lead.failures.liveness.hold()?)))
+        self.jobs.iter().filter_map(|(job, leader)| Some((job, leader.failures.liveness.hold()?)))
     }
 
     /// Returns the totals of the callers' load reports for each job, as of its last round.
     pub fn all_caller_totals(&self) -> impl Iterator<Item = (&JobName, &CallerTotals)> {
-        self.jobs.iter().map(|(job, lead)| (job, &lead.loads.caller_reports.totals))
+        self.jobs.iter().map(|(job, leader)| (job, &leader.loads.caller_reports.totals))
     }
 
     /// Returns the totals of the callers' load reports for a job, as of its last round.
@@ -357,24 +363,30 @@ impl Leader {
         Some(&self.jobs.get(job)?.loads.caller_reports.totals)
     }
 
-    /// Gives an address to a new task of a job, if the brake of another job holds a task there.
+    /// Reports the address of a new task to all failure detectors, because a missing task of
+    /// another job may have had it.
     fn claim_address(&mut self, now: Time, state: &ClusterState, job: &JobName, address: &Address) {
         let Ok(claiming) = state.job(job) else { return };
         // One server may serve several jobs. When it comes back to one of them, it is not new.
         if claiming.assignment.tasks.values().any(|task| task.info.address.is_same(address)) {
             return;
         }
-        for (name, lead) in &mut self.jobs {
+        for (name, leader) in &mut self.jobs {
             if let Ok(other) = state.job(name) {
-                lead.failures.yield_address(now, &other.assignment, address);
+                leader.failures.note_address_conflict(now, &other.assignment, address);
             }
         }
     }
 
     /// Grants the renewals that waited for a confirmation, and requests the next one for later
     /// renewals.
-    fn grant_renewals(&mut self, leads: bool, state: &ClusterState, out: &mut Vec<LeaderAction>) {
-        let (renewals, again) = self.leases.confirmed(leads);
+    fn grant_renewals(
+        &mut self,
+        is_leader: bool,
+        state: &ClusterState,
+        out: &mut Vec<LeaderAction>,
+    ) {
+        let (renewals, needs_confirmation) = self.leases.confirmed(is_leader);
         for Renewal { job, session, request } in renewals {
             let Ok(known) = state.job(&job) else { continue };
             if known.assignment.tasks.contains_key(&session) {
@@ -382,7 +394,7 @@ impl Leader {
                 out.push(LeaderAction::Grant { job, session, request, generation });
             }
         }
-        if again {
+        if needs_confirmation {
             out.push(LeaderAction::ConfirmLeadership);
         }
     }
@@ -395,11 +407,13 @@ impl Leader {
             }
             Command::EndSession { job, session, .. } => {
                 let is_denied = self.leases.is_denied(session);
-                self.with_job(&job, |lead| lead.end_failed(now, session, is_denied));
+                self.with_job(&job, |leader| leader.on_end_failed(now, session, is_denied));
             }
-            Command::ApplyPlan { job, .. } => self.with_job(&job, |lead| lead.rounds.retry(now)),
+            Command::ApplyPlan { job, .. } => {
+                self.with_job(&job, |leader| leader.rounds.retry(now));
+            }
             Command::HandOff { job, .. } => {
-                self.with_job(&job, |lead| lead.hand_offs.note_failed(now + RETRY_AFTER));
+                self.with_job(&job, |leader| leader.hand_offs.note_failed(now + RETRY_AFTER));
             }
             // Stored loads and expired grace periods are proposed again anyway. All other commands
             // come from other callers, who learn of the failure themselves.
@@ -421,19 +435,19 @@ impl Leader {
     /// Forgets the tasks of deleted jobs, with their leases.
     fn forget_deleted(&mut self, state: &ClusterState) {
         let leases = &mut self.leases;
-        self.jobs.retain(|name, lead| {
-            let is_there = state.jobs.contains_key(name);
-            if !is_there {
-                lead.failures.liveness.sessions().for_each(|session| leases.forget(session));
+        self.jobs.retain(|name, leader| {
+            let exists = state.jobs.contains_key(name);
+            if !exists {
+                leader.failures.liveness.sessions().for_each(|session| leases.forget(session));
             }
-            is_there
+            exists
         });
     }
 
     fn with_job(&mut self, job: &JobName, act: impl FnOnce(&mut JobLeader)) {
         // Events of deleted jobs are late and mean nothing.
-        if let Some(lead) = self.jobs.get_mut(job) {
-            act(lead);
+        if let Some(leader) = self.jobs.get_mut(job) {
+            act(leader);
         }
     }
 
@@ -449,11 +463,11 @@ impl Leader {
             self.forget_deleted(state);
             return None;
         };
-        let lead =
+        let leader =
             self.jobs.entry(name.clone()).or_insert_with(|| JobLeader::new(now, job, self.margin));
-        lead.sync(now, job, state);
+        leader.sync(now, job, state);
         let tasks = &job.assignment.tasks;
-        let sessions = lead.failures.liveness.sessions();
+        let sessions = leader.failures.liveness.sessions();
         for session in sessions.filter(|session| !tasks.contains_key(session)) {
             self.leases.forget(session);
         }
@@ -462,7 +476,7 @@ impl Leader {
                 self.leases.admit(now, task.session, lease);
             }
         }
-        Some((lead, job))
+        Some((leader, job))
     }
 }
 

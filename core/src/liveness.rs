@@ -5,7 +5,7 @@
 //!
 //! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its
 //! queue, so every task gets more time. If too many tasks go missing at once, the brake decides
-//! whether to believe that.
+//! whether they are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,8 +21,8 @@ const SILENT_HEARTBEATS: u32 = 3;
 /// within 200 ms.
 const BROKEN_HEARTBEATS: u32 = 1;
 /// A task is quiet after this many half heartbeats of silence. A living task is never silent for so
-/// long. Of tasks that vanish together, all are quiet when the first is due.
-const QUIET_HALVES: u32 = 3;
+/// long. If tasks vanish together, all are quiet by the time the first one times out.
+const QUIET_HALF_HEARTBEATS: u32 = 3;
 
 /// The last signs of life of a job's sessions. Soft state: a new leader starts anew.
 #[derive(Clone, Debug)]
@@ -39,11 +39,11 @@ struct SessionHealth {
     /// The duration of an owner's lease by the leader's clock. Until it is over, no other task can
     /// get the owner's slices.
     lease: Option<Duration>,
-    last_heard: Time,
+    silent_since: Time,
     /// When the session was last known to be alive: its last message, or the end of its connection.
     last_alive: Time,
     connection: ConnectionState,
-    /// Whether the loss of its relay is the last news of the session.
+    /// Whether the session has sent nothing since its relay was lost.
     has_lost_relay: bool,
 }
 
@@ -62,9 +62,9 @@ enum ConnectionState {
 }
 
 impl SessionHealth {
-    /// Counts the session as just heard from.
+    /// Restarts the session's timeout.
     const fn restart(&mut self, now: Time, connection: ConnectionState) {
-        self.last_heard = now;
+        self.silent_since = now;
         self.last_alive = now;
         self.connection = connection;
         self.has_lost_relay = false;
@@ -84,8 +84,8 @@ impl Liveness {
         self.brake.limits = limits;
     }
 
-    /// Updates the sessions and their leases. New sessions count as just heard from, and ended ones
-    /// are removed.
+    /// Updates the sessions and their leases. The timeouts of new sessions start now, and ended
+    /// ones are removed.
     pub fn sync(
         &mut self,
         now: Time,
@@ -97,7 +97,7 @@ impl Liveness {
                 let connection = ConnectionState::Unseen;
                 let new = SessionHealth {
                     lease,
-                    last_heard: now,
+                    silent_since: now,
                     last_alive: now,
                     connection,
                     has_lost_relay: false,
@@ -117,45 +117,45 @@ impl Liveness {
     pub fn note_alive(&mut self, now: Time, session: SessionId) {
         if self.ends_shared_silence(now, session) {
             // The other owners are about to return too, and their state is worth another lease.
-            self.excuse_silence(now);
+            self.restart_timeouts(now);
         }
-        if let Some(life) = self.sessions.get_mut(&session)
-            && life.connection != ConnectionState::Lost
+        if let Some(health) = self.sessions.get_mut(&session)
+            && health.connection != ConnectionState::Lost
         {
-            life.restart(now, ConnectionState::Open);
+            health.restart(now, ConnectionState::Open);
         }
     }
 
     /// Records the end of a session's connection.
     pub fn note_disconnected(&mut self, now: Time, session: SessionId) {
-        if let Some(life) = self.sessions.get_mut(&session)
-            && !matches!(life.connection, ConnectionState::Lost | ConnectionState::Missing)
+        if let Some(health) = self.sessions.get_mut(&session)
+            && !matches!(health.connection, ConnectionState::Lost | ConnectionState::Missing)
         {
-            life.last_alive = now;
-            life.connection = ConnectionState::Broken(now);
+            health.last_alive = now;
+            health.connection = ConnectionState::Broken(now);
         }
     }
 
     /// Records that the node that relayed a session is gone. The task gets as long to come back as
     /// after an election.
     pub fn note_relay_lost(&mut self, now: Time, session: SessionId) {
-        if let Some(life) = self.sessions.get_mut(&session)
-            && life.connection == ConnectionState::Open
+        if let Some(health) = self.sessions.get_mut(&session)
+            && health.connection == ConnectionState::Open
         {
-            life.restart(now, ConnectionState::Unseen);
-            life.has_lost_relay = true;
+            health.restart(now, ConnectionState::Unseen);
+            health.has_lost_relay = true;
         }
     }
 
     /// Returns true if nothing was heard of a session since its relay was lost.
     pub fn has_lost_relay(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|life| life.has_lost_relay)
+        self.sessions.get(&session).is_some_and(|health| health.has_lost_relay)
     }
 
     /// Takes back the loss of a session, because the session did not end.
     pub fn undo_loss(&mut self, now: Time, session: SessionId) {
-        if let Some(life) = self.sessions.get_mut(&session) {
-            life.restart(now, ConnectionState::Unseen);
+        if let Some(health) = self.sessions.get_mut(&session) {
+            health.restart(now, ConnectionState::Unseen);
             self.brake.undo_loss();
         }
     }
@@ -163,20 +163,20 @@ impl Liveness {
     /// Returns when a session was last known to be alive: its last message, or the end of its
     /// connection.
     pub fn last_alive(&self, session: SessionId) -> Option<Time> {
-        self.sessions.get(&session).map(|life| life.last_alive)
+        self.sessions.get(&session).map(|health| health.last_alive)
     }
 
     /// Returns true if a session is connected.
     pub fn is_connected(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|life| life.connection == ConnectionState::Open)
+        self.sessions.get(&session).is_some_and(|health| health.connection == ConnectionState::Open)
     }
 
     /// Returns true if a session is away: disconnected without a new connection, or silent for too
     /// long. A session that this leader has not heard from yet is not away.
     pub fn is_away(&self, session: SessionId) -> bool {
-        let away = |life: &SessionHealth| {
+        let away = |health: &SessionHealth| {
             matches!(
-                life.connection,
+                health.connection,
                 ConnectionState::Broken(_) | ConnectionState::Missing | ConnectionState::Lost
             )
         };
@@ -193,31 +193,33 @@ impl Liveness {
         self.brake.hear_callers(now, verdicts);
     }
 
-    /// Returns newly lost sessions, once each. Sessions in `believed` are lost by an operator's
-    /// declaration, provided that they are missing.
-    pub fn tick(&mut self, now: Time, believed: &BTreeSet<SessionId>) -> Vec<SessionId> {
-        let due = |life: &SessionHealth| self.lost_at(life).filter(|at| *at <= now);
+    /// Returns newly lost sessions, once each. Sessions in `presumed_lost` are lost as soon as they
+    /// are missing, even if the brake holds.
+    pub fn tick(&mut self, now: Time, presumed_lost: &BTreeSet<SessionId>) -> Vec<SessionId> {
+        let due = |health: &SessionHealth| self.lost_at(health).filter(|at| *at <= now);
         if let Some(first) = self.sessions.values().filter_map(due).min() {
             if now.since(first) > self.heartbeat {
                 // This loop was delayed, so heartbeats may be waiting unread in its queue.
-                self.excuse_silence(now);
+                self.restart_timeouts(now);
             }
-            let is_due = |life: &SessionHealth| self.lost_at(life).is_some_and(|at| at <= now);
+            let is_due = |health: &SessionHealth| self.lost_at(health).is_some_and(|at| at <= now);
             let missing: Vec<SessionId> = self.sessions_where(is_due).collect();
             self.mark(missing.iter(), ConnectionState::Missing);
         }
         let missing: BTreeSet<SessionId> =
-            self.sessions_where(|life| life.connection == ConnectionState::Missing).collect();
+            self.sessions_where(|health| health.connection == ConnectionState::Missing).collect();
         if missing.is_empty() && self.brake.hold.is_none() {
             self.last_judged = None;
             return Vec::new();
         }
-        let quiet = self.sessions_where(|life| self.is_quiet(life, now)).count();
+        let quiet = self.sessions_where(|health| self.is_quiet(health, now)).count();
         // Sessions reported as lost no longer count.
-        let tasks = self.sessions_where(|life| life.connection != ConnectionState::Lost).count();
-        let lost = self
-            .brake
-            .judge(now, HeadCount { missing: &missing, quiet, tasks, declared_lost: believed });
+        let tasks =
+            self.sessions_where(|health| health.connection != ConnectionState::Lost).count();
+        let lost = self.brake.judge(
+            now,
+            HeadCount { missing: &missing, quiet, tasks, declared_lost: presumed_lost },
+        );
         self.mark(lost.iter(), ConnectionState::Lost);
         self.last_judged = self.brake.hold.is_some().then_some(now);
         lost.into_iter().collect()
@@ -225,30 +227,33 @@ impl Liveness {
 
     /// Returns when to call `tick` next.
     pub fn deadline(&self) -> Option<Time> {
-        let first = self.sessions.values().filter_map(|life| self.lost_at(life)).min();
+        let first = self.sessions.values().filter_map(|health| self.lost_at(health)).min();
         // A hold is reconsidered at every heartbeat.
-        let again = self.last_judged.map(|looked| looked + self.heartbeat);
-        first.into_iter().chain(again).min()
+        let recheck = self.last_judged.map(|judged_at| judged_at + self.heartbeat);
+        first.into_iter().chain(recheck).min()
     }
 
     fn sessions_where(
         &self,
-        which: impl Fn(&SessionHealth) -> bool,
+        predicate: impl Fn(&SessionHealth) -> bool,
     ) -> impl Iterator<Item = SessionId> {
-        self.sessions.iter().filter(move |(_, life)| which(life)).map(|(session, _)| *session)
+        self.sessions
+            .iter()
+            .filter(move |(_, health)| predicate(health))
+            .map(|(session, _)| *session)
     }
 
-    fn mark<'a>(&mut self, sessions: impl Iterator<Item = &'a SessionId>, link: ConnectionState) {
+    fn mark<'a>(&mut self, sessions: impl Iterator<Item = &'a SessionId>, state: ConnectionState) {
         for session in sessions {
-            self.sessions.get_mut(session).expect("it was just found").connection = link;
+            self.sessions.get_mut(session).expect("it was just found").connection = state;
         }
     }
 
-    fn is_quiet(&self, life: &SessionHealth, now: Time) -> bool {
-        match life.connection {
+    fn is_quiet(&self, health: &SessionHealth, now: Time) -> bool {
+        match health.connection {
             ConnectionState::Broken(_) | ConnectionState::Missing => true,
             ConnectionState::Open | ConnectionState::Unseen => {
-                now.since(life.last_heard) > self.heartbeat * QUIET_HALVES / 2
+                now.since(health.silent_since) > self.heartbeat * QUIET_HALF_HEARTBEATS / 2
             }
             ConnectionState::Lost => false,
         }
@@ -257,21 +262,21 @@ impl Liveness {
     /// Returns true if all owners fell silent together, and this one is the first to return. After
     /// a whole lease of silence, the brake waits for the others instead.
     fn ends_shared_silence(&self, now: Time, session: SessionId) -> bool {
-        let quiet_after = self.heartbeat * QUIET_HALVES / 2;
+        let quiet_after = self.heartbeat * QUIET_HALF_HEARTBEATS / 2;
         let Some(first) = self.sessions.get(&session) else { return false };
-        let has_lease = first.lease.is_some_and(|lease| now < first.last_heard + lease);
-        let is_silent = |life: &SessionHealth| now.since(life.last_heard) > quiet_after;
-        let fell_silent_too = |life: &SessionHealth| {
-            is_silent(life) && first.last_heard.since(life.last_alive) <= quiet_after
+        let has_lease = first.lease.is_some_and(|lease| now < first.silent_since + lease);
+        let is_silent = |health: &SessionHealth| now.since(health.silent_since) > quiet_after;
+        let fell_silent_too = |health: &SessionHealth| {
+            is_silent(health) && first.silent_since.since(health.last_alive) <= quiet_after
         };
         has_lease && is_silent(first) && self.sessions.values().all(fell_silent_too)
     }
 
-    fn lost_at(&self, life: &SessionHealth) -> Option<Time> {
-        let silent = life.last_heard + self.heartbeat * SILENT_HEARTBEATS;
-        match (life.connection, life.lease) {
+    fn lost_at(&self, health: &SessionHealth) -> Option<Time> {
+        let silent = health.silent_since + self.heartbeat * SILENT_HEARTBEATS;
+        match (health.connection, health.lease) {
             (ConnectionState::Lost | ConnectionState::Missing, _) => None,
-            (_, Some(lease)) => Some(silent.max(life.last_heard + lease)),
+            (_, Some(lease)) => Some(silent.max(health.silent_since + lease)),
             (ConnectionState::Broken(at), None) => {
                 Some(silent.min(at + self.heartbeat * BROKEN_HEARTBEATS))
             }
@@ -279,14 +284,14 @@ impl Liveness {
         }
     }
 
-    fn excuse_silence(&mut self, now: Time) {
-        for life in self.sessions.values_mut() {
-            match &mut life.connection {
+    fn restart_timeouts(&mut self, now: Time) {
+        for health in self.sessions.values_mut() {
+            match &mut health.connection {
                 ConnectionState::Lost | ConnectionState::Missing => continue,
                 ConnectionState::Broken(at) => *at = now,
                 ConnectionState::Open | ConnectionState::Unseen => {}
             }
-            life.last_heard = now;
+            health.silent_since = now;
         }
     }
 }
@@ -379,8 +384,12 @@ mod tests {
             assert_eq!(lost, [], "silent: {silent}");
             let hold = roster.hold().unwrap();
             assert_eq!(hold.missing.keys().copied().collect::<Vec<_>>(), [A, B, SessionId(3)]);
-            let by_word = roster.tick(at(101_000), &BTreeSet::from([A, B]));
-            assert_eq!(by_word, [A, B, SessionId(3)], "one of the three that are left is no mass");
+            let by_declaration = roster.tick(at(101_000), &BTreeSet::from([A, B]));
+            assert_eq!(
+                by_declaration,
+                [A, B, SessionId(3)],
+                "one of the three that are left is no mass"
+            );
         }
     }
 

@@ -98,23 +98,24 @@ impl LoadTable {
     pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
         // Reads the reports task by task. Neighbouring slices have different tasks, so their order
         // would miss the cache.
-        let room = |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
-        let mut asked: PerSession<Vec<(usize, Slice, Generation)>> =
-            self.newest().map(room).collect();
+        let empty_list =
+            |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
+        let mut lookups: PerSession<Vec<(usize, Slice, Generation)>> =
+            self.newest().map(empty_list).collect();
         let mut served = Vec::with_capacity(assignment.slices.count());
         for (slice, assigned) in assignment.slices.iter() {
             for replica in assigned.replicas.as_slice() {
-                if let Some(asked) = asked.get_mut(replica.session) {
-                    asked.push((served.len(), slice, replica.since));
+                if let Some(lookups) = lookups.get_mut(replica.session) {
+                    lookups.push((served.len(), slice, replica.since));
                 }
                 served.push(None);
             }
         }
-        for ((session, asked), reports) in asked.iter().zip(self.reports.values()) {
+        for ((session, lookups), reports) in lookups.iter().zip(self.reports.values()) {
             let scale = self.corrections.other_units.get(&session);
             let scaled = |(window, load)| (window, scale.map_or(load, |scale| scale.apply(load)));
-            for &(place, slice, since) in asked {
-                served[place] = mean_load(reports, since, slice).map(scaled);
+            for &(index, slice, since) in lookups {
+                served[index] = mean_load(reports, since, slice).map(scaled);
             }
         }
         served
@@ -173,7 +174,7 @@ impl LoadTable {
     /// value if it is higher. A report without the key counts as zero, so a key that moved half-way
     /// through the round counts half on each task.
     pub fn hot_keys(&self) -> Vec<HotKey> {
-        let mut seen = Vec::new();
+        let mut reported = Vec::new();
         let trusted = |session: &SessionId| {
             !self.corrections.suspects.contains(session)
                 && !self.corrections.other_units.contains_key(session)
@@ -182,7 +183,7 @@ impl LoadTable {
             let span: u128 = reports.iter().map(|report| report.window.as_millis()).sum();
             for report in reports {
                 let window = report.window.as_millis();
-                seen.extend(report.hot.iter().map(|hot| {
+                reported.extend(report.hot.iter().map(|hot| {
                     let share = u128::from(hot.load.milli()) * window / span;
                     let load = Load::from_milli(u64::try_from(share).expect("no more than it was"));
                     HotKey { load, ..*hot }
@@ -190,7 +191,7 @@ impl LoadTable {
             }
         }
         let mut sum = Vec::new();
-        merge_by_key(&mut sum, &seen, Load::add);
+        merge_by_key(&mut sum, &reported, Load::add);
         merge_by_key(&mut sum, &self.corrections.hot, Load::max);
         sum
     }

@@ -275,9 +275,9 @@ mod tests {
             job.assignment.of(first).map(outlook).collect::<std::collections::BTreeSet<_>>()
         };
         assert!(names(job, &next).contains("moves"), "{:?}", names(job, &next));
-        let mut patient = next;
-        patient.round.iter_mut().for_each(|round| round.patience = 1);
-        assert_eq!(names(job, &patient), ["new_excess"].into());
+        let mut waiting = next;
+        waiting.round.iter_mut().for_each(|round| round.patience = 1);
+        assert_eq!(names(job, &waiting), ["new_excess"].into());
         let spec = JobSpec { churn_budget: Ratio::percent(1), ..JobSpec::new(kv()) };
         let (state, _) = with_load(spec, 3);
         assert_eq!(outlook(&state, first).name(), "budget_spent");

@@ -1,10 +1,11 @@
-//! Gives fewer keys to a task that answers more slowly than its peers, or that alone fails.
+//! Gives fewer keys to a task that responds more slowly than its peers, or that alone fails.
 //!
 //! The result is a weight, which multiplies the task's capacity in the planner. So loads keep their
 //! unit, a slice does not take the slowness of its task along, and all moves are ordinary ones.
 //!
-//! Each key has one vote, however many requests it has. So one slow or broken tenant says nothing
-//! about its task.
+//! Tasks and callers report samples of responses. The monitor collects them for a *period*, and
+//! then sums them up in one *reading* for each task. Each key has one *vote* in a reading, however
+//! many requests it has. So one slow or broken tenant says nothing about its task.
 
 mod reading;
 mod slowness;
@@ -26,12 +27,12 @@ use crate::state::Job;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
-/// How a task has answered in the last period, and what follows from that.
+/// A task's latency and failure rate in the last period, and the resulting limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskPerformance {
-    /// The median time of its good answers, if there were any.
+    /// The median time of its good responses. if there were any.
     pub latency: Option<Duration>,
-    /// The share of its answers that failed, if any are known.
+    /// The share of its responses that failed, if any are known.
     pub failures: Option<Ratio>,
     /// Why it gets fewer keys, if so.
     pub limit: Option<TaskLimit>,
@@ -40,7 +41,7 @@ pub struct TaskPerformance {
 /// Why a task gets fewer keys, with the part of its capacity that counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskLimit {
-    /// It answers more slowly than its peers.
+    /// It responds more slowly than its peers.
     Slow(Ratio),
     /// It alone has failed, and has not earned its keys back yet.
     Failing(Ratio),
@@ -72,7 +73,7 @@ impl fmt::Display for TaskLimit {
     }
 }
 
-/// The answers of a job's tasks. Soft state: a new leader begins with full weights.
+/// The responses of a job's tasks. Soft state: a new leader begins with full weights.
 #[derive(Clone, Debug)]
 pub struct PerformanceMonitor {
     tasks: BTreeMap<SessionId, TaskRecord>,
@@ -84,18 +85,19 @@ pub struct PerformanceMonitor {
 
 #[derive(Clone, Debug, Default)]
 struct TaskRecord {
-    /// The answers of this period, as the task itself and as its callers saw them.
-    own: TaskAnswers,
-    seen: TaskAnswers,
+    /// The responses of this period, as the task itself and as its callers saw them.
+    task_sample: TaskAnswers,
+    caller_sample: TaskAnswers,
     latency: Option<Duration>,
     failures: Option<Ratio>,
     slowness: Slowness,
 }
 
 impl TaskRecord {
-    /// Returns false if the task times nothing, or leaves most requests without an answer.
-    const fn sees_most_answers(&self) -> bool {
-        self.own.total() >= self.seen.total().saturating_sub(ANSWERS_MIN as u64) / 2
+    /// Returns false if the task times nothing, or leaves most requests without a response.
+    const fn has_representative_sample(&self) -> bool {
+        self.task_sample.total()
+            >= self.caller_sample.total().saturating_sub(ANSWERS_MIN as u64) / 2
     }
 }
 
@@ -123,23 +125,23 @@ impl PerformanceMonitor {
         }
     }
 
-    /// Takes the answers in the report of a task.
-    pub(crate) fn note_own(&mut self, session: SessionId, sample: &TaskAnswers) {
+    /// Takes the responses in the report of a task.
+    pub(crate) fn note_task_sample(&mut self, session: SessionId, sample: &TaskAnswers) {
         if let Some(task) = self.tasks.get_mut(&session) {
-            sample.weighted().for_each(|(answer, weight)| task.own.add(answer, weight));
+            sample.weighted().for_each(|(answer, weight)| task.task_sample.add(answer, weight));
         }
     }
 
-    /// Takes the answers in the report of a caller.
-    pub(crate) fn note_seen(&mut self, sample: &CallerAnswers) {
+    /// Takes the responses in the report of a caller.
+    pub(crate) fn note_caller_sample(&mut self, sample: &CallerAnswers) {
         for (answer, weight) in sample.weighted() {
             if let Some(task) = self.tasks.get_mut(&answer.task) {
-                task.seen.add(answer, weight);
+                task.caller_sample.add(answer, weight);
             }
         }
     }
 
-    /// Ends the period if it has enough answers. Returns true if a weight has changed.
+    /// Ends the period if it has enough responses. Returns true if a weight has changed.
     pub(crate) fn judge(&mut self, now: Time, job: &Job, tasks_name_costs: bool) -> bool {
         if !self.is_period_over(now) {
             return false;
@@ -169,7 +171,9 @@ impl PerformanceMonitor {
 
     fn is_period_over(&self, now: Time) -> bool {
         let length = now.since(self.period_began);
-        let answers = |task: &TaskRecord| task.own.answers().len().max(task.seen.answers().len());
+        let answers = |task: &TaskRecord| {
+            task.task_sample.answers().len().max(task.caller_sample.answers().len())
+        };
         let answers: usize = self.tasks.values().map(answers).sum();
         length >= PERIOD_MAX || length >= PERIOD_MIN && answers >= ANSWERS_MIN * self.tasks.len()
     }
@@ -179,26 +183,31 @@ impl PerformanceMonitor {
         let assignment = &job.assignment;
         // The tasks' own times include neither a slow link nor a wait at a gate. But they cannot be
         // compared with those of callers, so all tasks must have them.
-        let prefers_own = self.tasks.values().all(TaskRecord::sees_most_answers);
+        let prefers_task_samples = self.tasks.values().all(TaskRecord::has_representative_sample);
         self.period_began = now;
         self.generations.push_back(assignment.generation);
         let settled = self.generations.pop_front().expect("one was just added");
         let mut readings = Vec::new();
         for task in assignment.tasks.values() {
             let record = self.tasks.entry(task.session).or_default();
-            let [own, seen] = [&mut record.own, &mut record.seen].map(std::mem::take);
+            let [task_sample, caller_sample] =
+                [&mut record.task_sample, &mut record.caller_sample].map(std::mem::take);
             let sample =
-                if prefers_own && own.total() > 0 || seen.total() == 0 { own } else { seen };
+                if prefers_task_samples && task_sample.total() > 0 || caller_sample.total() == 0 {
+                    task_sample
+                } else {
+                    caller_sample
+                };
             // No other task can show whether these keys or their task are at fault.
             let pins = job.pins.iter().map(|pin| (&pin.task, pin.slice));
             let fixed = pins.chain(job.quarantines.iter().map(|keys| (&keys.task, keys.slice)));
             let fixed: Vec<_> = fixed.filter(|(name, _)| **name == task.info.name).collect();
             let votes = |answer: &Answer| fixed.iter().all(|(_, keys)| !keys.contains(answer.key));
-            let tells_speed = |answer: &Answer| {
+            let measures_speed = |answer: &Answer| {
                 let replica = assignment.get(answer.key).1.replicas.of(task.session);
                 !tasks_name_costs && replica.is_some_and(|it| it.since <= settled)
             };
-            let reading = Reading::new(task, sample, votes, tells_speed);
+            let reading = Reading::new(task, sample, votes, measures_speed);
             record.latency = reading.latency();
             record.failures = reading.failures();
             if task.phase == TaskPhase::Serving {
@@ -233,7 +242,7 @@ impl PerformanceMonitor {
     }
 }
 
-/// Returns true if the answers of a job's tasks may move its keys.
+/// Returns true if the responses of a job's tasks may move its keys.
 fn has_weights(job: &Job) -> bool {
     job.spec.balance_by == BalanceBy::Answers && job.spec.local_disks.is_none()
 }
@@ -243,10 +252,10 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// A period ends with the first round after this time. In a shorter one, a stall would look like
 /// slowness.
 const PERIOD_MIN: Duration = Duration::from_secs(8);
-/// A period of a quiet job goes on until the mean task has this many answers,
+/// A period of a quiet job goes on until the mean task has this many responses.
 const ANSWERS_MIN: usize = 10;
-/// but no longer than this.
+/// The longest period, even with too few responses.
 const PERIOD_MAX: Duration = Duration::from_secs(60);
-/// A key tells the speed of its task after this many periods there. Before that it may have waited
-/// for its move, or missed the cache.
+/// A key counts towards the speed of its task after this many periods there. Before that it may
+/// have waited for its move, or missed the cache.
 const WARM_PERIODS: usize = 3;

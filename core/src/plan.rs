@@ -142,7 +142,7 @@ pub fn apply(
 ) -> Result<(SliceMap<SliceAssignment>, Vec<Slice>), EditError> {
     let mut slices = slices.clone();
     let mut touched = Vec::with_capacity(edits.len());
-    for group in edits.chunk_by(go_together) {
+    for group in edits.chunk_by(can_batch) {
         apply_group(group, &mut slices, now, hands_over, &mut touched)?;
     }
     debug_assert_eq!(touched.len(), edits.len(), "each edit has its range");
@@ -151,7 +151,7 @@ pub fn apply(
 
 /// Returns true if two edits can be applied in one pass over the slices. A plan begins with splits
 /// and ends with merges, so each of these groups costs only one pass.
-fn go_together(one: &Edit, next: &Edit) -> bool {
+fn can_batch(one: &Edit, next: &Edit) -> bool {
     match (one, next) {
         (Edit::Split { .. }, Edit::Split { .. }) => true,
         (Edit::Merge(one), Edit::Merge(next)) => one.last() < next.first(),
@@ -172,7 +172,7 @@ fn apply_group(
     let mut new: BTreeMap<SliceKey, (Slice, SliceAssignment)> = BTreeMap::new();
     for edit in group {
         touched.push(match *edit {
-            Edit::Move(step) => shift(slices, step, now, hands_over)?,
+            Edit::Move(step) => apply_move(slices, step, now, hands_over)?,
             Edit::Merge(whole) => {
                 new.insert(whole.first(), (whole, merged(slices, whole)?));
                 whole
@@ -236,7 +236,7 @@ fn merged(slices: &SliceMap<SliceAssignment>, whole: Slice) -> Result<SliceAssig
     Ok(merged)
 }
 
-fn shift(
+fn apply_move(
     slices: &mut SliceMap<SliceAssignment>,
     step: Move,
     now: Generation,
@@ -251,10 +251,10 @@ fn shift(
     if assigned.replicas.is_exclusive() && step.from.is_some() && step.to.is_none() {
         return Err(EditError::Owned(step.slice));
     }
-    let come = step.to.map(|session| Replica { session, since: now });
-    let moved = assigned.replicas.moved(step.from, come);
-    let nothing = (step.from, step.to) == (None, None);
-    let moved = moved.filter(|_| !nothing).ok_or(EditError::Replicas(step.slice))?;
+    let new_replica = step.to.map(|session| Replica { session, since: now });
+    let moved = assigned.replicas.moved(step.from, new_replica);
+    let is_no_op = (step.from, step.to) == (None, None);
+    let moved = moved.filter(|_| !is_no_op).ok_or(EditError::Replicas(step.slice))?;
     match step.to {
         Some(to) if hands_over(&step, assigned) => {
             let id = HandOffId { began: now, first: step.slice.first() };
@@ -278,8 +278,8 @@ pub struct Plan {
     pub imbalance: (Ratio, Ratio),
     /// The total load of the job, as known to the plan.
     pub total: Load,
-    /// For how many rounds after this one an excess of load waits. The leader keeps it for the next
-    /// round; the log does not have it.
+    /// For how many more rounds to tolerate excess load as a possible spike. The leader keeps it
+    /// for the next round; the log does not have it.
     pub patience: u32,
 }
 

@@ -1,8 +1,8 @@
 //! Finds keys that crash tasks, for quarantine.
 //!
 //! A request that crashes its task is sent again, to the next task with the slice. So one key can
-//! take down a whole fleet. So this module records the slices of each crashed task, and how long
-//! the task had held them.
+//! take down a whole fleet. This module records the slices of each crashed task, and how long the
+//! task had held them.
 //!
 //! A range of keys is suspect if several tasks held it when they crashed. The first task may have
 //! held it for long before the fatal request came. Each further task crashed soon after it was
@@ -46,15 +46,15 @@ pub const QUARANTINES_MAX: usize = 100;
 pub const CRASHES_MAX: usize = 32;
 /// The most ranges to remember for one crashed task.
 const HELD_MAX: usize = 4_096;
-/// The most generations with a known time. Older ones are long ago.
+/// The most generations with a known time. Older ones count as if they began with the history.
 const GENERATIONS_MAX: usize = 4_096;
 /// A task that returns later than this under its name counts as new.
 const RETURNS_WITHIN: Duration = Duration::from_secs(600);
 /// If a task crashes later than this after it got a range, the range is not the cause: a fatal
 /// request is sent again within seconds.
-const SOON: Duration = Duration::from_secs(30);
+const CRASH_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A crash pattern with a higher probability than this counts as chance.
-const UNLIKELY: f64 = 0.01;
+const SIGNIFICANCE_LEVEL: f64 = 0.01;
 
 /// A task that crashed while it held a suspect range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,13 +161,13 @@ impl CrashHistory {
     }
 
     /// Records the crash of a session with its current slices. Repeated calls have no effect.
-    /// `grain` is the precision of the times.
+    /// `precision` is the precision of the times.
     pub fn note_crash(
         &mut self,
         at: Time,
         session: SessionId,
         assignment: &Assignment,
-        grain: Duration,
+        precision: Duration,
     ) {
         let Some(task) = assignment.tasks.get(&session) else { return };
         if self.crashes.iter().any(|crash| crash.session == session) {
@@ -187,17 +187,17 @@ impl CrashHistory {
         };
         let held = assignment
             .of(session)
-            .map(|(slice, replica)| (slice, at.since(since(replica.since)) + grain));
-        let noted = CrashRecord {
+            .map(|(slice, replica)| (slice, at.since(since(replica.since)) + precision));
+        let record = CrashRecord {
             session,
             task: task.info.name.clone(),
             incarnation: task.info.incarnation,
             at,
-            lived: at.since(joined) + grain,
+            lived: at.since(joined) + precision,
             tasks: assignment.serving_tasks().count(),
             held: held.take(HELD_MAX).collect(),
         };
-        self.crashes.push_back(noted);
+        self.crashes.push_back(record);
         self.crashes.drain(..self.crashes.len().saturating_sub(CRASHES_MAX));
     }
 
@@ -227,24 +227,25 @@ impl CrashHistory {
         self.crashes.iter_mut().for_each(|crash| crash.held.clear());
     }
 
-    /// Returns the ranges to quarantine, if there is evidence from at least `after` crashes. Zero:
-    /// never.
-    pub fn propose(&mut self, now: Time, after: u32) -> Option<QuarantineProposal> {
+    /// Returns the ranges to quarantine, if there is evidence from at least `min_crashes` crashes.
+    /// Zero: never.
+    pub fn propose(&mut self, now: Time, min_crashes: u32) -> Option<QuarantineProposal> {
         self.crashes.retain(|crash| now.since(crash.at) < REMEMBERED);
-        if after == 0 || self.crashes.len() < (after as usize).max(2) {
+        if min_crashes == 0 || self.crashes.len() < (min_crashes as usize).max(2) {
             return None;
         }
         let suspects = self.suspects();
-        let worth = suspects.into_iter().filter(|SuspectRanges { crashes, slices }| {
-            crashes.len() >= (after as usize).max(2) && self.is_beyond_chance(now, crashes, slices)
+        let significant = suspects.into_iter().filter(|SuspectRanges { crashes, slices }| {
+            crashes.len() >= (min_crashes as usize).max(2)
+                && self.is_beyond_chance(now, crashes, slices)
         });
         // The most crashes win, and then the fewest keys.
-        let SuspectRanges { crashes, slices } = worth.max_by(|a, b| {
+        let SuspectRanges { crashes, slices } = significant.max_by(|a, b| {
             let by_crashes = a.crashes.len().cmp(&b.crashes.len());
             by_crashes.then_with(|| width(&b.slices).cmp(&width(&a.slices)))
         })?;
         let evidence = |SuspectCrash { index, held }: &SuspectCrash| {
-            let CrashRecord { session, task, at, .. } = &self.crashes[*place];
+            let CrashRecord { session, task, at, .. } = &self.crashes[*index];
             Crash { session: *session, task: task.clone(), before: now.since(*at), held: *held }
         };
         let evidence = crashes.iter().map(evidence).collect();
@@ -261,15 +262,15 @@ impl CrashHistory {
         let mut suspects: BTreeMap<Vec<usize>, (Vec<Duration>, Vec<Slice>)> = BTreeMap::new();
         let edges: Vec<_> = edges.into_iter().collect();
         for (at, first) in edges.iter().enumerate() {
-            let (places, times) = self.holders(*first);
-            if places.len() < 2 {
+            let (indexes, times) = self.holders(*first);
+            if indexes.len() < 2 {
                 continue;
             }
             let next = edges.get(at + 1).and_then(|next| next.previous());
             let last = next.unwrap_or(SliceKey::MAX);
             let range = Slice::new(*first, last).expect("edges are in order");
             let (longest, slices) =
-                suspects.entry(places).or_insert_with(|| (times.clone(), Vec::new()));
+                suspects.entry(indexes).or_insert_with(|| (times.clone(), Vec::new()));
             for (longest, time) in longest.iter_mut().zip(times) {
                 *longest = time.max(*longest);
             }
@@ -277,8 +278,8 @@ impl CrashHistory {
         }
         suspects
             .into_iter()
-            .map(|(places, (times, slices))| {
-                let crashes = places.into_iter().zip(times);
+            .map(|(indexes, (times, slices))| {
+                let crashes = indexes.into_iter().zip(times);
                 let crashes = crashes.map(|(index, held)| SuspectCrash { index, held }).collect();
                 SuspectRanges { crashes, slices: union(slices) }
             })
@@ -290,9 +291,9 @@ impl CrashHistory {
     /// it became fatal.
     fn holders(&self, key: SliceKey) -> (Vec<usize>, Vec<Duration>) {
         let held = self.crashes.iter().enumerate();
-        let held = held.filter_map(|(place, crash)| Some((place, crash.held_for(key)?)));
+        let held = held.filter_map(|(index, crash)| Some((index, crash.held_for(key)?)));
         let held: Vec<(usize, Duration)> = held.collect();
-        let from = held.iter().rposition(|(_, held)| *held > SOON).unwrap_or(0);
+        let from = held.iter().rposition(|(_, held)| *held > CRASH_DELAY_MAX).unwrap_or(0);
         held[from..].iter().copied().unzip()
     }
 
@@ -300,36 +301,39 @@ impl CrashHistory {
     /// tasks, and the range must be at most half of the last task's keys.
     fn is_beyond_chance(&self, now: Time, crashes: &[SuspectCrash], slices: &[Slice]) -> bool {
         debug_assert!(crashes.len() > 1, "one crash is no pattern");
-        let noted = |crash: &SuspectCrash| &self.crashes[crash.index];
-        let first = noted(&crashes[0]);
-        let last = noted(&crashes[crashes.len() - 1]);
-        let names: BTreeSet<&TaskName> = crashes.iter().map(|crash| &noted(crash).task).collect();
-        let had: u128 = last.held.iter().map(|(slice, _)| slice.width()).sum();
-        if names.len() < 2 || slices.len() > QUARANTINES_MAX || width(slices) * 2 > had {
+        let record = |crash: &SuspectCrash| &self.crashes[crash.index];
+        let first = record(&crashes[0]);
+        let last = record(&crashes[crashes.len() - 1]);
+        let names: BTreeSet<&TaskName> = crashes.iter().map(|crash| &record(crash).task).collect();
+        let last_width: u128 = last.held.iter().map(|(slice, _)| slice.width()).sum();
+        if names.len() < 2 || slices.len() > QUARANTINES_MAX || width(slices) * 2 > last_width {
             return false;
         }
         // The rate of crashes for other reasons.
         let others = (self.crashes.len() - crashes.len()) as f64;
-        let watched = now.since(self.began).min(REMEMBERED).as_secs_f64().max(1.0);
-        let mut hits = first.held.len() as f64;
-        let mut soon = 1.0;
+        let observed_seconds = now.since(self.began).min(REMEMBERED).as_secs_f64().max(1.0);
+        let mut holder_chance = first.held.len() as f64;
+        let mut timing_chance = 1.0;
         for SuspectCrash { index, held } in &crashes[1..] {
-            let CrashRecord { lived, tasks, .. } = &self.crashes[*place];
-            hits /= (*tasks).max(1) as f64;
+            let CrashRecord { lived, tasks, .. } = &self.crashes[*index];
+            holder_chance /= (*tasks).max(1) as f64;
             let held = held.as_secs_f64();
-            soon *= (held / lived.as_secs_f64().max(held)).max(others / watched * held).min(1.0);
+            timing_chance *= (held / lived.as_secs_f64().max(held))
+                .max(others / observed_seconds * held)
+                .min(1.0);
         }
         // All crashes from the first to the last of these, with or without the range.
         let all = crashes[crashes.len() - 1].index - crashes[0].index + 1;
-        hits.min(1.0) * soon * binomial(all - 1, crashes.len() - 1) <= UNLIKELY
+        holder_chance.min(1.0) * timing_chance * binomial(all - 1, crashes.len() - 1)
+            <= SIGNIFICANCE_LEVEL
     }
 }
 
 impl CrashRecord {
     /// Returns how long the task had held a key, if it held it.
     fn held_for(&self, key: SliceKey) -> Option<Duration> {
-        let place = self.held.partition_point(|(slice, _)| slice.last() < key);
-        self.held.get(place).filter(|(slice, _)| slice.contains(key)).map(|(_, held)| *held)
+        let index = self.held.partition_point(|(slice, _)| slice.last() < key);
+        self.held.get(index).filter(|(slice, _)| slice.contains(key)).map(|(_, held)| *held)
     }
 }
 
@@ -439,7 +443,10 @@ mod tests {
                 assert_eq!(verdict.is_some(), crash == 3, "{tasks} tasks, crash {crash}");
                 let Some(verdict) = verdict else { continue };
                 assert_eq!(verdict.crashes.len(), 3);
-                assert!(verdict.crashes[0].held > SOON, "the key was there before its request");
+                assert!(
+                    verdict.crashes[0].held > CRASH_DELAY_MAX,
+                    "the key was there before its request"
+                );
                 assert!(verdict.slices.iter().any(|slice| slice.contains(key)));
                 let share = width(&verdict.slices) as f64 / 2_f64.powi(64);
                 assert!(share < 0.05, "{tasks} tasks: {share} of all keys");

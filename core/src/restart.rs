@@ -41,14 +41,14 @@ pub struct Restarts {
 #[derive(Clone, Debug)]
 struct KnownTask {
     session: SessionId,
-    leaves: bool,
+    is_draining: bool,
 }
 
 /// Why a task may not restart now.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestartDenied {
     /// The limit of unavailable tasks is reached.
-    #[error("{limit} may be unavailable at once, and {} (`max_unavailable` in the job's spec)", listed(.others))]
+    #[error("{limit} may be unavailable at once, and {} (`max_unavailable` in the job's spec)", describe_tasks(.others))]
     Others {
         /// The number of tasks that may be unavailable.
         limit: usize,
@@ -84,8 +84,8 @@ named_enum! {
 }
 
 /// Names the first tasks that are unavailable, and counts the others.
-fn listed(tasks: &[(TaskName, Unavailability)]) -> String {
-    let named = tasks.iter().take(NAMED_MAX).map(|(name, how)| format!("{name} {how}"));
+fn describe_tasks(tasks: &[(TaskName, Unavailability)]) -> String {
+    let named = tasks.iter().take(NAMED_MAX).map(|(name, reason)| format!("{name} {reason}"));
     let named = named.collect::<Vec<_>>().join(", ");
     match tasks.len().saturating_sub(NAMED_MAX) {
         0 => named,
@@ -108,8 +108,8 @@ impl Restarts {
         self.expire(now);
         self.grace_periods.sync(now, job);
         let tasks = job.assignment.tasks.values().map(|task| {
-            let leaves = task.phase == TaskPhase::Draining;
-            (task.info.name.clone(), KnownTask { session: task.session, leaves })
+            let is_draining = task.phase == TaskPhase::Draining;
+            (task.info.name.clone(), KnownTask { session: task.session, is_draining })
         });
         let before = std::mem::replace(&mut self.known_tasks, tasks.collect());
         let tasks = &self.known_tasks;
@@ -119,7 +119,7 @@ impl Restarts {
         let departed = before.into_keys().filter(|name| !tasks.contains_key(name));
         self.absences.note_departures(now, departed);
         self.permits.remove_used(|name, session| {
-            tasks.get(name).is_some_and(|task| task.session == session && !task.leaves)
+            tasks.get(name).is_some_and(|task| task.session == session && !task.is_draining)
         });
     }
 
@@ -144,36 +144,38 @@ impl Restarts {
         now: Time,
         job: &Job,
         task: &TaskName,
-        hears: impl Fn(SessionId) -> bool,
+        is_connected: impl Fn(SessionId) -> bool,
     ) -> Result<(), RestartDenied> {
         self.expire(now);
         if let Some(until) = self.permits.unknown_until() {
             return Err(RestartDenied::Unknown(until.since(now)));
         }
-        let others = self.other_unavailable_tasks(job, task, &hears);
+        let others = self.other_unavailable_tasks(job, task, &is_connected);
         let tasks = job.assignment.tasks.len() + self.absences.tasks().len();
         let limit = job.spec.max_unavailable.of(tasks);
         if others.len() >= limit {
             return Err(RestartDenied::Others { limit, others: others.into_iter().collect() });
         }
-        let stays = |session: SessionId| {
+        let stays_available = |session: SessionId| {
             let other = &job.assignment.tasks[&session];
             other.phase == TaskPhase::Serving
                 && other.info.name != *task
-                && hears(session)
+                && is_connected(session)
                 && !self.permits.contains(&other.info.name)
         };
         let replicated = job.spec.replicas.min > 1;
         let hands_off =
             job.spec.consistency == Consistency::Exclusive && job.spec.local_disks.is_none();
-        if (replicated || hands_off) && !job.assignment.tasks.keys().any(|other| stays(*other)) {
+        if (replicated || hands_off)
+            && !job.assignment.tasks.keys().any(|other| stays_available(*other))
+        {
             return Err(RestartDenied::Alone);
         }
-        if replicated && let Some(slice) = last_replica(job, task, stays) {
+        if replicated && let Some(slice) = last_replica(job, task, stays_available) {
             return Err(RestartDenied::LastReplica(slice));
         }
-        if let Some(seen) = self.known_tasks.get(task) {
-            self.permits.grant(now, task.clone(), seen.session);
+        if let Some(known) = self.known_tasks.get(task) {
+            self.permits.grant(now, task.clone(), known.session);
         }
         Ok(())
     }
@@ -183,28 +185,38 @@ impl Restarts {
         &self,
         job: &Job,
         task: &TaskName,
-        hears: impl Fn(SessionId) -> bool,
+        is_connected: impl Fn(SessionId) -> bool,
     ) -> BTreeMap<TaskName, Unavailability> {
-        let waited = job.reserved.keys().filter(|name| !self.known_tasks.contains_key(*name));
-        let away = self.absences.tasks().chain(waited).map(|name| (name, Unavailability::Away));
-        let silent = self.known_tasks.iter().filter(|(_, seen)| !hears(seen.session));
-        let silent = silent.map(|(name, _)| (name, Unavailability::Silent));
-        let told = self.permits.tasks().map(|name| (name, Unavailability::Permitted));
-        let leaving = self.known_tasks.iter().filter(|(_, seen)| seen.leaves);
+        let reserved = job.reserved.keys().filter(|name| !self.known_tasks.contains_key(*name));
+        let away = self.absences.tasks().chain(reserved).map(|name| (name, Unavailability::Away));
+        let disconnected =
+            self.known_tasks.iter().filter(|(_, known)| !is_connected(known.session));
+        let disconnected = disconnected.map(|(name, _)| (name, Unavailability::Silent));
+        let permitted = self.permits.tasks().map(|name| (name, Unavailability::Permitted));
+        let leaving = self.known_tasks.iter().filter(|(_, known)| known.is_draining);
         let leaving = leaving.map(|(name, _)| (name, Unavailability::Leaves));
-        let all = away.chain(silent).chain(told).chain(leaving).filter(|(name, _)| *name != task);
-        all.map(|(name, how)| (name.clone(), how)).collect()
+        let all = away
+            .chain(disconnected)
+            .chain(permitted)
+            .chain(leaving)
+            .filter(|(name, _)| *name != task);
+        all.map(|(name, reason)| (name.clone(), reason)).collect()
     }
 }
 
 /// Finds a slice of a task without another replica that stays.
-fn last_replica(job: &Job, task: &TaskName, stays: impl Fn(SessionId) -> bool) -> Option<Slice> {
+fn last_replica(
+    job: &Job,
+    task: &TaskName,
+    stays_available: impl Fn(SessionId) -> bool,
+) -> Option<Slice> {
     let tasks = &job.assignment.tasks;
     let own = tasks.values().find(|known| known.info.name == *task)?.session;
     let mut slices = job.assignment.slices.iter();
     let last = slices.find(|(_, assigned)| {
         let mut others = assigned.replicas.as_slice().iter();
-        assigned.replicas.of(own).is_some() && !others.any(|replica| stays(replica.session))
+        assigned.replicas.of(own).is_some()
+            && !others.any(|replica| stays_available(replica.session))
     });
     last.map(|(slice, _)| slice)
 }

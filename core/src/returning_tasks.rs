@@ -19,9 +19,9 @@ use crate::task::SessionId;
 use crate::time::Time;
 
 /// How long the slices are meant for the returned task. The plan that places them follows at once.
-const GIVEN_WITHIN: Duration = Duration::from_secs(5);
+const RETURN_WINDOW: Duration = Duration::from_secs(5);
 /// If a task crashes again within this time, the cause is probably the same.
-pub(crate) const AGAIN: Duration = Duration::from_secs(30);
+pub(crate) const REPEAT_CRASH_WINDOW: Duration = Duration::from_secs(30);
 
 /// The slices of tasks that crashed recently and were replaced by a new process.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +40,7 @@ struct LastCrash {
 impl ReturningTasks {
     /// Records the slices of a session that is about to be replaced.
     pub fn note_crash(&mut self, now: Time, session: SessionId, assignment: &Assignment) {
-        self.0.retain(|_, crash| now.since(crash.at) < AGAIN);
+        self.0.retain(|_, crash| now.since(crash.at) < REPEAT_CRASH_WINDOW);
         let Some(task) = assignment.tasks.get(&session) else { return };
         let before = self.0.get(&task.info.name);
         if before.is_some_and(|crash| crash.session == session) {
@@ -55,7 +55,7 @@ impl ReturningTasks {
 
     /// Returns the slices of crashed tasks in order, each with the session that should get it.
     pub fn slices_to_return(&self, now: Time, assignment: &Assignment) -> Vec<(Slice, SessionId)> {
-        let recent = self.0.iter().filter(|(_, crash)| now.since(crash.at) < GIVEN_WITHIN);
+        let recent = self.0.iter().filter(|(_, crash)| now.since(crash.at) < RETURN_WINDOW);
         let due = recent.flat_map(|(name, crash)| {
             let slices = crash.slices.iter().copied();
             slices.zip(next_owners(name, crash, assignment).into_iter().cycle())

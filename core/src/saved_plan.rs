@@ -24,7 +24,7 @@ pub struct SavedPlan {
     change: Vec<Command>,
     moves: Option<Plan>,
     /// `None` if the plan creates the job.
-    made_for: Option<Basis>,
+    basis: Option<Basis>,
 }
 
 /// The parts of a job that make a plan void if they change.
@@ -75,7 +75,7 @@ impl SavedPlan {
         Self {
             change: preview.commands.iter().filter(|it| !is_plan(it)).cloned().collect(),
             moves: plan.filter(|plan| !plan.edits.is_empty()).cloned(),
-            made_for: state.jobs.get(&job).map(Basis::from),
+            basis: state.jobs.get(&job).map(Basis::from),
             job,
         }
     }
@@ -89,7 +89,7 @@ impl SavedPlan {
     /// slices since.
     pub fn execution(&self, state: &ClusterState) -> Result<PlanExecution, SavedPlanError> {
         let outdated = |changes| SavedPlanError::Outdated { job: self.job.clone(), changes };
-        let Some(made_for) = &self.made_for else {
+        let Some(basis) = &self.basis else {
             if state.jobs.contains_key(&self.job) {
                 return Err(outdated("it did not exist then".to_owned()));
             }
@@ -97,7 +97,7 @@ impl SavedPlan {
             return Ok(PlanExecution { command, moves: 0, made: vec![], left_out: vec![] });
         };
         let job = state.job(&self.job)?;
-        let changes = made_for.changes_to(&Basis::from(job));
+        let changes = basis.changes_to(&Basis::from(job));
         if !changes.is_empty() {
             return Err(outdated(changes.join(", ")));
         }
@@ -199,14 +199,14 @@ impl RebasedPlan {
         for step in plan.moves() {
             let parts = slices.touching(step.slice);
             let parts: Vec<(_, bool)> =
-                parts.map(|(part, assigned)| (part, is_made(step, assigned))).collect();
-            for (part, is_made) in parts {
+                parts.map(|(part, assigned)| (part, is_done(step, assigned))).collect();
+            for (part, is_done) in parts {
                 let load = step.load.share(part.width(), step.slice.width());
                 let part = Move { slice: part, load: load.min(step.load), ..*step };
                 // A slice in a hand-off cannot be split, so it may reach beyond the move.
                 let is_within = part.slice.overlap(step.slice) == Some(part.slice);
                 let edit = Edit::Move(part);
-                if is_made {
+                if is_done {
                     made.push(part);
                 } else if is_within && edit.apply(&mut slices, now, &plan::never_hands_over).is_ok()
                 {
@@ -223,7 +223,7 @@ impl RebasedPlan {
 }
 
 /// Returns true if the task of a move serves the slice already, or is about to.
-fn is_made(step: &Move, assigned: &SliceAssignment) -> bool {
+fn is_done(step: &Move, assigned: &SliceAssignment) -> bool {
     let settled = assigned.settled();
     let replicas = settled.as_ref().unwrap_or(&assigned.replicas);
     let serves = |session: Option<SessionId>| session.map(|it| replicas.of(it).is_some());

@@ -1,9 +1,9 @@
 //! Detects tasks that report load in another unit than the rest, by mistake or on purpose. One such
 //! report must not decide the placement of all keys.
 //!
-//! Heat gathers in few keys, and the balancer spreads it. So a task may carry a thousand times the
-//! load of others, but not on each of its slices. If the median slice of a task weighs a thousand
-//! times the mean slice of the others, the units differ, such as bytes and requests.
+//! Real load concentrates on few keys, and the balancer spreads it. So a task may carry a thousand
+//! times the load of others, but not on each of its slices. If the median slice of a task weighs a
+//! thousand times the mean slice of the others, the units differ, such as bytes and requests.
 //!
 //! The reported loads are then scaled: the task's median slice weighs as much as the mean slice of
 //! the others. The differences between the task's own slices still count.
@@ -16,12 +16,12 @@ use crate::load_table::UnitScale;
 use crate::report::Report;
 use crate::task::SessionId;
 
-/// A median slice above this multiple of the others' mean slice is no natural heat.
-const TIMES: u64 = 1_000;
+/// A median slice above this multiple of the others' mean slice indicates another unit.
+const MISMATCH_FACTOR: u64 = 1_000;
 /// With fewer slices, a hot key could be the median.
 const SLICES_MIN: usize = 8;
 /// The units that the other tasks must have counted for a comparison.
-const TELLING: u128 = 20;
+const SIGNIFICANT_UNITS: u128 = 20;
 
 /// Returns the tasks that report in another unit, judged by the newest report of each task.
 pub fn find_unit_mismatches<'a>(
@@ -34,13 +34,15 @@ pub fn find_unit_mismatches<'a>(
         let others = all - total;
         let count = slices - report.slices.len();
         let mean = u64::try_from(others / count.max(1) as u128).unwrap_or(u64::MAX);
-        let is_few = report.slices.len() < SLICES_MIN;
-        if is_few || mean == 0 || *total < others || !is_telling(others, report.window) {
+        let has_few_slices = report.slices.len() < SLICES_MIN;
+        if has_few_slices || mean == 0 || *total < others || !is_significant(others, report.window)
+        {
             return None;
         }
-        let middle = middle(report);
-        let is_odd = middle.milli() > mean.saturating_mul(TIMES);
-        is_odd.then_some((report.session, UnitScale { counts: Load::from_milli(mean), of: middle }))
+        let median = median(report);
+        let is_mismatch = median.milli() > mean.saturating_mul(MISMATCH_FACTOR);
+        is_mismatch
+            .then_some((report.session, UnitScale { counts: Load::from_milli(mean), of: median }))
     };
     reports.iter().filter_map(scale).collect()
 }
@@ -49,12 +51,12 @@ fn total(report: &Report) -> u128 {
     report.slices.iter().map(|(_, load)| u128::from(load.milli())).sum()
 }
 
-fn is_telling(load: u128, window: Duration) -> bool {
-    load * window.as_millis() >= TELLING * 1_000_000
+fn is_significant(load: u128, window: Duration) -> bool {
+    load * window.as_millis() >= SIGNIFICANT_UNITS * 1_000_000
 }
 
 /// Returns the median load of the reported slices.
-fn middle(report: &Report) -> Load {
+fn median(report: &Report) -> Load {
     let mut loads: Vec<Load> = report.slices.iter().map(|(_, load)| *load).collect();
     loads.sort_unstable();
     loads.get(loads.len() / 2).copied().unwrap_or_default()

@@ -1,15 +1,15 @@
 //! What a change of a job would do: the real state machine and the real planner, on copies of the
 //! live ones.
 //!
-//! The leader hears of the change as if it had just happened. For each command of the change:
+//! The leader handles the change as if it had just happened. For each command of the change:
 //!
 //! 1. *The state applies the command.* Until then the leader knows the job as it is. Afterwards the
 //!    state is ahead by one command. If it refuses the command, the preview ends, so no half of a
 //!    change is ever planned.
-//! 2. *The leader hears `Applied`.* Until then it ignores all messages from a new session, because
+//! 2. *The leader gets `Applied`.* Until then it ignores all messages from a new session, because
 //!    it does not know the session. Afterwards it knows the spec and the tasks, but the new task is
 //!    not connected.
-//! 3. *If the command began a session, the leader hears `Connected`.* Until then it does not even
+//! 3. *If the command began a session, the leader gets `Connected`.* Until then it does not even
 //!    out load, because a task seems to be away. Afterwards the new task counts like the others.
 //!
 //! Nobody carries out the actions that the leader returns meanwhile. So its urgent plans never
@@ -78,10 +78,10 @@ pub fn preview_change(
     let mut commands = commands(before, change)?;
     for command in &commands {
         let reply = state.apply(command.clone())?.reply;
-        let mut tell = |event| leader.handle(now, &state, event, &mut Vec::new());
-        tell(LeaderEvent::Applied { job: job.clone() });
+        let mut notify = |event| leader.handle(now, &state, event, &mut Vec::new());
+        notify(LeaderEvent::Applied { job: job.clone() });
         if let CommandReply::Session(session) = reply {
-            tell(LeaderEvent::Connected { job: job.clone(), session });
+            notify(LeaderEvent::Connected { job: job.clone(), session });
         }
     }
     let after = state.job(job)?.clone();
@@ -256,8 +256,8 @@ mod tests {
                         let serving = tasks.filter(|task| task.phase == TaskPhase::Serving);
                         let mut names: Vec<TaskName> =
                             serving.map(|task| task.info.name.clone()).collect();
-                        let place = prng.random_range(0..names.len() as u64) as usize;
-                        ProposedChange::Drain(vec![names.swap_remove(place)])
+                        let index = prng.random_range(0..names.len() as u64) as usize;
+                        ProposedChange::Drain(vec![names.swap_remove(index)])
                     }
                 };
                 let preview = scene.preview(change).unwrap();

@@ -38,7 +38,7 @@ impl PressureLimits {
         mean: u64,
     ) -> Self {
         if is_free {
-            return Self::of_metric(tuning, mean, EVEN);
+            return Self::of_metric(tuning, mean, INITIAL_BAND);
         }
         match round.policy.spec.band {
             Band::Adaptive(floor) => {
@@ -98,12 +98,12 @@ fn adaptive_width(floor: Ratio, round: &Round, tuning: &Tuning, serving: usize, 
     let deviations = unluckiest + u64::from(tuning.error_margin.millionths() / 1_000);
     let error = u64::from(round.forecast_error.millionths());
     let error = tuning.error_widens.of(scale(error, deviations, 1_000));
-    let lag = tuning.surprise_widens.of(u64::from(round.surprise.millionths()));
-    let wide = u64::from(floor.millionths()) + error + lag;
-    let most = u64::from(tuning.band_max.max(floor).millionths());
-    scale(mean, wide.min(most), 1_000_000)
+    let surprise = tuning.surprise_widens.of(u64::from(round.surprise.millionths()));
+    let width = u64::from(floor.millionths()) + error + surprise;
+    let max_width = u64::from(tuning.band_max.max(floor).millionths());
+    scale(mean, width.min(max_width), 1_000_000)
 }
 
 /// The band while nothing is measured. A task starts with 32 slices, so one more or less is three
 /// percent.
-const EVEN: Ratio = Ratio::percent(3);
+const INITIAL_BAND: Ratio = Ratio::percent(3);

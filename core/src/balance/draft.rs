@@ -61,17 +61,17 @@ pub(super) struct Draft<'a> {
     totals: LoadTotals,
     /// The load that may still move to even it out.
     pub(super) budget: ChurnBudget,
-    pub(super) patience: Patience,
+    pub(super) spike_wait: SpikeWait,
     /// All edits, each move with its reason.
     log: EditLog,
 }
 
-/// How a round treats an excess of load.
+/// The wait before excess load is moved, in case it is only a spike.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Patience {
+pub(super) struct SpikeWait {
     /// Whether load is not evened out, because the excess is new.
     pub(super) waits: bool,
-    /// For how many later rounds an excess would wait.
+    /// For how many later rounds excess load would be tolerated.
     pub(super) rounds_left: u32,
 }
 
@@ -124,7 +124,7 @@ impl<'a> Draft<'a> {
             meters,
             totals,
             budget,
-            patience: Patience::default(),
+            spike_wait: SpikeWait::default(),
             log: EditLog::default(),
         };
         draft.vacant.retain(|part| !draft.fixed.is_moving(*part));
@@ -173,7 +173,7 @@ impl<'a> Draft<'a> {
                 self.imbalance(|holder| holder.load),
             ),
             total: Load::from_milli(self.totals.load),
-            patience: self.patience.rounds_left,
+            patience: self.spike_wait.rounds_left,
         }
     }
 
@@ -256,8 +256,8 @@ impl Draft<'_> {
             let new = old.filter(|holder| Some(*holder) != from).chain(to).collect();
             self.put(part, new);
         }
-        // Other replicas change little, so they keep their place.
-        from.into_iter().chain(to).for_each(|holder| self.holders.sort_again(holder));
+        // Other replicas change little, so they keep their position in the order by key space.
+        from.into_iter().chain(to).for_each(|holder| self.holders.update_order(holder));
     }
 
     /// Moves a part to even out load, and charges the budget.
@@ -273,7 +273,8 @@ impl Draft<'_> {
         self.share(self.budget.meter, part)
     }
 
-    /// Begins a budget in the units of a metric, for a round whose load says nothing.
+    /// Begins a budget in the units of a metric, for a round with too few requests to judge the
+    /// load.
     pub(super) fn budget_by(&mut self, meter: MeterId) {
         let total = self.holders.all().map(|holder| self.meters[meter].held(holder)).sum();
         let amounts = [total, self.meters[meter].limits.mean];

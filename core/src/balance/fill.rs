@@ -21,7 +21,7 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
         order.take_while(|(pressure, _)| *pressure < limits.floor).map(|(_, cold)| cold).collect();
     for taker in cold {
         for _ in 0..draft.slices.count() {
-            let Some((part, from)) = next(draft, taker) else { break };
+            let Some((part, from)) = next_move(draft, taker) else { break };
             draft.even_out(part, from, taker, Reason::Fill);
         }
     }
@@ -29,11 +29,11 @@ pub(super) fn fill(draft: &mut Draft<'_>) {
 
 /// Finds the best part for the most loaded task to give to this one, such that both stay on their
 /// side of the mean.
-fn next(draft: &mut Draft<'_>, taker: HolderId) -> Option<(PartId, HolderId)> {
+fn next_move(draft: &mut Draft<'_>, taker: HolderId) -> Option<(PartId, HolderId)> {
     let limits = draft.meters[LOAD].limits;
     let (_, from) = draft.meters[LOAD].ordered().next_back().filter(|(_, from)| *from != taker)?;
-    let room = draft.meters[LOAD].room(taker, limits.fill_to);
-    let wanted = room.min(draft.budget.fill_left(taker));
+    let headroom = draft.meters[LOAD].headroom(taker, limits.fill_to);
+    let wanted = headroom.min(draft.budget.fill_left(taker));
     let spare = draft.meters[LOAD].above(from, limits.fill_to);
     let bound = wanted.min(spare).min(draft.budget.left());
     let fits = |draft: &Draft<'_>, part: PartId| {

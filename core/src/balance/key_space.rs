@@ -1,9 +1,9 @@
 //! Evens out key space, relative to the capacity of the tasks.
 //!
 //! Load is measured for a short time, and most keys are not asked for meanwhile. If load alone
-//! placed slices, each burst would leave its mark for good, and a new task would get few keys. So
-//! every round gives key space to tasks that have far too little of it, as long as that does not
-//! make the load less even.
+//! placed slices, each burst would skew the key space permanently, and a new task would get few
+//! keys. So every round gives key space to tasks that have far too little of it, as long as that
+//! does not make the load less even.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,12 +50,12 @@ pub(super) fn level(draft: &mut Draft<'_>) {
         cut_wide(draft, draft.slices.all().collect());
     }
     draft.holders.sort_by_space();
-    draft.replicas.list_parts(|holder| draft.holders[holder].crowding() > share);
+    draft.replicas.list_parts(|holder| draft.holders[holder].scaled_space() > share);
     let mut offers = BTreeMap::new();
     while let Some((_, to)) = takers.pop_first() {
-        if let Some((part, from)) = next(draft, &mut offers, to, share) {
+        if let Some((part, from)) = next_move(draft, &mut offers, to, share) {
             draft.even_out(part, from, to, Reason::Fill);
-            takers.insert((draft.holders[to].crowding(), to));
+            takers.insert((draft.holders[to].scaled_space(), to));
         }
     }
 }
@@ -65,15 +65,15 @@ fn even_share(draft: &Draft<'_>) -> u64 {
     scale(space_of(Slice::FULL), 1_000, draft.meters[LOAD].capacity())
 }
 
-/// Returns the tasks with room for load and far less key space than another, each after its key
+/// Returns the tasks with room for load and far less key space than another, ordered by their key
 /// space.
 fn takers(draft: &Draft<'_>, share: u64) -> BTreeSet<(u64, HolderId)> {
     let meter = &draft.meters[LOAD];
     let serving = || draft.holders.all().filter(|holder| meter.takes(*holder));
-    let spaces = || serving().map(|holder| (draft.holders[holder].crowding(), holder));
-    let most = spaces().map(|(space, _)| space).max().unwrap_or(0);
+    let spaces = || serving().map(|holder| (draft.holders[holder].scaled_space(), holder));
+    let max_space = spaces().map(|(space, _)| space).max().unwrap_or(0);
     let takes = |(space, holder): &(u64, HolderId)| {
-        most - space > BEGIN_GAP.of(share) && meter.pressure(*holder) <= meter.limits.mean
+        max_space - space > BEGIN_GAP.of(share) && meter.pressure(*holder) <= meter.limits.mean
     };
     spaces().filter(takes).collect()
 }
@@ -87,21 +87,21 @@ struct SparePart {
 
 /// Finds the next part for a taker, and its giver: the task with the most key space that has a part
 /// that fits. `offers` has the remaining spare parts of each giver so far.
-fn next(
+fn next_move(
     draft: &mut Draft<'_>,
     offers: &mut BTreeMap<HolderId, Vec<SparePart>>,
     to: HolderId,
     share: u64,
 ) -> Option<(PartId, HolderId)> {
-    let above = share.max(draft.holders[to].crowding() + END_GAP.of(share));
-    let mut tried = None;
+    let above = share.max(draft.holders[to].scaled_space() + END_GAP.of(share));
+    let mut last_giver = None;
     for _ in 0..GIVERS_MAX {
         let (space, from) =
-            draft.holders.next_emptier(tried).filter(|(space, _)| *space > above)?;
-        tried = Some((space, from));
+            draft.holders.next_emptier(last_giver).filter(|(space, _)| *space > above)?;
+        last_giver = Some((space, from));
         let parts = offers.entry(from).or_insert_with(|| spare_parts(draft, from, share));
-        if let Some(place) = first_fit(draft, parts, from, to) {
-            return Some((parts.remove(place).part, from));
+        if let Some(index) = first_fit(draft, parts, from, to) {
+            return Some((parts.remove(index).part, from));
         }
     }
     None
@@ -131,11 +131,12 @@ fn first_fit(
 ) -> Option<usize> {
     let meter = &draft.meters[LOAD];
     let on_smaller_task = |gap: u64| meter.weight_at(from, gap).min(meter.weight_at(to, gap));
-    let space_gap = on_smaller_task(draft.holders[from].crowding() - draft.holders[to].crowding());
+    let space_gap =
+        on_smaller_task(draft.holders[from].scaled_space() - draft.holders[to].scaled_space());
     let load_gap = on_smaller_task(meter.pressure(from).checked_sub(meter.pressure(to))?);
-    let room = meter.room(to, meter.limits.mean).min(load_gap / 2);
+    let headroom = meter.headroom(to, meter.limits.mean).min(load_gap / 2);
     parts.iter().position(|&SparePart { part, weight, space }| {
-        weight <= room
+        weight <= headroom
             && space < space_gap
             && draft.load(part).min(weight) <= draft.budget.left()
             && draft.budget.may_give(to, weight)
@@ -152,7 +153,7 @@ const NARROWEST: u64 = 256;
 /// A task takes key space if another has this much of an even share more. 15 % and 40 % do about
 /// the same.
 const BEGIN_GAP: Ratio = Ratio::percent(25);
-/// It goes on until it is this close to the givers: one or two slices.
+/// A task takes key space until it is this close to the givers: one or two slices.
 const END_GAP: Ratio = Ratio::percent(5);
 /// How many givers to try for a part. It bounds the work in a large job in which nothing fits.
 const GIVERS_MAX: usize = 64;

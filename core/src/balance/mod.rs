@@ -6,6 +6,16 @@
 //!
 //! Emergencies (an unserved slice, a leaving task) are always handled. Moves that only even out
 //! load spend a churn budget.
+//!
+//! The phases share these terms:
+//!
+//! - The *draft* is the assignment after the edits so far. Its slices are *parts*, and its tasks
+//!   are *holders*. A part moves from a *giver* to a *taker*.
+//! - A *meter* tracks one quantity to even out: the load, or a metric such as memory.
+//! - The *weight* of a part is its amount on a meter. For the load it includes the *reserve*, a
+//!   small assumed load on all keys.
+//! - The *pressure* of a holder is its weight, scaled to an *ordinary* task, which has capacity 1.
+//! - The *headroom* of a holder is the weight that it can take before it reaches a given pressure.
 
 mod ids;
 mod round;
@@ -55,8 +65,8 @@ fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     pin::give_back(&mut draft); // returns slices to tasks that are back
     place::place(&mut draft); // finds tasks for unserved slices
     replicate::replicate(&mut draft); // sets the replicas of hot slices
-    draft.patience = patience::decide(&draft); // lets a spike pass
-    if !draft.patience.waits {
+    draft.spike_wait = patience::decide(&draft); // lets a spike pass
+    if !draft.spike_wait.waits {
         key_space::level(&mut draft); // evens out key space
         shed::shed(&mut draft); // moves load off hot tasks
         fill::fill(&mut draft); // moves load to cold tasks

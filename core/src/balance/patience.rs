@@ -1,4 +1,4 @@
-//! Lets a new excess of load wait, so that a short spike moves nothing.
+//! Tolerates new excess load for a few rounds, so that a short spike moves nothing.
 //!
 //! A move costs cache misses, and it comes too late for a spike that is over. The job has one count
 //! for all tasks. With a count for each, a hot group would wait again on every task that it
@@ -6,25 +6,25 @@
 
 use std::time::Duration;
 
-use crate::balance::draft::{Draft, Patience};
+use crate::balance::draft::{Draft, SpikeWait};
 use crate::balance::ids::LOAD;
 
-/// An excess waits for this many rounds, or fewer if they take longer than `WAIT_MAX`.
+/// Excess load is tolerated for this many rounds, or fewer if they take longer than `WAIT_MAX`.
 const ROUNDS: u32 = 3;
 /// The longest wait. If rounds are as long as this, their measurements hide spikes anyway.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Decides whether this round waits, and how many later ones may.
-pub(super) fn decide(draft: &Draft<'_>) -> Patience {
+pub(super) fn decide(draft: &Draft<'_>) -> SpikeWait {
     let round = draft.round;
     let meter = &draft.meters[LOAD];
     // The job is new, or its tasks change. An excess that follows is no spike.
     if round.fresh || round.policy.frozen || draft.holders.has_newcomer() {
-        Patience::default()
+        SpikeWait::default()
     } else if meter.peak() <= meter.limits.ceiling {
-        Patience { waits: false, rounds_left: rounds_to_wait(round.policy.spec.balance_every) }
+        SpikeWait { waits: false, rounds_left: rounds_to_wait(round.policy.spec.balance_every) }
     } else {
-        Patience { waits: round.patience > 0, rounds_left: round.patience.saturating_sub(1) }
+        SpikeWait { waits: round.patience > 0, rounds_left: round.patience.saturating_sub(1) }
     }
 }
 

@@ -24,8 +24,8 @@ pub(super) fn pin(draft: &mut Draft<'_>) {
     }
     for home in &round.policy.spec.homes {
         for part in parts_within(draft, home.slice) {
-            let away: Vec<HolderId> = draft.replicas.of(part).to_vec();
-            for holder in away {
+            let holders: Vec<HolderId> = draft.replicas.of(part).to_vec();
+            for holder in holders {
                 if draft.fixed.has(part) || draft.may_hold(part, holder, Some(holder)) {
                     continue;
                 }
@@ -43,14 +43,14 @@ pub(super) fn quarantine(draft: &mut Draft<'_>) {
     let round = draft.round;
     for range in &round.policy.quarantines {
         let task = round.assignment.tasks.values().find(|task| task.info.name == range.task);
-        let there = task.and_then(|task| draft.holders.find(task.session));
-        let keeper = there.filter(|holder| draft.holders[*holder].stays);
+        let registered = task.and_then(|task| draft.holders.find(task.session));
+        let keeper = registered.filter(|holder| draft.holders[*holder].stays);
         for part in parts_within(draft, range.slice) {
             if let Some(keeper) = keeper {
                 if draft.replicas.of(part) != [keeper] {
                     draft.assign(part, vec![keeper], Reason::Confine);
                 }
-            } else if there.is_some() {
+            } else if registered.is_some() {
                 // The keeper is about to stop, so another task has to take them.
                 continue;
             }
@@ -69,11 +69,11 @@ pub(super) fn give_back(draft: &mut Draft<'_>) {
         let Some(to) = to else { continue };
         let from = former.from.and_then(|from| draft.holders.find(from));
         for part in parts_within(draft, former.slice) {
-            let is_as_known = match from {
+            let is_unchanged = match from {
                 Some(from) => draft.replicas.has(part, from),
                 None => draft.replicas.of(part).is_empty(),
             };
-            if is_as_known && !draft.fixed.has(part) && draft.may_take(part, to, from) {
+            if is_unchanged && !draft.fixed.has(part) && draft.may_take(part, to, from) {
                 draft.shift(part, from, Some(to), Reason::Fill);
             }
         }

@@ -42,7 +42,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
         // A pinned part is served by that one task, however many replicas the spec asks for.
         let wanted = match draft.fixed.has(part) {
             true => 1,
-            false => wanted.max(orphans_need(draft, part)),
+            false => wanted.max(replicas_for_unserved(draft, part)),
         };
         while draft.replicas.of(part).len() < wanted {
             let reason = match draft.replicas.of(part) {
@@ -50,7 +50,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
                 [] => Reason::First,
                 _ => Reason::Replicate,
             };
-            let Some(to) = next(draft, part, None) else { break };
+            let Some(to) = choose_taker(draft, part, None) else { break };
             draft.shift(part, None, Some(to), reason);
         }
     }
@@ -80,7 +80,7 @@ fn take_along(draft: &mut Draft<'_>, run: Range<usize>, taken: PartId, from: Hol
 
 /// Returns the number of replicas for an unserved part. All of its load has to move anyway, so it
 /// gets as many replicas at once as a hot slice.
-fn orphans_need(draft: &Draft<'_>, part: PartId) -> usize {
+fn replicas_for_unserved(draft: &Draft<'_>, part: PartId) -> usize {
     let Draft { round, tuning, .. } = draft;
     let weight = draft.meters[LOAD].weight(part);
     let mean = draft.meters[LOAD].limits.mean;
@@ -88,8 +88,9 @@ fn orphans_need(draft: &Draft<'_>, part: PartId) -> usize {
     if is_light || round.policy.frozen || !draft.replicas.of(part).is_empty() {
         return 0;
     }
-    let most = (round.policy.spec.replicas.max as usize).min(draft.holders.serving_count());
-    usize::try_from(weight.div_ceil(tuning.grow_to.of(mean).max(1))).map_or(most, |n| n.min(most))
+    let max_replicas = (round.policy.spec.replicas.max as usize).min(draft.holders.serving_count());
+    usize::try_from(weight.div_ceil(tuning.grow_to.of(mean).max(1)))
+        .map_or(max_replicas, |n| n.min(max_replicas))
 }
 
 fn is_vacant(draft: &Draft<'_>, part: PartId, wanted: usize) -> bool {
@@ -103,7 +104,7 @@ fn eviction_reason(draft: &Draft<'_>, from: HolderId) -> Reason {
 
 fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
     let reason = eviction_reason(draft, from);
-    match next(draft, part, Some(from)) {
+    match choose_taker(draft, part, Some(from)) {
         Some(to) => draft.shift(part, Some(from), Some(to), reason),
         // All other tasks have the part already, so it has enough replicas without this one.
         None if draft.replicas.of(part).len() > 1 => {
@@ -116,7 +117,7 @@ fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
 
 /// Finds the best task for a part. The newest revision and the home region come first where there
 /// is a choice.
-fn next(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
+fn choose_taker(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     if let Some(back) = draft.returned(part).filter(|back| draft.may_take(part, *back, from)) {
         return Some(back);
     }
@@ -128,7 +129,7 @@ fn next(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<H
             return Some(to);
         }
     }
-    least_pressed(draft, part, from)
+    least_loaded(draft, part, from)
 }
 
 /// Finds the task with the least key space that may have a part.
@@ -139,7 +140,7 @@ fn emptiest(draft: &Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<H
 }
 
 /// Finds the least loaded task that may have a part.
-fn least_pressed(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
+fn least_loaded(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
     draft.meters[LOAD].sort();
     let draft = &*draft;
     let coldest = || draft.meters[LOAD].ordered().map(|(_, holder)| holder);
@@ -159,12 +160,12 @@ fn newest(
     draft: &Draft<'_>,
     part: PartId,
     from: Option<HolderId>,
-    mut among: impl Iterator<Item = HolderId>,
+    mut candidates: impl Iterator<Item = HolderId>,
 ) -> Option<HolderId> {
     let limit = draft.meters[LOAD].limits.ceiling;
-    let has_room = |holder: HolderId| draft.meters[LOAD].pressure(holder) < limit;
-    let is_newest = |holder: HolderId| draft.holders[holder].newest && has_room(holder);
-    among.find(|holder| is_newest(*holder) && draft.may_take(part, *holder, from))
+    let has_headroom = |holder: HolderId| draft.meters[LOAD].pressure(holder) < limit;
+    let is_newest = |holder: HolderId| draft.holders[holder].newest && has_headroom(holder);
+    candidates.find(|holder| is_newest(*holder) && draft.may_take(part, *holder, from))
 }
 
 /// How many of the least loaded tasks to try before accepting any.

@@ -76,14 +76,14 @@ impl RoundPreview {
             ceiling: ceiling(LOAD),
             metrics: draft.meters.metrics().map(metric).collect(),
             budget_left: Load::from_milli(draft.budget.left()),
-            waits: draft.patience.waits,
+            waits: draft.spike_wait.waits,
             plan: draft.into_plan(),
         }
     }
 
     /// Finds a task.
     pub fn task(&self, session: SessionId) -> Option<&TaskPreview> {
-        let place = self.tasks.binary_search_by_key(&session, |task| task.session).ok()?;
-        Some(&self.tasks[place])
+        let index = self.tasks.binary_search_by_key(&session, |task| task.session).ok()?;
+        Some(&self.tasks[index])
     }
 }

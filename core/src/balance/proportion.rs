@@ -3,13 +3,13 @@
 use crate::load::Load;
 use crate::slice::Slice;
 
-/// Returns `value * times / over`, saturating.
-pub(super) fn scale(value: u64, times: u64, over: u64) -> u64 {
+/// Returns `value * numerator / denominator`, saturating.
+pub(super) fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
     // Most products fit in 64 bits, where a division costs far less.
-    if let Some(product) = value.checked_mul(times) {
-        return product / over.max(1);
+    if let Some(product) = value.checked_mul(numerator) {
+        return product / denominator.max(1);
     }
-    u64::try_from(u128::from(value) * u128::from(times) / u128::from(over.max(1)))
+    u64::try_from(u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1)))
         .unwrap_or(u64::MAX)
 }
 

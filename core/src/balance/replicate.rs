@@ -15,11 +15,11 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         return;
     }
     let bounds = draft.round.policy.spec.replicas;
-    let most = (bounds.max as usize).min(draft.holders.serving_count());
+    let max_replicas = (bounds.max as usize).min(draft.holders.serving_count());
     let min = (bounds.min as usize).min(draft.holders.serving_count()).max(1);
     let mean = draft.meters[LOAD].limits.mean;
     let tuning = draft.tuning;
-    let came = draft.holders.has_newcomer();
+    let has_newcomer = draft.holders.has_newcomer();
     let cuts = draft.slices.added();
     let mut heavy: Vec<PartId> = draft.heavy.iter().copied().chain(cuts).collect();
     heavy.sort_by_key(|part| Reverse(draft.meters[LOAD].weight(*part)));
@@ -32,39 +32,39 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         }
         // When a task joins without slices, another has probably left together with its replicas.
         // This makes up for them.
-        let is_eager = came && replicas > 1;
+        let is_eager = has_newcomer && replicas > 1;
         // The current number is enough while no replica carries more than `above`. Otherwise none
         // may carry more than `to`.
-        let enough = |weight: u64, above: Ratio, to: Ratio| {
+        let replicas_for = |weight: u64, above: Ratio, to: Ratio| {
             let above = if is_eager { to } else { above };
             match weight / replicas as u64 > above.of(mean) {
                 true => usize::try_from(weight.div_ceil(to.of(mean).max(1))).unwrap_or(usize::MAX),
                 false => replicas,
             }
         };
-        let now = enough(weight, tuning.grow_above, tuning.grow_to);
-        let long = enough(usual, tuning.split_above, tuning.split_to);
-        let wanted = now.max(long).min(most);
+        let needed_now = replicas_for(weight, tuning.grow_above, tuning.grow_to);
+        let needed_usually = replicas_for(usual, tuning.split_above, tuning.split_to);
+        let wanted = needed_now.max(needed_usually).min(max_replicas);
         let below = tuning.shrink_below.of(mean).max(1);
         let carried = weight.max(usual);
-        if replicas > most || (replicas > min && carried / (replicas as u64 - 1) < below) {
-            let kept = usize::try_from(carried.div_ceil(below)).unwrap_or(most);
-            shrink(draft, part, kept.min(replicas - 1).clamp(min, most));
+        if replicas > max_replicas || (replicas > min && carried / (replicas as u64 - 1) < below) {
+            let target = usize::try_from(carried.div_ceil(below)).unwrap_or(max_replicas);
+            shrink(draft, part, target.min(replicas - 1).clamp(min, max_replicas));
         } else if wanted > replicas && !draft.round.distrusts_load() {
             grow(draft, part, wanted);
         }
     }
 }
 
-fn shrink(draft: &mut Draft<'_>, part: PartId, kept: usize) {
+fn shrink(draft: &mut Draft<'_>, part: PartId, target: usize) {
     let mut holders = draft.replicas.of(part).to_vec();
     // Leaving tasks go first, then misplaced ones, then the most loaded.
     holders.sort_by_key(|holder| {
         let leaves = !draft.holders[*holder].serving;
-        let strays = !draft.may_hold(part, *holder, Some(*holder));
-        (leaves, strays, draft.meters[LOAD].pressure(*holder), *holder)
+        let is_misplaced = !draft.may_hold(part, *holder, Some(*holder));
+        (leaves, is_misplaced, draft.meters[LOAD].pressure(*holder), *holder)
     });
-    holders.truncate(kept);
+    holders.truncate(target);
     draft.assign(part, holders, Reason::Dereplicate);
 }
 

@@ -118,9 +118,10 @@ pub struct Round {
     pub fresh: bool,
     /// Whether no task has had enough requests to tell its load from chance.
     pub too_few_requests: bool,
-    /// Whether no request came since the last round. The loads are only fading memories then.
+    /// Whether no request came since the last round. The loads are then only decaying averages.
     pub idle: bool,
-    /// For how many rounds an excess of load waits, including this one. The last plan says so.
+    /// For how many rounds to tolerate excess load as a possible spike, including this one. The
+    /// value comes from the last plan.
     pub patience: u32,
     /// The balancing policy.
     pub policy: BalancePolicy,
@@ -161,8 +162,8 @@ impl Round {
         (self.too_few_requests || self.idle) && !self.fresh
     }
 
-    /// Returns true if load does not even keep a slice from moving for a metric. One idle round is
-    /// not enough for that.
+    /// Returns true if there are so few requests that moves for other metrics may ignore the load.
+    /// One idle round is not enough for that.
     pub const fn lacks_load(&self) -> bool {
         self.too_few_requests && !self.fresh
     }

@@ -31,29 +31,29 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
     if draft.budget.left() == 0 || draft.meters[meter].peak() <= limit {
         return;
     }
-    let was_over: Vec<bool> =
+    let was_overloaded: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
     // Only the next report tells which of the new pieces are heavy, so their holders wait for it.
     let mut stuck = match meter {
         LOAD => BTreeSet::new(),
-        _ => split_by_metric(draft, meter, &was_over),
+        _ => split_by_metric(draft, meter, &was_overloaded),
     };
-    draft.replicas.list_parts(|holder| was_over[holder.index()]);
+    draft.replicas.list_parts(|holder| was_overloaded[holder.index()]);
     draft.meters[meter].sort();
-    let mut solid = None;
+    let mut unsplittable = None;
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this
     // would go in circles.
     for _ in 0..4 * draft.holders.count() + 16 {
-        let over =
+        let overloaded =
             draft.meters[meter].ordered().rev().take_while(|(pressure, _)| *pressure > limit);
-        let Some(hot) = over.map(|(_, holder)| holder).find(|holder| !stuck.contains(holder))
+        let Some(hot) = overloaded.map(|(_, holder)| holder).find(|holder| !stuck.contains(holder))
         else {
             return;
         };
         give(draft, meter, hot);
         // The taker of a displaced part must make room. For a metric the load often forbids that.
-        let is_over = draft.meters[meter].pressure(hot) > limit;
-        if is_over && (meter != LOAD || !displace(draft, hot, &mut solid)) {
+        let is_overloaded = draft.meters[meter].pressure(hot) > limit;
+        if is_overloaded && (meter != LOAD || !displace(draft, hot, &mut unsplittable)) {
             stuck.insert(hot);
         }
     }
@@ -108,8 +108,8 @@ fn best_first(scores: impl Iterator<Item = (PartId, u64)>) -> Vec<PartId> {
 fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     let limits = draft.meters[meter].limits;
     let excess = draft.meters[meter].above(hot, limits.give_to);
-    let most = draft.parts_max();
-    if draft.slices.count() >= most || meter != LOAD {
+    let max_parts = draft.parts_max();
+    if draft.slices.count() >= max_parts || meter != LOAD {
         return;
     }
     let whole = |draft: &Draft<'_>, part: &PartId| {
@@ -125,8 +125,8 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     let Some(part) = heaviest else { return };
     let weight = draft.share(meter, part);
     let Some((_, to)) = draft.meters[meter].ordered().next() else { return };
-    let room = draft.meters[meter].room(to, limits.ceiling);
-    let piece = excess.min(room).min(draft.budget.left());
+    let headroom = draft.meters[meter].headroom(to, limits.ceiling);
+    let piece = excess.min(headroom).min(draft.budget.left());
     if piece == 0 || piece >= weight {
         return;
     }
@@ -144,28 +144,28 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     }
 }
 
-/// The way out when no single move helps, because two large parts met on one task. One of the two
-/// goes to a task with enough room beside its own unsplittable load. That task is then too hot, and
-/// sheds load that can be split.
+/// Relieves a task with two large parts, where no single move helps. One of the two goes to a task
+/// with enough room beside its own unsplittable load. That task is then too hot, and sheds load
+/// that can be split.
 ///
 /// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot
-/// be split. Returns false if no move helps. `known` is that load of each holder, computed on first
+/// be split. Returns false if no move helps. `cache` is that load of each holder, computed on first
 /// use and kept up to date.
-fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) -> bool {
+fn displace(draft: &mut Draft<'_>, hot: HolderId, cache: &mut Option<Vec<u64>>) -> bool {
     let limits = draft.meters[LOAD].limits;
     let excess = draft.meters[LOAD].above(hot, limits.give_to);
     let mut candidates: Vec<(u64, PartId)> = draft
         .replicas
         .parts_of(hot)
         .into_iter()
-        .filter(|part| is_solid(draft, *part) && !draft.fixed.has(*part))
+        .filter(|part| is_unsplittable(draft, *part) && !draft.fixed.has(*part))
         .map(|part| (draft.share(LOAD, part), part))
         .filter(|(share, _)| (1..=draft.budget.left()).contains(share))
         .collect();
     if candidates.is_empty() {
         return false;
     }
-    let solid = known.get_or_insert_with(|| solid(draft));
+    let unsplittable = cache.get_or_insert_with(|| unsplittable_loads(draft));
     candidates.sort_unstable();
     // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest
     // down.
@@ -177,21 +177,21 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) 
         // The part must be better off there than here, and the taker must be able to make room for
         // it.
         let fits = |holder: HolderId| {
-            let after = solid[holder.index()] + share;
-            let room = draft.meters[LOAD].weight_at(holder, limits.give_to);
+            let after = unsplittable[holder.index()] + share;
+            let headroom = draft.meters[LOAD].weight_at(holder, limits.give_to);
             holder != hot
                 && draft.holders[holder].serving
-                && (after <= room || after < draft.meters[LOAD].weight_at(holder, pressure))
+                && (after <= headroom || after < draft.meters[LOAD].weight_at(holder, pressure))
                 && draft.may_take(part, holder, Some(hot))
         };
         let to = draft
             .holders
             .all()
             .filter(|holder| fits(*holder))
-            .min_by_key(|to| (solid[to.index()], draft.meters[LOAD].pressure(*to), *to));
+            .min_by_key(|to| (unsplittable[to.index()], draft.meters[LOAD].pressure(*to), *to));
         if let Some(to) = to {
-            solid[hot.index()] = solid[hot.index()].saturating_sub(share);
-            solid[to.index()] += share;
+            unsplittable[hot.index()] = unsplittable[hot.index()].saturating_sub(share);
+            unsplittable[to.index()] += share;
             draft.even_out(part, hot, to, Reason::Displace);
             return true;
         }
@@ -199,23 +199,23 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, known: &mut Option<Vec<u64>>) 
     false
 }
 
-fn is_solid(draft: &Draft<'_>, part: PartId) -> bool {
+fn is_unsplittable(draft: &Draft<'_>, part: PartId) -> bool {
     draft.replicas.of(part).len() > 1 || draft.slices.of(part).width() == 1
 }
 
 /// Sums the load of each holder that cannot be split: single keys, and replicas of slices with
 /// several holders.
-fn solid(draft: &Draft<'_>) -> Vec<u64> {
-    let mut solid = vec![0; draft.holders.count()];
+fn unsplittable_loads(draft: &Draft<'_>) -> Vec<u64> {
+    let mut unsplittable = vec![0; draft.holders.count()];
     for part in draft.slices.all() {
-        if draft.meters[LOAD].weight(part) > 0 && is_solid(draft, part) {
+        if draft.meters[LOAD].weight(part) > 0 && is_unsplittable(draft, part) {
             let share = draft.share(LOAD, part);
             for holder in draft.replicas.of(part) {
-                solid[holder.index()] += share;
+                unsplittable[holder.index()] += share;
             }
         }
     }
-    solid
+    unsplittable
 }
 
 #[cfg(test)]

@@ -17,15 +17,15 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen {
         return;
     }
-    let most = draft.parts_max();
-    let worth = draft.tuning.isolate_above.of(draft.meters[LOAD].limits.mean);
+    let max_parts = draft.parts_max();
+    let threshold = draft.tuning.isolate_above.of(draft.meters[LOAD].limits.mean);
     let round = draft.round;
     let mut hot: Vec<_> =
-        round.hot.iter().filter(|hot| hot.load.milli() > worth && worth > 0).collect();
+        round.hot.iter().filter(|hot| hot.load.milli() > threshold && threshold > 0).collect();
     // If there are more hot keys than slices left, the hottest come first.
     hot.sort_by_key(|hot| (Reverse(hot.load), hot.key));
     for hot in hot {
-        if draft.slices.count() + 2 > most {
+        if draft.slices.count() + 2 > max_parts {
             return;
         }
         cut_out(draft, hot.slice());
@@ -71,21 +71,21 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
     }
 }
 
-/// Splits the parts that are too heavy for balancing by a metric, on the holders that are `over`
-/// its limit. Returns the holders of these parts.
+/// Splits the parts that are too heavy for balancing by a metric, on the holders that are
+/// `overloaded` in that metric. Returns the holders of these parts.
 ///
 /// A metric is known only for whole slices. So this is a search, which each report takes one step
 /// further.
 pub(super) fn split_by_metric(
     draft: &mut Draft<'_>,
     meter: MeterId,
-    over: &[bool],
+    overloaded: &[bool],
 ) -> BTreeSet<HolderId> {
     let heavy = draft.tuning.grow_above.of(draft.meters[meter].limits.mean);
     let is_heavy = |part: &PartId| {
         draft.share(meter, *part) > heavy
             && !draft.fixed.has(*part)
-            && draft.replicas.of(*part).iter().any(|holder| over[holder.index()])
+            && draft.replicas.of(*part).iter().any(|holder| overloaded[holder.index()])
     };
     let mut holders = BTreeSet::new();
     for part in draft.slices.all().filter(is_heavy).collect::<Vec<_>>() {

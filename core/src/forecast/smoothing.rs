@@ -54,21 +54,27 @@ impl Smoothing {
     }
 
     /// Returns how many standard deviations a measurement of one of `slices` may be off by chance.
-    pub(super) fn news_above(self, slices: usize) -> f64 {
+    pub(super) fn change_threshold(self, slices: usize) -> f64 {
         // Of n slices the unluckiest is sqrt(2 ln n) deviations off.
         (2.0 * (slices.max(2) as f64).ln()).sqrt() + to_f64(self.change_margin())
     }
 
     /// Moves an estimate a little towards a measurement. If the two are more than `threshold`
     /// standard deviations apart, the measurement replaces the estimate.
-    pub(super) fn blend(self, old: Estimate, new: Load, window: Duration, news: f64) -> Estimate {
+    pub(super) fn blend(
+        self,
+        old: Estimate,
+        new: Load,
+        window: Duration,
+        threshold: f64,
+    ) -> Estimate {
         // Counts one unit as one request. Twice the root of a count has a standard deviation of
         // one, whatever the count (Anscombe, 1948). So a few more requests for a cold slice are not
         // significant.
         let counts = |load: Load| load.milli() as f64 * window.as_secs_f64() / 1_000.0;
-        let stable = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
-        let deviations = (stable(new) - stable(old.load())).abs();
-        if deviations > news {
+        let anscombe = |load: Load| 2.0 * (counts(load) + 0.375).sqrt();
+        let deviations = (anscombe(new) - anscombe(old.load())).abs();
+        if deviations > threshold {
             return Estimate::new(new, old.usual, 1);
         }
         let age = old.age.saturating_add(1);

@@ -56,11 +56,12 @@ impl CrashTracker {
         let mut old = std::mem::take(&mut self.keepers);
         for quarantine in &job.quarantines {
             let name = &quarantine.task;
-            let there = || job.assignment.tasks.values().any(|task| task.info.name == *name);
+            let is_registered =
+                || job.assignment.tasks.values().any(|task| task.info.name == *name);
             self.keepers.entry(name.clone()).or_insert_with(|| {
                 let keeper =
                     old.remove(name).unwrap_or(KeeperStatus { last_crash: now, away_since: None });
-                let away = if there() { None } else { keeper.away_since.or(Some(now)) };
+                let away = if is_registered() { None } else { keeper.away_since.or(Some(now)) };
                 KeeperStatus { away_since: away, ..keeper }
             });
         }
@@ -109,20 +110,21 @@ impl CrashTracker {
     pub(super) fn due_commands(&self, now: Time, job: &Job, loads: &LoadMonitor) -> Vec<Command> {
         let mut commands = Vec::new();
         for (keeper, KeeperStatus { last_crash, away_since }) in &self.keepers {
-            let kept = job.quarantines.iter().filter(|quarantine| quarantine.task == *keeper);
-            let is_void = |quarantine: &&Quarantine| {
+            let quarantines =
+                job.quarantines.iter().filter(|quarantine| quarantine.task == *keeper);
+            let is_obsolete = |quarantine: &&Quarantine| {
                 now.since(*last_crash) >= REMEMBERED
                     || quarantine.crashes.iter().any(|it| self.survivors.contains(&it.session))
             };
-            let (void, kept): (Vec<_>, Vec<_>) = kept.partition(is_void);
+            let (obsolete, quarantines): (Vec<_>, Vec<_>) = quarantines.partition(is_obsolete);
             let name = || job.spec.name.clone();
             let end = |it: &&Quarantine| Command::EndQuarantine { job: name(), slice: it.slice };
-            commands.extend(void.iter().map(end));
-            if !kept.is_empty()
+            commands.extend(obsolete.iter().map(end));
+            if !quarantines.is_empty()
                 && away_since.is_some_and(|away| now.since(away) >= KEEPER_ABSENCE_MAX)
                 && let Some(task) = next_keeper(job, loads)
             {
-                let slices = kept.iter().map(|it| it.slice).collect();
+                let slices = quarantines.iter().map(|it| it.slice).collect();
                 let crashes = Vec::new();
                 commands.push(Command::Quarantine { job: name(), slices, task, crashes });
             }
@@ -149,7 +151,8 @@ fn keeper_to_share(job: &Job) -> Option<TaskName> {
 fn next_keeper(job: &Job, loads: &LoadMonitor) -> Option<TaskName> {
     let is_keeper =
         |task: &Task| job.quarantines.iter().any(|quarantine| quarantine.task == task.info.name);
-    let free = job.assignment.serving_tasks().filter(|task| !is_keeper(task));
-    let least = free.min_by_key(|task| (loads.load_of(task.session), Reverse(task.session)))?;
-    Some(least.info.name.clone())
+    let candidates = job.assignment.serving_tasks().filter(|task| !is_keeper(task));
+    let least_loaded =
+        candidates.min_by_key(|task| (loads.load_of(task.session), Reverse(task.session)))?;
+    Some(least_loaded.info.name.clone())
 }

@@ -8,11 +8,11 @@ use crate::slice::Slice;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
-/// How long such a slice stays: twice as long as an owner may take by default. So a key that is
-/// always busy spends most of its time outside of hand-offs.
-const STAYS_FOR: Duration = Duration::from_secs(600);
+/// How long a slice stays after a declined move: twice as long as an owner may take by default. So
+/// a key that is always busy spends most of its time outside of hand-offs.
+const BACKOFF: Duration = Duration::from_secs(600);
 /// The same for a task that drains. An owner that declines at once must not fill the log.
-const STAYS_IN_DRAIN: Duration = Duration::from_secs(5);
+const BACKOFF_IN_DRAIN: Duration = Duration::from_secs(5);
 
 /// The declined moves of a job, the oldest first.
 #[derive(Clone, Debug, Default)]
@@ -28,19 +28,19 @@ struct DeclinedMove {
 impl DeclinedMoves {
     /// Records that an owner keeps a slice.
     pub(super) fn note(&mut self, now: Time, slice: Slice, owner: SessionId) {
-        let expired = self.0.partition_point(|declined| declined.at + STAYS_FOR <= now);
+        let expired = self.0.partition_point(|declined| declined.at + BACKOFF <= now);
         self.0.drain(..expired);
         self.0.push_back(DeclinedMove { at: now, slice, owner });
     }
 
     /// Returns the indexes of the slices that stay.
     pub(super) fn staying(&self, now: Time, assignment: &Assignment) -> Vec<u32> {
-        let stays_for = |owner| match assignment.tasks.get(owner).map(|task| task.phase) {
-            Some(TaskPhase::Serving) => STAYS_FOR,
-            _ => STAYS_IN_DRAIN,
+        let backoff = |owner| match assignment.tasks.get(owner).map(|task| task.phase) {
+            Some(TaskPhase::Serving) => BACKOFF,
+            _ => BACKOFF_IN_DRAIN,
         };
         let recent =
-            self.0.iter().filter(|DeclinedMove { at, owner, .. }| now < *at + stays_for(owner));
+            self.0.iter().filter(|DeclinedMove { at, owner, .. }| now < *at + backoff(owner));
         let parts = recent.flat_map(|DeclinedMove { slice, owner, .. }| {
             assignment.slices.touching(*slice).filter(|(_, it)| it.replicas.of(*owner).is_some())
         });

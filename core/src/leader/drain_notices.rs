@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::assignment::Assignment;
 use crate::task::{SessionId, TaskPhase};
 
-/// The leaving tasks that were told, by reason.
+/// The leaving tasks that were notified, by reason.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DrainNotices {
     /// Tasks that know that their last slice has moved.

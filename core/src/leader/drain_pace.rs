@@ -1,8 +1,9 @@
 //! Spreads the moves of a drain over time, if they close many sockets.
 //!
 //! Clients reconnect at once and without jitter, so thousands of them would overload the other
-//! tasks. The sockets of one key must close together, or its room is split meanwhile. So the pace
-//! applies to whole slices: each gets a turn, and the planner leaves it alone until then.
+//! tasks. The sockets of one key must close together, or its clients are split between two tasks
+//! meanwhile. So the pace applies to whole slices: each gets a turn, and the planner leaves it
+//! alone until then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -26,9 +26,9 @@ use crate::state::Job;
 use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
-/// How long a held task may take to attach after its address has registered for another job. One
-/// process may serve both, and each of its sessions comes back by itself.
-const YIELD_AFTER: Duration = Duration::from_secs(3);
+/// How long a missing task may take to reconnect after an address conflict. One process may serve
+/// both jobs, and each of its sessions reconnects separately.
+const ADDRESS_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The evidence for and against the loss of each session.
 #[derive(Clone, Debug)]
@@ -36,50 +36,54 @@ pub(super) struct FailureDetector {
     /// Which sessions are connected, away or missing.
     pub(super) liveness: Liveness,
     /// Sessions under whose name another process wants to register.
-    contested: BTreeSet<SessionId>,
-    /// Held sessions whose address a task of another job has, each with the time of that task's
-    /// registration.
-    yielding: BTreeMap<SessionId, Time>,
-    /// When to ask the callers' reports about missing tasks again.
+    name_conflicts: BTreeSet<SessionId>,
+    /// Missing sessions with an address conflict, each with the time when the conflict began.
+    address_conflicts: BTreeMap<SessionId, Time>,
+    /// When to next check the callers' reports for missing tasks.
     next_caller_check: Time,
     /// Owners whose session could not be ended, each with the time to propose that again.
-    unfinished_ends: BTreeMap<SessionId, Time>,
+    end_retries: BTreeMap<SessionId, Time>,
 }
 
 impl FailureDetector {
-    /// Starts to watch a job. Every session counts as just heard from.
+    /// Starts to watch a job. The timeout of every session starts now.
     pub(super) fn new(now: Time, job: &Job, margin: Margin) -> Self {
         let mut liveness = Liveness::new(job.spec.heartbeat, BrakeLimits::from(&job.spec));
         liveness.sync(now, leases(&job.assignment, margin));
         Self {
             liveness,
-            contested: BTreeSet::new(),
-            yielding: BTreeMap::new(),
+            name_conflicts: BTreeSet::new(),
+            address_conflicts: BTreeMap::new(),
             next_caller_check: now,
-            unfinished_ends: BTreeMap::new(),
+            end_retries: BTreeMap::new(),
         }
     }
 
     /// Updates the sessions after a change of the assignment.
     pub(super) fn sync(&mut self, now: Time, assignment: &Assignment, margin: Margin) {
         self.liveness.sync(now, leases(assignment, margin));
-        self.contested.retain(|session| assignment.tasks.contains_key(session));
-        self.yielding.retain(|session, _| assignment.tasks.contains_key(session));
-        self.unfinished_ends.retain(|session, _| assignment.tasks.contains_key(session));
+        self.name_conflicts.retain(|session| assignment.tasks.contains_key(session));
+        self.address_conflicts.retain(|session, _| assignment.tasks.contains_key(session));
+        self.end_retries.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
     /// Records that another process wants to register under a session's name.
-    pub(super) fn note_contested(&mut self, session: SessionId) {
-        self.contested.insert(session);
+    pub(super) fn note_name_conflict(&mut self, session: SessionId) {
+        self.name_conflicts.insert(session);
     }
 
-    /// Records that a new task of another job has this address. A held task there is gone unless it
-    /// attaches soon, and requests for its keys would reach the wrong job.
-    pub(super) fn yield_address(&mut self, now: Time, assignment: &Assignment, address: &Address) {
+    /// Records that a new task of another job has this address. A missing task at the address is
+    /// lost unless it reconnects soon, because requests for its keys would reach the wrong job.
+    pub(super) fn note_address_conflict(
+        &mut self,
+        now: Time,
+        assignment: &Assignment,
+        address: &Address,
+    ) {
         let Some(hold) = self.liveness.hold() else { return };
         let missing = hold.missing.keys().filter_map(|session| assignment.tasks.get(session));
         for task in missing.filter(|task| task.info.address.is_same(address)) {
-            self.yielding.entry(task.session).or_insert(now);
+            self.address_conflicts.entry(task.session).or_insert(now);
         }
     }
 
@@ -98,9 +102,9 @@ impl FailureDetector {
             let missing: BTreeSet<SessionId> = hold.missing.keys().copied().collect();
             self.liveness.hear_callers(now, &callers.verdicts(now, &job.assignment, &missing));
         }
-        // A process that still wants the name asks again.
-        self.contested.retain(|session| !self.liveness.is_connected(*session));
-        self.yielding.retain(|session, _| !self.liveness.is_connected(*session));
+        // A connected session wins its conflicts. A process that still wants the name asks again.
+        self.name_conflicts.retain(|session| !self.liveness.is_connected(*session));
+        self.address_conflicts.retain(|session, _| !self.liveness.is_connected(*session));
         let presumed_lost = self.presumed_lost(now, job);
         self.liveness.tick(now, &presumed_lost)
     }
@@ -108,25 +112,30 @@ impl FailureDetector {
     /// Returns the sessions that are lost as soon as they are missing, even if the brake holds.
     fn presumed_lost(&self, now: Time, job: &Job) -> BTreeSet<SessionId> {
         let displaced = self
-            .yielding
+            .address_conflicts
             .iter()
-            .filter(|(_, since)| now.since(**since) >= YIELD_AFTER)
+            .filter(|(_, since)| now.since(**since) >= ADDRESS_CONFLICT_TIMEOUT)
             .map(|(session, _)| *session);
         let tasks = job.assignment.tasks.values();
         let draining = tasks
             .filter(|task| task.phase == TaskPhase::Draining && task.lease.is_none())
             .map(|task| task.session);
-        job.declared_lost.union(&self.contested).copied().chain(displaced).chain(draining).collect()
+        job.declared_lost
+            .union(&self.name_conflicts)
+            .copied()
+            .chain(displaced)
+            .chain(draining)
+            .collect()
     }
 
     /// Keeps a lost session to propose its end again later.
     pub(super) fn retry_end(&mut self, now: Time, session: SessionId) {
-        self.unfinished_ends.insert(session, now + RETRY_AFTER);
+        self.end_retries.insert(session, now + RETRY_AFTER);
     }
 
     /// Returns the sessions whose end is due to be proposed again.
     pub(super) fn ends_to_retry(&mut self, now: Time) -> Vec<SessionId> {
-        let due = self.unfinished_ends.extract_if(.., |_, at| *at <= now);
+        let due = self.end_retries.extract_if(.., |_, at| *at <= now);
         due.map(|(session, _)| session).collect()
     }
 
@@ -140,7 +149,7 @@ impl FailureDetector {
 
     /// Returns when to look for lost sessions next.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let retry = self.unfinished_ends.values().copied().min();
+        let retry = self.end_retries.values().copied().min();
         self.liveness.deadline().into_iter().chain(retry).min()
     }
 }

@@ -13,7 +13,7 @@ use crate::time::Time;
 pub(super) struct HoldOff {
     /// When to propose its end.
     pub(super) ends: Option<Time>,
-    /// Whether it was on when the leader last looked.
+    /// Whether it was on at the last `sync`.
     was_on: bool,
 }
 

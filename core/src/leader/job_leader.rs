@@ -1,5 +1,5 @@
-//! The leader of one job. `tick` lists all that it does on its own, and `applied` all that follows
-//! from a change.
+//! The leader of one job. `tick` lists all that it does on its own, and `on_applied` all that
+//! follows from a change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ use crate::time::Time;
 
 type Actions = Vec<LeaderAction>;
 
-/// The time from the report of an unhealthy task to its judgement. That reads all tasks, so the
-/// reports of a large job are judged together.
+/// The delay between the report of an unhealthy task and the decision to evict it. The decision
+/// reads all tasks, so the reports of a large job are judged together.
 const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
 /// The time until an unhealthy task is judged again: the default interval of the other tasks'
 /// checks. Its own next report may be late, if its server hangs.
@@ -70,7 +70,7 @@ pub(super) struct JobLeader {
     pub(super) rounds: RoundSchedule,
     /// Whether no slice may get an owner, because a backup was restored.
     hold_off: bool,
-    /// When to look again if the job can be removed, while it is being deleted.
+    /// When to check again if the job can be removed, while it is being deleted.
     next_removal: Option<Time>,
 }
 
@@ -147,17 +147,21 @@ impl JobLeader {
         if let Some(next) = self.next_removal {
             return next;
         }
-        let turn = self.drain_pace.deadline().into_iter().chain(self.next_eviction).min();
-        let turn = turn.filter(|_| self.rounds.is_idle());
-        let soon =
-            [self.failures.deadline(), self.hand_offs.deadline(), self.restarts.deadline(), turn];
-        let always = self.rounds.next_round.min(self.loads.next_store);
-        soon.into_iter().flatten().fold(always, Time::min)
+        let next_plan = self.drain_pace.deadline().into_iter().chain(self.next_eviction).min();
+        let next_plan = next_plan.filter(|_| self.rounds.is_idle());
+        let timers = [
+            self.failures.deadline(),
+            self.hand_offs.deadline(),
+            self.restarts.deadline(),
+            next_plan,
+        ];
+        let periodic = self.rounds.next_round.min(self.loads.next_store);
+        timers.into_iter().flatten().fold(periodic, Time::min)
     }
 
     /// Handles an applied command of this job. Emergencies are planned for at once, everything else
     /// in the next round.
-    pub(super) fn applied(&mut self, now: Time, job: &Job, out: &mut Actions) {
+    pub(super) fn on_applied(&mut self, now: Time, job: &Job, out: &mut Actions) {
         if job.deleting {
             return;
         }
@@ -184,16 +188,16 @@ impl JobLeader {
     }
 
     /// Handles a finished plan.
-    pub(super) fn planned(&mut self, now: Time, job: &Job, plan: Plan, out: &mut Actions) {
+    pub(super) fn on_plan(&mut self, now: Time, job: &Job, plan: Plan, out: &mut Actions) {
         if !self.rounds.end_plan(plan.base) {
             return;
         }
-        self.rounds.patience = plan.patience;
+        self.rounds.spike_wait_rounds = plan.patience;
         if job.assignment.generation != plan.base {
             // Another command came first. Urgent work is still urgent, and the rest should not wait
             // for a whole round.
             self.rounds.retry(now);
-            self.applied(now, job, out);
+            self.on_applied(now, job, out);
         } else if !plan.edits.is_empty() {
             self.rounds.note_proposed(plan.base);
             let job = job.spec.name.clone();
@@ -202,14 +206,15 @@ impl JobLeader {
     }
 
     /// Handles a task's load report.
-    pub(super) fn reported(&mut self, mut report: CheckedReport) {
-        self.performance.note_own(report.session, &std::mem::take(&mut report.report.answers));
+    pub(super) fn on_report(&mut self, mut report: CheckedReport) {
+        self.performance
+            .note_task_sample(report.session, &std::mem::take(&mut report.report.answers));
         self.served.note(&report);
         self.loads.receive(report);
     }
 
     /// Handles a task's report of a health check.
-    pub(super) fn health_checked(&mut self, now: Time, session: SessionId, report: HealthReport) {
+    pub(super) fn on_health_report(&mut self, now: Time, session: SessionId, report: HealthReport) {
         self.health.note(now, session, report);
         match report.health {
             Health::Passing => {
@@ -227,7 +232,7 @@ impl JobLeader {
 
     /// Ends the session of a task that has reported the crash of its server. The task has given
     /// its slices up, so neither its lease nor the brake delays that.
-    pub(super) fn crashed(
+    pub(super) fn on_crash(
         &mut self,
         now: Time,
         job: &Job,
@@ -248,7 +253,7 @@ impl JobLeader {
     /// A session with a renewable lease is watched again. A denied session is over, even if it
     /// sends heartbeats: otherwise it might keep unserved slices forever. Its end is proposed until
     /// it succeeds.
-    pub(super) fn end_failed(&mut self, now: Time, session: SessionId, is_denied: bool) {
+    pub(super) fn on_end_failed(&mut self, now: Time, session: SessionId, is_denied: bool) {
         if is_denied {
             self.failures.retry_end(now, session);
         } else {
@@ -267,18 +272,19 @@ impl JobLeader {
         stopped: Option<SessionId>,
         out: &mut Actions,
     ) -> Option<SessionId> {
-        let before = job.assignment.tasks.values().find(|task| task.info.name == info.name);
-        // An owner serves until its lease ends, and only its own process knows better.
-        let is_other =
+        let predecessor = job.assignment.tasks.values().find(|task| task.info.name == info.name);
+        // An owner serves until its lease ends, unless its own process declares that it has
+        // stopped.
+        let is_replaceable =
             |task: &&Arc<Task>| task.lease.is_none() && task.info.incarnation != info.incarnation;
-        let Some(before) = before.filter(is_other) else { return stopped };
-        if !self.failures.liveness.is_away(before.session) {
+        let Some(predecessor) = predecessor.filter(is_replaceable) else { return stopped };
+        if !self.failures.liveness.is_away(predecessor.session) {
             // It is connected, so it keeps the name.
             return None;
         }
-        self.returning.note_crash(now, before.session, &job.assignment);
-        self.note_crash(now, before.session, job, out);
-        Some(before.session)
+        self.returning.note_crash(now, predecessor.session, &job.assignment);
+        self.note_crash(now, predecessor.session, job, out);
+        Some(predecessor.session)
     }
 
     /// Checks if a task may restart now. If so, the task counts as leaving.
@@ -380,7 +386,7 @@ impl JobLeader {
         self.loads.update_forecast(now, &job.assignment);
         if self.performance.judge(now, job, self.loads.caller_reports.totals.tasks_name_costs) {
             // A weight changes only after several periods, so the excess is no spike.
-            self.rounds.patience = 0;
+            self.rounds.spike_wait_rounds = 0;
         }
         self.loads.update_hints(job, &self.performance);
         if self.rounds.is_idle() {
@@ -435,7 +441,7 @@ impl JobLeader {
         // While the brake holds, it is unknown which tasks will be there.
         if !all_connected && self.failures.liveness.hold().is_some() {
             Some(BalanceHold::Brake)
-        } else if self.judge_health(job).doubts_a_staying_task(&job.assignment) {
+        } else if self.judge_health(job).avoids_a_staying_task(&job.assignment) {
             Some(BalanceHold::Unhealthy)
         } else if !all_connected && self.rounds.may_wait(has_empty_task) {
             Some(BalanceHold::TaskAway)
@@ -505,7 +511,7 @@ impl JobLeader {
             // Until something was measured, moves lose nothing. So a new job becomes even at once,
             // if its tasks are connected.
             fresh: measured.fresh && are_all_healthy && liveness.hold().is_none(),
-            patience: self.rounds.patience,
+            patience: self.rounds.spike_wait_rounds,
             weights: self.performance.weights(),
             sockets: self.loads.closed_by_moves(now, &assignment),
             ..measured
@@ -539,8 +545,8 @@ fn policy(job: &Job) -> BalancePolicy {
     }
 }
 
-/// Returns the one round that spreads the keys over local disks. It lasts for good, so it goes by
-/// capacity alone, whatever load the callers report just now.
+/// Returns the one round that spreads the keys over local disks. The placement is permanent, so it
+/// uses only capacities and ignores the current load.
 fn first_placement(now: Time, job: &Job) -> Round {
     let loads = vec![Load::ZERO; job.assignment.slices.count()];
     let policy = BalancePolicy { frozen: false, ..policy(job) };

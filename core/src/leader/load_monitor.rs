@@ -72,8 +72,8 @@ impl LoadMonitor {
         self.task_sockets.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
-    /// Returns true if all of these tasks have reported since the last round. Without any tasks,
-    /// there is no report.
+    /// Returns true if all of these tasks have reported since the last round. Returns false if
+    /// there is no report at all.
     pub(super) fn has_reports_of(&self, mut tasks: impl Iterator<Item = SessionId>) -> bool {
         !self.table.window().is_zero() && tasks.all(|session| self.table.has_report(session))
     }
@@ -108,30 +108,30 @@ impl LoadMonitor {
 
     /// Returns the sockets that a move of each slice would close, or nothing if there are none.
     pub(super) fn closed_by_moves(&self, now: Time, assignment: &Assignment) -> Vec<u64> {
-        let mut most = closed_by_moves(assignment, self.caller_reports.sockets(now));
+        let mut sockets = closed_by_moves(assignment, self.caller_reports.sockets(now));
         // A socket through a proxy and a gate is in the reports of both.
         let of_tasks = closed_by_moves(assignment, self.task_sockets.values().flatten());
-        most.resize(most.len().max(of_tasks.len()), 0);
-        most.iter_mut().zip(of_tasks).for_each(|(most, own)| *most = own.max(*most));
-        most
+        sockets.resize(sockets.len().max(of_tasks.len()), 0);
+        sockets.iter_mut().zip(of_tasks).for_each(|(sockets, own)| *sockets = own.max(*sockets));
+        sockets
     }
 
     /// Returns the open sockets of each task that has any.
     pub(super) fn sockets(&self, now: Time) -> BTreeMap<SessionId, TaskSockets> {
         let mut tasks = sockets_by_task(self.caller_reports.sockets(now));
         for (session, own) in sockets_by_task(self.task_sockets.values().flatten()) {
-            let most = &mut tasks.entry(session).or_default().closing;
-            *most = own.closing.max(*most);
+            let closing = &mut tasks.entry(session).or_default().closing;
+            *closing = own.closing.max(*closing);
         }
         tasks
     }
 
     /// Returns the hottest parts of the job and its total load. The parts are keys if tasks or
     /// callers report any, and slices otherwise.
-    pub(super) fn hottest(&self, assignment: &Assignment, most: usize) -> (Vec<HotRange>, Load) {
+    pub(super) fn hottest(&self, assignment: &Assignment, limit: usize) -> (Vec<HotRange>, Load) {
         let CallerTotals { suspects, .. } = &self.caller_reports.totals;
         let offered = self.caller_reports.hot();
-        let mut keys = self.hottest.keys(assignment, &offered, suspects, most);
+        let mut keys = self.hottest.keys(assignment, &offered, suspects, limit);
         hot_keys::add_texts(&mut keys, self.caller_reports.texts());
         if !keys.is_empty() {
             // The total comes from the same reports as the keys. Each key has the greater of two
@@ -141,7 +141,7 @@ impl LoadMonitor {
         }
         // The forecast is slower than the reports, so the total must be the forecast's too.
         let slices =
-            hot_keys::hottest_slices(assignment, |slice| self.forecast.load_of(slice), most);
+            hot_keys::hottest_slices(assignment, |slice| self.forecast.load_of(slice), limit);
         (slices, self.forecast.loads(assignment).into_iter().sum())
     }
 

@@ -9,7 +9,7 @@ use crate::time::Time;
 
 /// How many rounds to wait for a task to come back. A flapping task must not keep load uneven
 /// forever.
-const HELD_ROUNDS: u32 = 3;
+const HELD_ROUNDS_MAX: u32 = 3;
 
 /// The rounds of one job.
 #[derive(Clone, Debug)]
@@ -21,9 +21,9 @@ pub(super) struct RoundSchedule {
     newest_session: Option<SessionId>,
     /// Consecutive rounds without evening out load, because a task was not connected.
     rounds_held: u32,
-    /// For how many rounds an excess of load waits, as the last plan says. A new leader does not
-    /// wait.
-    pub(super) patience: u32,
+    /// For how many rounds to tolerate excess load as a possible spike, according to the last plan.
+    /// A new leader does not wait.
+    pub(super) spike_wait_rounds: u32,
     spec_version: u64,
 }
 
@@ -43,7 +43,7 @@ impl RoundSchedule {
             pending: None,
             newest_session: newest_session(&job.assignment),
             rounds_held: 0,
-            patience: 0,
+            spike_wait_rounds: 0,
             spec_version: job.version,
         }
     }
@@ -72,7 +72,7 @@ impl RoundSchedule {
     /// Returns true if evening out should wait for tasks without a connection. They learn late of
     /// new slices, if ever. An empty task is unused capacity, so it waits for only one round.
     pub(super) const fn may_wait(&self, has_empty_task: bool) -> bool {
-        self.rounds_held <= if has_empty_task { 1 } else { HELD_ROUNDS }
+        self.rounds_held <= if has_empty_task { 1 } else { HELD_ROUNDS_MAX }
     }
 
     /// Returns true if no plan or change is in progress.
@@ -112,7 +112,7 @@ impl RoundSchedule {
         self.bring_forward(now + job.spec.balance_every);
         // An excess that comes from a new spec is no spike.
         if std::mem::replace(&mut self.spec_version, job.version) != job.version {
-            self.patience = 0;
+            self.spike_wait_rounds = 0;
         }
         let is_applied = |change: &mut PendingChange| matches!(change, PendingChange::Proposed(base) if *base < job.assignment.generation);
         self.pending.take_if(is_applied);

@@ -14,14 +14,14 @@ use crate::task::SessionId;
 #[derive(Clone, Debug)]
 pub(super) struct ServedGenerations {
     /// The generation when this leader began. All callers know of earlier moves.
-    began: Generation,
+    initial: Generation,
     tasks: BTreeMap<SessionId, Generation>,
 }
 
 impl ServedGenerations {
     /// Starts to lead at this generation.
-    pub(super) const fn new(began: Generation) -> Self {
-        Self { began, tasks: BTreeMap::new() }
+    pub(super) const fn new(initial: Generation) -> Self {
+        Self { initial, tasks: BTreeMap::new() }
     }
 
     /// Takes the generation from a task's report.
@@ -43,11 +43,11 @@ impl ServedGenerations {
     /// Returns slices that moved to a task that has not reported since. Callers may still ask the
     /// former task for them.
     pub(super) fn recent_moves(&self, job: &Job) -> Vec<RecentMove> {
-        let served = |session| self.tasks.get(&session).copied().unwrap_or(self.began);
+        let served = |session| self.tasks.get(&session).copied().unwrap_or(self.initial);
         // A task that is gone never reports, so its moves would stay recent.
-        let is_there = |session| job.assignment.tasks.contains_key(&session);
+        let is_registered = |session| job.assignment.tasks.contains_key(&session);
         let recent = |PastMove { generation, step, .. }: &PastMove| match (step.from, step.to) {
-            (Some(from), Some(to)) if is_there(to) && served(to) < *generation => {
+            (Some(from), Some(to)) if is_registered(to) && served(to) < *generation => {
                 Some(RecentMove { slice: step.slice, from })
             }
             _ => None,

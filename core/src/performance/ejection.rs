@@ -13,7 +13,7 @@ pub(super) struct Ejection {
     stage: Stage,
     /// The keys that failed before the last ejection, and their task. If they fail at their next
     /// task too, the keys are at fault.
-    witnesses: Option<(SessionId, BTreeSet<SliceKey>)>,
+    last_evidence: Option<(SessionId, BTreeSet<SliceKey>)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -44,19 +44,22 @@ impl Ejection {
             self.stage = if weight < 1.0 { Stage::Ejected { task, weight } } else { Stage::Clear };
             return;
         }
-        let accused = readings.iter().filter(|it| self.witnesses_against(it) >= KEYS_MIN);
-        let worst = accused.max_by(|one, other| failing([*one]).total_cmp(&failing([*other])));
+        let candidates = readings.iter().filter(|it| self.new_failing_keys(it) >= KEYS_MIN);
+        let worst =
+            candidates.max_by(|one, other| failure_rate([*one]).total_cmp(&failure_rate([*other])));
         let before = std::mem::take(&mut self.stage);
         let Some(worst) = worst.filter(|worst| fails_alone(worst, readings)) else { return };
         let periods = match before {
-            Stage::Suspected { task, periods } if task == worst.task => periods + failing([worst]),
-            _ => failing([worst]),
+            Stage::Suspected { task, periods } if task == worst.task => {
+                periods + failure_rate([worst])
+            }
+            _ => failure_rate([worst]),
         };
-        if periods < HICCUP_PERIODS {
+        if periods < EJECT_AFTER_PERIODS {
             self.stage = Stage::Suspected { task: worst.task, periods };
         } else {
-            self.witnesses = Some((worst.task, worst.failing_keys.iter().copied().collect()));
-            self.stage = Stage::Ejected { task: worst.task, weight: PROBE };
+            self.last_evidence = Some((worst.task, worst.failing_keys.iter().copied().collect()));
+            self.stage = Stage::Ejected { task: worst.task, weight: PROBE_WEIGHT };
         }
     }
 
@@ -69,9 +72,9 @@ impl Ejection {
     }
 
     /// Counts the failing keys of a task that have not ejected another one.
-    fn witnesses_against(&self, reading: &Reading) -> usize {
-        let spent = self.witnesses.as_ref().filter(|(task, _)| *task != reading.task);
-        let is_new = |key: &&SliceKey| spent.is_none_or(|(_, keys)| !keys.contains(key));
+    fn new_failing_keys(&self, reading: &Reading) -> usize {
+        let used_evidence = self.last_evidence.as_ref().filter(|(task, _)| *task != reading.task);
+        let is_new = |key: &&SliceKey| used_evidence.is_none_or(|(_, keys)| !keys.contains(key));
         reading.failing_keys.iter().filter(is_new).count()
     }
 }
@@ -79,40 +82,40 @@ impl Ejection {
 /// Returns true if a task fails, the others do not, and the task is not merely full.
 fn fails_alone(own: &Reading, all: &[Reading]) -> bool {
     let others = || all.iter().filter(|other| other.task != own.task && other.votes > 0);
-    let shared = failing(others());
-    let usual_busy = others().map(Reading::busy).sum::<f64>() / others().count() as f64;
+    let shared = failure_rate(others());
+    let usual_busy = others().map(Reading::busy_seconds).sum::<f64>() / others().count() as f64;
     others().map(|other| other.votes).sum::<usize>() >= KEYS_MIN
         && shared < SHARED_ABOVE
-        && failing([own]) > 2.0 * shared + FAILING_ABOVE
-        && own.busy() <= usual_busy
+        && failure_rate([own]) > 2.0 * shared + FAILING_ABOVE
+        && own.busy_seconds() <= usual_busy
 }
 
 /// Returns the weight of an ejected task after a period.
 fn next_weight(weight: f64, own: &Reading, steps: f64) -> f64 {
-    let failed = failing([own]);
+    let failed = failure_rate([own]);
     match own.votes {
-        0 => weight * GROWTH_UNASKED.powf(steps),
+        0 => weight * GROWTH_WHILE_IDLE.powf(steps),
         _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(steps),
         _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(steps),
-        _ => PROBE.max(weight * (1.0 - failed)),
+        _ => PROBE_WEIGHT.max(weight * (1.0 - failed)),
     }
 }
 
 /// Returns the mean share of failures among the keys of some tasks.
-fn failing<'a>(readings: impl IntoIterator<Item = &'a Reading>) -> f64 {
+fn failure_rate<'a>(readings: impl IntoIterator<Item = &'a Reading>) -> f64 {
     let sum = |(failed, all), it: &Reading| (failed + it.failed_votes, all + it.votes);
     let (failed, all) = readings.into_iter().fold((0.0, 0), sum);
     failed / all.max(1) as f64
 }
 
-/// Failures of fewer periods are over before moves would pay.
-const HICCUP_PERIODS: f64 = 1.5;
-/// An ejected task keeps this weight, so that its repair shows.
-const PROBE: f64 = 0.03;
+/// A task must fail for this many periods. Shorter failures end before moves would pay off.
+const EJECT_AFTER_PERIODS: f64 = 1.5;
+/// An ejected task keeps this weight, so that it gets enough requests to show its recovery.
+const PROBE_WEIGHT: f64 = 0.03;
 /// The growth of the weight in a good period. It is full again after nine of them.
 const GROWTH: f64 = 1.5;
 /// The growth without requests. The task needs keys to prove itself.
-const GROWTH_UNASKED: f64 = 1.25;
+const GROWTH_WHILE_IDLE: f64 = 1.25;
 /// The growth while a single key fails. That key may be at fault, and must not keep the task empty.
 const GROWTH_IN_DOUBT: f64 = 1.05;
 /// It takes this many keys to tell a broken task from a broken tenant.

@@ -1,4 +1,4 @@
-//! The answers of one task in one period, key by key. A group of keys counts as one key.
+//! The responses of one task in one period, key by key. A group of keys counts as one key.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use crate::slice::Slice;
 use crate::spec::Ratio;
 use crate::task::{SessionId, Task};
 
-/// The answers of one task in one period.
+/// The responses of one task in one period.
 #[derive(Debug)]
 pub(super) struct Reading {
     pub(super) task: SessionId,
     /// The task's declared capacity.
     pub(super) capacity: f64,
     sample: TaskAnswers,
-    /// The median time of each key that tells the task's speed, sorted.
+    /// The median time of each key that counts towards the task's speed, sorted.
     pub(super) times: Vec<Duration>,
     /// The number of keys, and the sum of their shares of failures.
     pub(super) votes: usize,
@@ -29,7 +29,7 @@ impl Reading {
         task: &Task,
         sample: TaskAnswers,
         votes: impl Fn(&Answer) -> bool,
-        tells_speed: impl Fn(&Answer) -> bool,
+        measures_speed: impl Fn(&Answer) -> bool,
     ) -> Self {
         let mut answers: Vec<Answer> = sample.answers().iter().copied().filter(votes).collect();
         let mut reading = Self {
@@ -44,21 +44,21 @@ impl Reading {
         let group = |answer: &Answer| Slice::group_around(answer.key).first();
         answers.sort_unstable_by_key(|answer| (group(answer), answer.took));
         for of_key in answers.chunk_by(|one, next| group(one) == group(next)) {
-            let telling =
-                of_key.iter().filter(|it| it.kind != AnswerKind::Untimed && tells_speed(it));
-            reading.times.extend(median(&telling.filter_map(work_time).collect::<Vec<_>>()));
+            let timed =
+                of_key.iter().filter(|it| it.kind != AnswerKind::Untimed && measures_speed(it));
+            reading.times.extend(median(&timed.filter_map(work_time).collect::<Vec<_>>()));
             let failed = of_key.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
             reading.votes += 1;
             reading.failed_votes += failed as f64 / of_key.len() as f64;
             reading.failing_keys.extend((failed > 0).then(|| group(&of_key[0])));
         }
         reading.times.sort_unstable();
-        let poll = poll_above(&reading.times);
+        let poll = long_poll_threshold(&reading.times);
         reading.times.retain(|time| *time <= poll);
         reading
     }
 
-    /// Returns the median time of the good answers.
+    /// Returns the median time of the good responses.
     pub(super) fn latency(&self) -> Option<Duration> {
         let good = self.sample.answers().iter().filter(|answer| answer.kind != AnswerKind::Failed);
         let mut times: Vec<Duration> = good.map(|answer| answer.took).collect();
@@ -66,34 +66,34 @@ impl Reading {
         median(&times)
     }
 
-    /// Returns the share of the answers that failed.
+    /// Returns the share of the responses that failed.
     pub(super) fn failures(&self) -> Option<Ratio> {
         let answers = self.sample.answers();
         let failed = answers.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
         (failed * 1_000_000).checked_div(answers.len()).map(|it| Ratio::from_millionths(it as u32))
     }
 
-    /// Returns the seconds that the task has spent on answers, scaled to an ordinary task.
-    pub(super) fn busy(&self) -> f64 {
+    /// Returns the seconds that the task has spent on responses, scaled to an ordinary task.
+    pub(super) fn busy_seconds(&self) -> f64 {
         let answers = self.sample.answers();
         let mut times: Vec<Duration> = answers.iter().filter_map(work_time).collect();
         times.sort_unstable();
-        let poll = poll_above(&times);
+        let poll = long_poll_threshold(&times);
         let work = answers.iter().filter(|it| it.took <= poll || it.kind == AnswerKind::Failed);
         let seconds: f64 = work.filter_map(work_time).map(|time| time.as_secs_f64()).sum();
         seconds * self.sample.total() as f64 / answers.len().max(1) as f64 / self.capacity
     }
 }
 
-/// Returns the time of an answer, unless it is a quick failure. That would make a broken task look
+/// Returns the time of a response, unless it is a quick failure. That would make a broken task look
 /// fast.
 fn work_time(answer: &Answer) -> Option<Duration> {
     Some(answer.took).filter(|took| answer.kind != AnswerKind::Failed || *took >= TIMEOUT_MIN)
 }
 
-/// Returns the time above which an answer is a long poll.
-fn poll_above(sorted: &[Duration]) -> Duration {
-    POLL_ABOVE.max(lower_quartile(sorted).unwrap_or_default().saturating_mul(POLL_TIMES))
+/// Returns the time above which a response is a long poll.
+fn long_poll_threshold(sorted: &[Duration]) -> Duration {
+    POLL_ABOVE.max(lower_quartile(sorted).unwrap_or_default().saturating_mul(POLL_FACTOR))
 }
 
 /// Returns the lower quartile of sorted times.
@@ -106,9 +106,10 @@ pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len().saturating_sub(1) / 2).copied()
 }
 
-/// An answer is a long poll if it takes longer than this,
+/// A long poll takes longer than this.
 const POLL_ABOVE: Duration = Duration::from_secs(5);
-/// and this many times as long as its task's lower quartile. A queue delays all answers alike.
-const POLL_TIMES: u32 = 8;
+/// A long poll also takes this many times as long as its task's lower quartile, whereas a queue
+/// delays all responses alike.
+const POLL_FACTOR: u32 = 8;
 /// A failure after this long is taken for a timeout. Few are shorter than a second.
 const TIMEOUT_MIN: Duration = Duration::from_millis(900);

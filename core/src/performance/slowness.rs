@@ -10,7 +10,7 @@ use crate::performance::reading::{Reading, lower_quartile, median};
 /// The estimate for one task.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slowness {
-    /// From 1 to `TIMES_MAX`.
+    /// How many times longer the task takes than its peers, from 1 to `TIMES_MAX`.
     times: f64,
     /// For how many periods in a row the task was slower than that, or faster.
     slower_for: u32,
@@ -26,7 +26,7 @@ impl Default for Slowness {
 impl Slowness {
     /// Takes the reading of a period that was `steps` times as long as usual.
     pub(super) fn update(&mut self, reading: &Reading, peers: &Peers, steps: f64) {
-        // A task without answers has to get some keys again, or its recovery would never show.
+        // A task without responses has to get some keys again, or its recovery would never show.
         let measured = peers.ratio_of(reading).unwrap_or(1.0);
         let is_slower = measured > self.times * SLOWER_ABOVE && peers.is_outlier(reading);
         let is_faster = measured < (self.times / NOISE).max(NOISE);
@@ -70,7 +70,7 @@ impl Peers {
         Self { usual, capacity, times, deviations }
     }
 
-    /// Returns how many times longer a task takes, beyond what a smaller capacity already says.
+    /// Returns how many times longer a task takes, beyond what a smaller capacity explains.
     fn ratio_of(&self, reading: &Reading) -> Option<f64> {
         let declared = (reading.capacity / self.capacity).min(1.0);
         Some(typical_time(reading)?.div_duration_f64(self.usual) * declared)
@@ -96,22 +96,24 @@ fn typical_time(reading: &Reading) -> Option<Duration> {
     lower_quartile(&reading.times).map(|time| time.max(TIME_MIN))
 }
 
-/// The estimate rises if a task takes this many times longer than estimated,
+/// The estimate rises if a task takes this many times longer than estimated.
 const SLOWER_ABOVE: f64 = 1.5;
-/// for this many periods. With fewer, stalls and the chance queues of a busy job move keys.
+/// The estimate rises only after this many slower periods in a row. With fewer, stalls and the
+/// random queues of a busy job move keys.
 const SLOWER_PERIODS: u32 = 4;
-/// Its keys must also rank at least this many standard deviations above those of all tasks.
+/// A slow task's keys must also rank at least this many standard deviations above those of all
+/// tasks.
 const DEVIATIONS_MIN: f64 = 2.0;
 /// The largest step up. A full queue makes a task look far slower than it is.
 const RISE_MAX: f64 = 2.0;
-/// The estimate falls if a task takes less time than estimated, beyond this factor of noise,
+/// The estimate falls if a task takes less time than estimated, beyond this factor of noise.
 const NOISE: f64 = 1.25;
-/// for this many periods.
+/// The estimate falls only after this many faster periods in a row.
 const FASTER_PERIODS: u32 = 3;
 /// The step down. A task that was four times slower has its share again within three minutes.
 const FALL: f64 = 1.1;
 /// A slow task keeps at least this part (1/n) of its capacity.
 const TIMES_MAX: f64 = 8.0;
-/// Shorter times count as this long. They tell more of the network and the scheduler than of the
+/// Shorter times count as this long. They depend more on the network and the scheduler than on the
 /// task, and a task that is overloaded takes longer.
 const TIME_MIN: Duration = Duration::from_millis(10);

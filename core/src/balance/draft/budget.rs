@@ -16,8 +16,8 @@ pub(crate) struct ChurnBudget {
     given: Vec<u64>,
     /// The most load to give to one holder, by the spec's fill rate.
     given_max: u64,
-    /// Whether `given_max` is a bound for tasks that are not empty. At the whole mean or more it is
-    /// none: a task with that much is no colder than the others.
+    /// Whether `given_max` is a bound for tasks that are not empty. A fill rate of 100 % or more is
+    /// no bound, because a task with that much is no colder than the others.
     is_bounded: bool,
 }
 

@@ -48,7 +48,7 @@ impl FixedParts {
         self.0.insert(part, FixedBy::Quarantine);
     }
 
-    /// Applies to a new part what holds for the part that it was cut from.
+    /// Makes a new part inherit the restriction of the part that it was cut from.
     pub(super) fn copy(&mut self, part: PartId, new: PartId) {
         if let Some(by) = self.0.get(&part) {
             self.0.insert(new, *by);

@@ -38,17 +38,17 @@ pub(crate) struct Holder {
     /// Its capacity in thousandths of an ordinary task, or zero if it may not be given slices.
     capacity: u64,
     /// Its key space when the order by key space was last updated for it.
-    sorted_at: u64,
+    sort_key: u64,
 }
 
 impl Holder {
     /// Returns its key space, scaled to an ordinary task.
-    pub(crate) fn crowding(&self) -> u64 {
+    pub(crate) fn scaled_space(&self) -> u64 {
         scale(self.space, 1_000, self.capacity)
     }
 }
 
-/// What a holder has, or a part adds to it.
+/// The totals of a holder, or one part's contribution to them.
 #[derive(Clone, Copy, Default)]
 pub(super) struct PartTally {
     pub(super) parts: u32,
@@ -83,13 +83,14 @@ impl<'a> Holders<'a> {
         };
         let zones =
             policy.spec.spread.as_ref().map_or_else(Vec::new, |spread| label_values(round, spread));
-        let keeps = |task: &Task| policy.quarantines.iter().any(|keys| keys.task == task.info.name);
+        let is_keeper =
+            |task: &Task| policy.quarantines.iter().any(|keys| keys.task == task.info.name);
         // If there is no other task for the rest, the keeper serves that too.
-        let keeps_alone = round.assignment.serving_tasks().any(|task| !keeps(task));
+        let has_other_tasks = round.assignment.serving_tasks().any(|task| !is_keeper(task));
         let newest = newest_revision(round);
         let holder = |task: &Task| {
             let stays = task.phase == TaskPhase::Serving;
-            let keeper = keeps_alone && keeps(task);
+            let keeper = has_other_tasks && is_keeper(task);
             let zone = policy.spec.spread.as_ref().map_or(0, |spread| {
                 zones.binary_search(&label(task, spread)).unwrap_or(usize::MAX) as u32
             });
@@ -102,12 +103,12 @@ impl<'a> Holders<'a> {
                 newcomer: false,
                 newest: newest == Some(&task.info.revision),
                 zone,
-                region: regions.binary_search(&label(task, REGION)).ok().map(|place| place as u32),
+                region: regions.binary_search(&label(task, REGION)).ok().map(|index| index as u32),
                 load: 0,
                 start: 0,
                 space: 0,
                 capacity: 0,
-                sorted_at: 0,
+                sort_key: 0,
             }
         };
         let list: Vec<Holder> = round.assignment.tasks.values().map(|task| holder(task)).collect();
@@ -127,10 +128,11 @@ impl<'a> Holders<'a> {
         // In an emergency, tasks that are away may not learn of new slices, so they are passed over
         // unless all are away. Evening out load still counts them. A task that is away for a moment
         // keeps its slices.
-        let is_there = |holder: &Holder| !round.ongoing.away.contains(&holder.session);
-        let needs_there = round.policy.frozen
-            && self.list.iter().any(|holder| holder.serving && is_there(holder));
-        let takes = |holder: &Holder| holder.serving && (!needs_there || is_there(holder));
+        let is_reachable = |holder: &Holder| !round.ongoing.away.contains(&holder.session);
+        let must_be_reachable = round.policy.frozen
+            && self.list.iter().any(|holder| holder.serving && is_reachable(holder));
+        let takes =
+            |holder: &Holder| holder.serving && (!must_be_reachable || is_reachable(holder));
         let tasks = round.assignment.tasks.values().zip(&self.list);
         let capacity = |task: &Task| {
             let declared = u64::from(task.info.capacity.thousandths());
@@ -196,12 +198,12 @@ impl<'a> Holders<'a> {
 
     /// Sets what each holder has when the round begins.
     pub(super) fn begin(&mut self, held: &[PartTally], capacities: &[u64]) {
-        for ((holder, has), capacity) in self.list.iter_mut().zip(held).zip(capacities) {
+        for ((holder, tally), capacity) in self.list.iter_mut().zip(held).zip(capacities) {
             holder.capacity = *capacity;
-            holder.start = has.load;
-            holder.load = has.load;
-            holder.newcomer = has.parts == 0;
-            holder.space = has.space;
+            holder.start = tally.load;
+            holder.load = tally.load;
+            holder.newcomer = tally.parts == 0;
+            holder.space = tally.space;
         }
     }
 
@@ -221,18 +223,18 @@ impl<'a> Holders<'a> {
 
     /// Sorts the holders that may be given slices by key space.
     pub(crate) fn sort_by_space(&mut self) {
-        self.list.iter_mut().for_each(|holder| holder.sorted_at = holder.crowding());
+        self.list.iter_mut().for_each(|holder| holder.sort_key = holder.scaled_space());
         let takers =
             (0..).map(HolderId::at).zip(&self.list).filter(|(_, holder)| holder.capacity > 0);
-        self.by_space = Some(takers.map(|(place, holder)| (holder.sorted_at, place)).collect());
+        self.by_space = Some(takers.map(|(id, holder)| (holder.sort_key, id)).collect());
     }
 
-    /// Updates the place of a holder in the order by key space, if there is one.
-    pub(super) fn sort_again(&mut self, holder: HolderId) {
+    /// Updates the position of a holder in the order by key space, if there is one.
+    pub(super) fn update_order(&mut self, holder: HolderId) {
         let Some(order) = &mut self.by_space else { return };
         let it = &mut self.list[holder.index()];
-        let after = it.crowding();
-        let before = std::mem::replace(&mut it.sorted_at, after);
+        let after = it.scaled_space();
+        let before = std::mem::replace(&mut it.sort_key, after);
         if order.remove(&(before, holder)) {
             order.insert((after, holder));
         }

@@ -94,7 +94,7 @@ impl LoadMeter {
     }
 
     /// Returns the weight that a holder can take before it reaches a pressure.
-    pub(crate) fn room(&self, holder: HolderId, pressure: u64) -> u64 {
+    pub(crate) fn headroom(&self, holder: HolderId, pressure: u64) -> u64 {
         self.weight_at(holder, pressure).saturating_sub(self.held[holder.index()])
     }
 

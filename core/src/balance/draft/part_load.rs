@@ -117,7 +117,8 @@ impl Draft<'_> {
         self.share(LOAD, part) + self.replicas.share(part, space + sockets)
     }
 
-    /// Returns the sockets that a move of a part would close. Those of a cut slice lie as its load.
+    /// Returns the sockets that a move of a part would close. The sockets of a cut slice are
+    /// divided in proportion to its load.
     pub(crate) fn sockets(&self, part: PartId) -> u64 {
         let origin = self.slices.origin(part).index();
         let Some(sockets) = self.round.sockets.get(origin) else { return 0 };
@@ -140,10 +141,10 @@ impl Draft<'_> {
         let slices: Vec<Slice> = parts.iter().map(|part| self.slices.of(*part)).collect();
         parts.iter().zip(slices).map(move |(&part, slice)| {
             let relief = self.share(meter, part).min(excess);
-            let worth = scale(relief, 1_000_000, self.cost(part, slice).max(1));
+            let relief_per_cost = scale(relief, 1_000_000, self.cost(part, slice).max(1));
             let halvings = (excess / relief.max(1)).checked_ilog2().unwrap_or(0);
-            let kept = 1_000_u64.saturating_sub(104 * u64::from(halvings)).max(100);
-            (part, scale(worth, kept, 1_000))
+            let size_factor = 1_000_u64.saturating_sub(104 * u64::from(halvings)).max(100);
+            (part, scale(relief_per_cost, size_factor, 1_000))
         })
     }
 }

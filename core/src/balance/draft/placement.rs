@@ -36,7 +36,7 @@ impl Draft<'_> {
     pub(crate) fn other_metrics_allow(&self, part: PartId, holder: HolderId) -> bool {
         self.meters.metrics().all(|meter| {
             let limit = self.meters[meter].limits.ceiling;
-            self.share(meter, part) <= self.meters[meter].room(holder, limit)
+            self.share(meter, part) <= self.meters[meter].headroom(holder, limit)
         })
     }
 
@@ -65,27 +65,27 @@ impl Draft<'_> {
         let need = |meter: &LoadMeter| (meter.weight(part) / replicas, below(&meter.limits));
         self.meters[meter].sort();
         let main = &self.meters[meter];
-        let (weight, edge) = need(main);
+        let (weight, limit) = need(main);
         let moved = self.meters[self.budget.meter].weight(part) / replicas;
         let others = || self.meters.iter().skip(self.round.lacks_load().into());
-        let has_room = |holder: HolderId| {
+        let has_headroom = |holder: HolderId| {
             let fits = |meter: &LoadMeter| {
-                let (weight, edge) = need(meter);
-                weight <= meter.room(holder, edge)
+                let (weight, limit) = need(meter);
+                weight <= meter.headroom(holder, limit)
             };
-            weight <= main.room(holder, edge)
+            weight <= main.headroom(holder, limit)
                 && (self.meters.metrics().next().is_none() || others().all(fits))
                 && self.budget.may_give(holder, moved)
         };
-        let mut refused = 0;
+        let mut refusals = 0;
         for (pressure, holder) in main.ordered() {
             // Holders come in order of pressure, so none after this has room. A few may be refused
             // only because they are small.
-            if pressure >= edge || refused > REFUSALS_MAX {
+            if pressure >= limit || refusals > REFUSALS_MAX {
                 return None;
             }
-            if !has_room(holder) {
-                refused += 1;
+            if !has_headroom(holder) {
+                refusals += 1;
             } else if self.may_take(part, holder, from) {
                 return Some(holder);
             }

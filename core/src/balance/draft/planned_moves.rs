@@ -1,4 +1,4 @@
-//! The edits of a draft, and the moves that they come down to.
+//! The edits of a draft, and the net moves that result.
 
 use crate::balance::draft::Draft;
 use crate::balance::ids::{HolderId, PartId};
@@ -54,16 +54,16 @@ impl Draft<'_> {
             return false;
         }
         let old = &self.slices.before(part).replicas;
-        let came = |holder: &&HolderId| old.of(self.holders[**holder].session).is_none();
+        let is_new = |holder: &&HolderId| old.of(self.holders[**holder].session).is_none();
         // The first task to serve a part does so at once.
         let at_once = usize::from(old.as_slice().is_empty());
-        let mut later = self.replicas.of(part).iter().filter(came).skip(at_once);
-        later.any(|holder| self.is_waited_for(part, *holder))
+        let mut later = self.replicas.of(part).iter().filter(is_new).skip(at_once);
+        later.any(|holder| self.needs_hand_off(part, *holder))
     }
 
     /// Returns true if the current holder must serve until the new one is ready, or must let go
     /// first.
-    fn is_waited_for(&self, part: PartId, holder: HolderId) -> bool {
+    fn needs_hand_off(&self, part: PartId, holder: HolderId) -> bool {
         self.slices.before(part).replicas.is_exclusive() || self.holders[holder].prepares
     }
 }
@@ -90,8 +90,7 @@ impl<'a> PlannedMoves<'a> {
         }
     }
 
-    /// Adds the moves of one part: each new holder takes over from one that left, while there are
-    /// such.
+    /// Adds the moves of one part: each new holder takes over from one that left, if any remains.
     fn add_part(&mut self, steps: &[DraftMove]) {
         let draft = self.draft;
         let part = steps[0].part;
@@ -99,17 +98,18 @@ impl<'a> PlannedMoves<'a> {
         let new = draft.replicas.of(part);
         let session = |holder: &HolderId| draft.holders[*holder].session;
         let stays = |old: &SessionId| new.iter().any(|holder| session(holder) == *old);
-        let had = |holder: &HolderId| old.iter().any(|replica| replica.session == session(holder));
-        let mut gone = old.iter().map(|replica| replica.session).filter(|old| !stays(old));
-        let came = new.iter().filter(|holder| !had(holder));
-        for (at, holder) in came.enumerate() {
-            self.push(part, gone.next(), Some(*holder), reason(steps, Some(*holder)));
+        let was_holder =
+            |holder: &HolderId| old.iter().any(|replica| replica.session == session(holder));
+        let mut removed = old.iter().map(|replica| replica.session).filter(|old| !stays(old));
+        let added = new.iter().filter(|holder| !was_holder(holder));
+        for (at, holder) in added.enumerate() {
+            self.push(part, removed.next(), Some(*holder), reason(steps, Some(*holder)));
             // A slice can only be in one hand-off, so any other change waits for a later round.
-            if (at > 0 || !old.is_empty()) && draft.is_waited_for(part, *holder) {
+            if (at > 0 || !old.is_empty()) && draft.needs_hand_off(part, *holder) {
                 return;
             }
         }
-        for from in gone {
+        for from in removed {
             self.push(part, Some(from), None, reason(steps, None));
         }
     }

@@ -131,8 +131,8 @@ impl PartReplicas {
         match &mut self.owners[part.index()] {
             Owners::Group(index) => {
                 let group = &mut self.groups[*index as usize];
-                let place = group.iter().position(|holder| *holder == from);
-                group[place.expect("the giver of a part holds it")] = to;
+                let position = group.iter().position(|holder| *holder == from);
+                group[position.expect("the giver of a part holds it")] = to;
             }
             owners => *owners = Owners::One(to),
         }

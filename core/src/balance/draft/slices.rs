@@ -62,8 +62,8 @@ impl<'a> PartSlices<'a> {
         if self.of(base).contains(key) {
             return base;
         }
-        let place = self.added.iter().rposition(|(slice, _)| slice.contains(key));
-        PartId::at(self.slices.count() + place.expect("cuts leave no gap"))
+        let index = self.added.iter().rposition(|(slice, _)| slice.contains(key));
+        PartId::at(self.slices.count() + index.expect("cuts leave no gap"))
     }
 
     /// Returns the slice of the assignment that a part belongs to.

@@ -158,8 +158,8 @@ fn replicas_cost_what_they_carry_and_the_budget_bounds_it() {
     for budget in [0, 5, 20, 40] {
         let text = format!("task a b c d\nreplicas 1..4\nbudget {budget}%\n{first}");
         let plan = plan(&round(&text));
-        let most = (90_000 + 127_000) * budget / 100;
-        assert!(plan.moved().milli() <= most, "{budget} %: {:?}", plan.moved());
+        let max_load = (90_000 + 127_000) * budget / 100;
+        assert!(plan.moved().milli() <= max_load, "{budget} %: {:?}", plan.moved());
     }
 }
 

@@ -44,12 +44,12 @@ fn every_task_is_within_a_fixed_band_after_one_round() {
 #[test]
 fn a_newcomer_is_given_no_more_than_the_fill_rate_in_one_round() {
     let slices = slices("abc", 32, 100);
-    for (rate, most) in [(25, 600), (50, 1_200), (100, 2_400)] {
+    for (rate, max_load) in [(25, 600), (50, 1_200), (100, 2_400)] {
         let round = round(&format!("task a b c d\nfill {rate}%\n{slices}"));
         let given = carried(&round, &plan(&round))[&'d'];
         // A reserve of one percent counts too.
         assert!(
-            (most.min(2_000) * 8 / 10..=most * 102 / 100).contains(&given),
+            (max_load.min(2_000) * 8 / 10..=max_load * 102 / 100).contains(&given),
             "{rate} %: {given}"
         );
     }

@@ -30,10 +30,10 @@ fn plans_fit_the_state_that_they_are_made_for() {
         let mut job = Job::new(JobSpec::new(name.clone()), SINCE);
         job.assignment = Arc::new(tasks(&mut prng, &name));
         state.jobs.insert(name.clone(), job);
-        let asked = policy(&mut prng);
+        let base_policy = policy(&mut prng);
         for _ in 0..5 {
             let before = Arc::clone(&state.jobs[&name].assignment);
-            let round = round(&mut prng, before, &asked);
+            let round = round(&mut prng, before, &base_policy);
             let found = plan(&round);
             assert_eq!(found, plan(&round), "seed {seed}: the same round gives the same plan");
             spends_no_more_than_its_budget(&round, seed);
@@ -41,7 +41,7 @@ fn plans_fit_the_state_that_they_are_made_for() {
             state.apply(change).unwrap_or_else(|refused| panic!("seed {seed}: {refused}"));
             let after = &state.jobs[&name].assignment;
             has_enough_replicas(after, &round.policy, seed);
-            keeps_the_operators_word(after, &round.policy, seed);
+            follows_the_operators_orders(after, &round.policy, seed);
         }
     }
 }
@@ -52,11 +52,11 @@ fn plans_fit_a_state_in_which_slices_are_handed_over() {
         let mut prng = SplitMix64::seed_from_u64(seed);
         let name: JobName = "kv".parse().unwrap();
         let mut spec = JobSpec::new(name.clone());
-        let mut asked = policy(&mut prng);
+        let mut base_policy = policy(&mut prng);
         let mut assignment = tasks(&mut prng, &name);
         if one_in(&mut prng, 2) {
             spec.consistency = Consistency::Exclusive;
-            asked.spec.replicas = ReplicaBounds { min: 1, max: 1 };
+            base_policy.spec.replicas = ReplicaBounds { min: 1, max: 1 };
             assignment.slices =
                 SliceMap::uniform(SliceAssignment { token: SINCE, ..SliceAssignment::unowned() });
         }
@@ -70,7 +70,7 @@ fn plans_fit_a_state_in_which_slices_are_handed_over() {
         for _ in 0..12 {
             let settled = settled(&state.jobs[&name].assignment);
             let moving = moving(&state.jobs[&name].assignment);
-            let mut round = round(&mut prng, settled, &asked);
+            let mut round = round(&mut prng, settled, &base_policy);
             round.ongoing.moving = moving;
             let change = Command::ApplyPlan { job: name.clone(), plan: plan(&round) };
             state.apply(change).unwrap_or_else(|refused| panic!("seed {seed}: {refused}"));
@@ -102,8 +102,8 @@ fn settled(assignment: &Assignment) -> Arc<Assignment> {
 }
 
 fn moving(assignment: &Assignment) -> Vec<u32> {
-    let places = assignment.slices.iter().enumerate();
-    places.filter(|(_, (_, one))| one.transit.is_some()).map(|(at, _)| at as u32).collect()
+    let slices = assignment.slices.iter().enumerate();
+    slices.filter(|(_, (_, one))| one.transit.is_some()).map(|(at, _)| at as u32).collect()
 }
 
 /// Advances most hand-offs by a step, and aborts some.
@@ -181,15 +181,15 @@ fn policy(prng: &mut SplitMix64) -> BalancePolicy {
     policy
 }
 
-fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, asked: &BalancePolicy) -> Round {
+fn round(prng: &mut SplitMix64, assignment: Arc<Assignment>, base_policy: &BalancePolicy) -> Round {
     let count = assignment.slices.count();
     let heavy = |prng: &mut SplitMix64| {
-        let most = if one_in(prng, 20) { 100_000 } else { 1_000 };
-        Load::from_milli(prng.random_range(0..most))
+        let max_load = if one_in(prng, 20) { 100_000 } else { 1_000 };
+        Load::from_milli(prng.random_range(0..max_load))
     };
     let loads = |prng: &mut SplitMix64| (0..count).map(|_| heavy(prng)).collect::<Vec<Load>>();
     let some_loads = |prng: &mut SplitMix64| if one_in(prng, 2) { loads(prng) } else { Vec::new() };
-    let mut round = Round::new(Arc::clone(&assignment), loads(prng), asked.clone());
+    let mut round = Round::new(Arc::clone(&assignment), loads(prng), base_policy.clone());
     round.usual = some_loads(prng);
     if one_in(prng, 2) {
         round.costs = (0..count).map(|_| prng.random_range(0..1_000_000)).collect();
@@ -274,7 +274,7 @@ fn has_enough_replicas(assignment: &Assignment, policy: &BalancePolicy, seed: u6
     }
 }
 
-fn keeps_the_operators_word(assignment: &Assignment, policy: &BalancePolicy, seed: u64) {
+fn follows_the_operators_orders(assignment: &Assignment, policy: &BalancePolicy, seed: u64) {
     for (slice, assigned) in assignment.slices.iter() {
         let replicas = assigned.replicas.as_slice();
         if let Some(task) = pinned(assignment, policy, slice) {

@@ -76,8 +76,8 @@ fn an_exclusive_job_is_held_likewise() {
         assert!(!out.iter().any(ends), "second {second}");
     }
     assert_eq!(scene.leader.brake_hold(&own).unwrap().missing.len(), 3);
-    let believe = Command::DeclareLost { job: own, sessions: tasks[..3].to_vec() };
-    scene.state.apply(believe).unwrap();
+    let declare = Command::DeclareLost { job: own, sessions: tasks[..3].to_vec() };
+    scene.state.apply(declare).unwrap();
     scene.now += Duration::from_secs(1);
     let mut out = Vec::new();
     scene.leader.tick(scene.now, &scene.state, &mut out);
@@ -140,7 +140,7 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
             slices.sort_by_key(|part| part.slice);
             let window = Duration::from_secs(5);
             let caller = CallerId(1);
-            let offer = CallerReport {
+            let report = CallerReport {
                 texts: vec![],
                 caller,
                 window,
@@ -151,8 +151,8 @@ fn callers_say_whether_tasks_that_are_not_heard_are_gone() {
                 answers: CallerAnswers::EMPTY,
                 sockets: Vec::new(),
             };
-            let offer = offer.try_into().unwrap();
-            scene.leader.receive_caller_report(scene.now, &kv(), offer).unwrap().unwrap();
+            let report = report.try_into().unwrap();
+            scene.leader.receive_caller_report(scene.now, &kv(), report).unwrap().unwrap();
             scene.pass(3, &tasks[..3], even);
         }
         let tasks = scene.state.jobs[&kv()].assignment.tasks.len();

@@ -20,8 +20,8 @@ fn renew(scene: &mut Scene, session: SessionId, request: u64) -> bool {
 }
 
 /// Lets time pass. Returns the tenths of a second until the job is gone.
-fn removed_after(scene: &mut Scene, most: u64) -> Option<u64> {
-    (0..most).find(|_| {
+fn removed_after(scene: &mut Scene, limit: u64) -> Option<u64> {
+    (0..limit).find(|_| {
         scene.now += Duration::from_millis(100);
         let mut out = Vec::new();
         if scene.leader.deadline().is_some_and(|deadline| deadline <= scene.now) {

@@ -258,9 +258,9 @@ fn whoever_was_to_take_and_leaves_gets_nothing() {
         assert_eq!((stage.transits().len(), stage.slices_of(A)), (0, slices));
         // There is no task to give slices to until another one joins.
         assert_eq!(stage.proposed.len(), 0);
-        let mut told = std::mem::take(&mut stage.drained);
-        told.sort_unstable();
-        assert_eq!(told, [A, B], "they need not wait for that");
+        let mut notified = std::mem::take(&mut stage.drained);
+        notified.sort_unstable();
+        assert_eq!(notified, [A, B], "they need not wait for that");
         stage.register(3);
         stage.hand_over_all();
         assert_eq!((stage.slices_of(A), stage.slices_of(B)), (0, 0));

@@ -44,12 +44,12 @@ fn any_number_of_tasks_is_kept_and_comes_back_to_its_own_keys() {
 fn a_small_job_waits_one_lease_after_a_task_attaches_or_registers() {
     for is_new in [false, true] {
         let (mut scene, mut silent) = silent_job(JobSpec::new(kv()), 3);
-        let heard = if is_new { scene.register(9) } else { silent.remove(0) };
+        let survivor = if is_new { scene.register(9) } else { silent.remove(0) };
         scene.pass(4, &silent, even);
         assert_eq!(sessions(&scene).len(), silent.len() + 1);
         scene.pass(3, &silent, even);
-        assert_eq!(sessions(&scene), [heard]);
-        assert!(scene.keys_of(heard) > 0.999);
+        assert_eq!(sessions(&scene), [survivor]);
+        assert!(scene.keys_of(survivor) > 0.999);
     }
 }
 

@@ -74,8 +74,8 @@ impl MemoryJob {
             }
             self.scene.pass(5, &[], |slice| load(slice).milli());
         }
-        let most = self.tasks.iter().map(|task| self.memory_of(*task)).max().unwrap();
-        most.units() * 4.0 / self.memory_in(Slice::FULL).units()
+        let max_memory = self.tasks.iter().map(|task| self.memory_of(*task)).max().unwrap();
+        max_memory.units() * 4.0 / self.memory_in(Slice::FULL).units()
     }
 
     fn moves(&self) -> u64 {

@@ -139,7 +139,7 @@ fn a_plan_that_was_read_for_minutes_is_applied_where_slices_are_as_it_saw_them()
     scene.propose(Command::EnableFeature { feature: Feature::Together });
     let tasks: Vec<SessionId> = (1..=4).map(|id| scene.register(id)).collect();
     let mut moved = 0;
-    let mut made = 0;
+    let mut already_made = 0;
     let mut left_out = 0;
     for round in 0..12_u64 {
         let loads = traffic(&mut prng);
@@ -153,14 +153,14 @@ fn a_plan_that_was_read_for_minutes_is_applied_where_slices_are_as_it_saw_them()
         assert!(scene.state.jobs[&kv()].assignment.generation > before, "the balancer was there");
         let execution = plan.execution(&scene.state).unwrap();
         moved += execution.moves;
-        made += execution.made.len();
+        already_made += execution.made.len();
         left_out += execution.left_out.len();
         scene.state.apply(execution.command).unwrap();
         scene.happen(LeaderEvent::Applied { job: kv() });
         assert_eq!(scene.keys_of(session), 0.0, "the balancer moves the rest");
         scene.propose(Command::Undrain { job: kv(), session });
     }
-    assert!(moved > 100 && made + left_out > 10, "{moved} {made} {left_out}");
+    assert!(moved > 100 && already_made + left_out > 10, "{moved} {already_made} {left_out}");
 }
 
 #[test]

@@ -142,8 +142,8 @@ fn hot_keys_and_their_total_come_from_the_same_reports() {
     let hot = |key, milli| vec![HotKey::new(SliceKey(key), Load::from_milli(milli))];
     let texts = |key| vec![(SliceKey(key), KeyText::new(b"text"))];
     // The load of each key and whether its text is private, and the total.
-    let shown = |scene: &Scene, most| {
-        let (keys, total) = scene.leader.hottest(&scene.state, &kv(), most);
+    let shown = |scene: &Scene, limit| {
+        let (keys, total) = scene.leader.hottest(&scene.state, &kv(), limit);
         let keys = keys.into_iter().map(|hot| (hot.load.milli(), hot.text.unwrap().is_private()));
         (keys.collect::<Vec<_>>(), total.milli())
     };

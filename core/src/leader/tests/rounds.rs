@@ -92,10 +92,10 @@ fn a_plan_that_something_overtook_is_dropped_and_made_anew() {
     let drain = scene.state.apply(Command::Drain { job: kv(), session: first });
     assert!(drain.is_ok());
     scene.leader.handle(scene.now, &scene.state, LeaderEvent::Applied { job: kv() }, &mut out);
-    let told = std::mem::take(&mut out);
+    let actions = std::mem::take(&mut out);
     assert!(
-        matches!(told.as_slice(), [LeaderAction::Drained { session, .. }] if *session == first),
-        "there is nobody to take over: {told:?}"
+        matches!(actions.as_slice(), [LeaderAction::Drained { session, .. }] if *session == first),
+        "there is nobody to take over: {actions:?}"
     );
     scene.state.apply(Command::Register { job: kv(), info, stopped: None }).unwrap();
     scene.leader.handle(scene.now, &scene.state, LeaderEvent::Applied { job: kv() }, &mut out);
