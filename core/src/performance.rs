@@ -30,7 +30,7 @@ use crate::time::Time;
 /// A task's latency and failure rate in the last period, and the resulting limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskPerformance {
-    /// The median time of its good responses. if there were any.
+    /// The median time of its good responses, if there were any.
     pub latency: Option<Duration>,
     /// The share of its responses that failed, if any are known.
     pub failures: Option<Ratio>,

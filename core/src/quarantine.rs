@@ -161,7 +161,7 @@ impl CrashHistory {
     }
 
     /// Records the crash of a session with its current slices. Repeated calls have no effect.
-    /// `precision` is the precision of the times.
+    /// Each duration is lengthened by `precision`, the uncertainty of the times.
     pub fn note_crash(
         &mut self,
         at: Time,
