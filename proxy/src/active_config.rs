@@ -1,4 +1,4 @@
-//! The configuration in force: what it says, and what runs for it.
+//! The configuration in force: its settings, and the services that run for it.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -22,12 +22,12 @@ use crate::request_record::RequestObserver;
 use crate::response_cache::ResponseCache;
 use crate::trace::TraceConfig;
 
-/// A valid configuration, with what runs for it.
+/// A valid configuration, with its running services.
 #[derive(Clone)]
 pub struct ActiveConfig {
-    /// What the configuration says.
+    /// The settings.
     pub config: CheckedConfig,
-    /// What runs for it.
+    /// The services that the settings need.
     pub services: RunningServices,
 }
 
@@ -39,7 +39,7 @@ impl Deref for ActiveConfig {
     }
 }
 
-/// What runs outside of the workers, and serves them. All clones share it.
+/// The services that workers use but do not run. All clones share them.
 #[derive(Clone)]
 pub struct RunningServices {
     /// The clerks of the jobs and pools, which know the tasks for their keys.
@@ -61,16 +61,16 @@ pub struct RunningServices {
     pub log: Option<LogWriter>,
     /// The tracing settings, if requests are traced.
     pub traces: Option<TraceConfig>,
-    /// What clients have used of the limits.
+    /// Each client's usage of the limits.
     pub limits: Arc<LimitTables>,
-    /// What is known of model servers.
+    /// The state of model servers.
     pub llm: Arc<LlmJobs>,
     /// The responses in memory, for routes with a cache.
     pub cache: Option<ResponseCache>,
 }
 
 impl RunningServices {
-    /// Begins with clerks alone. Nobody sets flags.
+    /// Creates services with only these clerks. The flags stay empty.
     pub fn new(clerks: impl IntoIterator<Item = Clerk>) -> Self {
         Self {
             clerks: clerks.into_iter().map(|one| (one.job().clone(), one)).collect(),

@@ -38,33 +38,34 @@ use crate::status_page::{self, ProxyState};
 /// the one that has been idle longest, so idle clients cannot lock out probes.
 const CONNECTIONS_MAX: usize = 64;
 /// The longest time a connection may be idle.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time to wait for a worker's explanation of a request. No worker is ever busy for so
 /// long.
-const EXPLAIN_WAIT: Duration = Duration::from_secs(5);
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state behind the admin address.
 pub(crate) struct AdminServer {
-    tally: CounterTotals,
+    totals: CounterTotals,
     reloader: Reloader,
     stop: CancellationToken,
     began: Instant,
 }
 
 impl AdminServer {
-    pub(crate) fn new(tally: CounterTotals, reloader: Reloader, stop: CancellationToken) -> Self {
-        Self { tally, reloader, stop, began: Instant::now() }
+    pub(crate) fn new(totals: CounterTotals, reloader: Reloader, stop: CancellationToken) -> Self {
+        Self { totals, reloader, stop, began: Instant::now() }
     }
 
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         if let Err(foreign) = self.check(request) {
             return text(StatusCode::FORBIDDEN, format!("{foreign}\n"));
         }
-        let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-        match (request.uri().path(), reads) {
-            ("/metrics", true) => {
-                typed(open_metrics::CONTENT_TYPE, with_process_metrics(&self.tally.page()))
-            }
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        match (request.uri().path(), is_read) {
+            ("/metrics", true) => with_content_type(
+                open_metrics::CONTENT_TYPE,
+                with_process_metrics(&self.totals.page()),
+            ),
             ("/livez", true) => text(StatusCode::OK, "ok\n"),
             ("/readyz", true) => self.ready(),
             ("/", true) => html(status_page::html(&self.state())),
@@ -92,12 +93,12 @@ impl AdminServer {
     /// Rejects requests that a browser could send for a foreign web page. Probes and scrapers may
     /// use any host name, because their pages hold no secrets.
     fn check(&self, request: &Request<Incoming>) -> Result<(), CrossSiteError> {
-        let said = |name| {
+        let header_text = |name| {
             request.headers().get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"))
         };
         let host = request.uri().authority().map(|authority| authority.as_str());
-        let host = host.or_else(|| said(header::HOST));
-        check_origin(said(header::ORIGIN), host)?;
+        let host = host.or_else(|| header_text(header::HOST));
+        check_origin(header_text(header::ORIGIN), host)?;
         if matches!(request.uri().path(), "/livez" | "/readyz" | "/metrics") {
             return Ok(());
         }
@@ -118,7 +119,7 @@ impl AdminServer {
                 StatusCode::SERVICE_UNAVAILABLE,
                 "another reload is in progress: try again later\n",
             ),
-            ReloadReply::Nobody => text(
+            ReloadReply::Unsupported => text(
                 StatusCode::NOT_IMPLEMENTED,
                 "this proxy has no configuration file to reload\n",
             ),
@@ -131,21 +132,22 @@ impl AdminServer {
         let Some(lookup) = lookups.get(name) else {
             let known: Vec<&str> = lookups.keys().map(|name| &**name).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-            let answer = format!("no such lookup: use one of {known}\n");
-            return text(StatusCode::NOT_FOUND, answer);
+            let message = format!("no such lookup: use one of {known}\n");
+            return text(StatusCode::NOT_FOUND, message);
         };
-        let given: Vec<_> = form_urlencoded::parse(query.unwrap_or_default().as_bytes()).collect();
-        if given.iter().any(|(name, _)| name != "key") {
+        let parameters: Vec<_> =
+            form_urlencoded::parse(query.unwrap_or_default().as_bytes()).collect();
+        if parameters.iter().any(|(name, _)| name != "key") {
             // A mistyped `key` must not flush everything.
             return text(
                 StatusCode::BAD_REQUEST,
                 "unknown parameter: use key=.., or none to flush every key\n",
             );
         }
-        if given.is_empty() {
+        if parameters.is_empty() {
             lookup.flush();
         }
-        given.iter().for_each(|(_, key)| lookup.forget(key.as_bytes()));
+        parameters.iter().for_each(|(_, key)| lookup.forget(key.as_bytes()));
         text(StatusCode::OK, "forgotten\n")
     }
 
@@ -161,15 +163,15 @@ impl AdminServer {
     }
 
     fn state(&self) -> ProxyState {
-        status_page::state(&self.reloader.in_force(), &self.tally, self.began)
+        status_page::state(&self.reloader.in_force(), &self.totals, self.began)
     }
 
     async fn explain(&self, query: &str) -> Response<Full<Bytes>> {
         let ExplainRequest { head, client } = match ExplainRequest::of(query) {
-            Ok(ask) => ask,
+            Ok(request) => request,
             Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
         };
-        match timeout(EXPLAIN_WAIT, self.reloader.explain(head, client)).await {
+        match timeout(EXPLAIN_TIMEOUT, self.reloader.explain(head, client)).await {
             Ok(Some(Explanation(explanation))) => json(&explanation),
             Ok(None) | Err(_) => {
                 text(StatusCode::SERVICE_UNAVAILABLE, "no worker answered in time: try again\n")
@@ -180,7 +182,7 @@ impl AdminServer {
     fn ready(&self) -> Response<Full<Bytes>> {
         if self.stop.is_cancelled() {
             text(StatusCode::SERVICE_UNAVAILABLE, "the proxy is stopping\n")
-        } else if !self.tally.has_all_assignments() {
+        } else if !self.totals.has_all_assignments() {
             text(StatusCode::SERVICE_UNAVAILABLE, "waiting for the first assignment\n")
         } else {
             text(StatusCode::OK, "ok\n")
@@ -194,25 +196,25 @@ fn lookup_to_flush(path: &str) -> Option<&str> {
 }
 
 fn json(value: &Value) -> Response<Full<Bytes>> {
-    typed("application/json", format!("{value}\n"))
+    with_content_type("application/json", format!("{value}\n"))
 }
 
 fn html(page: String) -> Response<Full<Bytes>> {
-    let mut response = typed("text/html; charset=utf-8", page);
+    let mut response = with_content_type("text/html; charset=utf-8", page);
     // The page loads nothing, even if the name of a route contains HTML.
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
     response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
     response
 }
 
-fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
 fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut response = typed("text/plain; charset=utf-8", text);
+    let mut response = with_content_type("text/plain; charset=utf-8", text);
     *response.status_mut() = status;
     response
 }
@@ -229,15 +231,15 @@ pub(crate) async fn run(
     {
         warn!(%address, "The admin address is reachable from other machines, which can read the configuration and reload it: listen on 127.0.0.1, or protect it with a firewall");
     }
-    let places = PortConnections::new(CONNECTIONS_MAX);
+    let slots = PortConnections::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
     let mut listener = Acceptor::new(listener);
     while let Some((stream, client)) = stopped.run_until_cancelled(listener.accept()).await {
         // If all connections are busy, this client sees its connection close, and tries again.
-        let Ok(slot) = places.acquire(client.ip()) else { continue };
-        // A client that does not read its answer must not keep its place.
+        let Ok(slot) = slots.acquire(client.ip()) else { continue };
+        // A client that does not read its response must not keep its slot.
         #[cfg(target_os = "linux")]
-        drop(SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX)));
+        drop(SockRef::from(&stream).set_tcp_user_timeout(Some(IDLE_TIMEOUT)));
         let admin = Arc::clone(&admin);
         let stopped = stopped.clone();
         connections.spawn(async move {
@@ -255,10 +257,10 @@ pub(crate) async fn run(
 async fn connection(admin: &AdminServer, stream: TcpStream, slot: &ConnectionSlot) {
     let service = service_fn(|request| async move {
         let _request = slot.begin_request();
-        Ok::<_, Infallible>(admin.answer(&request).await)
+        Ok::<_, Infallible>(admin.respond(&request).await)
     });
     let mut builder = Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(SILENCE_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
         debug!(%error, "Admin connection failed");
     }
@@ -272,8 +274,8 @@ mod tests {
 
     #[test]
     fn a_newcomer_takes_the_place_of_an_idle_connection_and_of_no_busy_one() {
-        let places = PortConnections::new(CONNECTIONS_MAX);
-        let take = || places.acquire([127, 0, 0, 1].into()).unwrap();
+        let slots = PortConnections::new(CONNECTIONS_MAX);
+        let take = || slots.acquire([127, 0, 0, 1].into()).unwrap();
         let is_gone = |slot: &ConnectionSlot| slot.displaced().now_or_never().is_some();
         let first = take();
         let _request = first.begin_request();

@@ -29,8 +29,8 @@ struct ReloaderState {
     in_force: Mutex<Arc<ActiveConfig>>,
     workers: Vec<mpsc::UnboundedSender<WorkerMessage>>,
     reloads: Mutex<ReloadStats>,
-    // The receiver of reload requests from the admin address.
-    reader: Mutex<Option<mpsc::Sender<ReloadRequest>>>,
+    // The queue for reload requests from the admin address.
+    request_queue: Mutex<Option<mpsc::Sender<ReloadRequest>>>,
 }
 
 /// A reload request, whose sender waits for the result.
@@ -39,9 +39,9 @@ pub struct ReloadRequest(oneshot::Sender<Result<(), String>>);
 
 impl ReloadRequest {
     /// Sends the result: success, or the reason why the old configuration stays in force.
-    pub fn answer(self, done: Result<(), String>) {
+    pub fn answer(self, result: Result<(), String>) {
         // The sender may have gone.
-        drop(self.0.send(done));
+        drop(self.0.send(result));
     }
 }
 
@@ -52,15 +52,15 @@ pub(crate) enum ReloadReply {
     /// Another reload is in progress.
     Busy,
     /// The proxy has no reader for its configuration.
-    Nobody,
+    Unsupported,
 }
 
 /// A message to a worker.
 pub(crate) enum WorkerMessage {
     /// Use another configuration, and then drop the sender.
-    Change(Arc<ActiveConfig>, oneshot::Sender<()>),
+    SwitchConfig(Arc<ActiveConfig>, oneshot::Sender<()>),
     /// Explain a client's request.
-    Question(Box<Parts>, IpAddr, oneshot::Sender<Explanation>),
+    Explain(Box<Parts>, IpAddr, oneshot::Sender<Explanation>),
 }
 
 impl Reloader {
@@ -74,7 +74,7 @@ impl Reloader {
             in_force,
             workers,
             reloads: Default::default(),
-            reader: Default::default(),
+            request_queue: Default::default(),
         };
         (Self(Arc::new(inner)), changes)
     }
@@ -82,20 +82,20 @@ impl Reloader {
     /// Returns the receiver of reload requests from the admin address. A later call replaces the
     /// receiver.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
-        let (tell, asked) = mpsc::channel(1);
-        *lock(&self.0.reader) = Some(tell);
-        asked
+        let (sender, receiver) = mpsc::channel(1);
+        *lock(&self.0.request_queue) = Some(sender);
+        receiver
     }
 
     /// Requests a reload, unless another one is in progress.
     pub(crate) async fn request_reload(&self) -> ReloadReply {
-        let reader = lock(&self.0.reader).clone();
-        let (tell, told) = oneshot::channel();
-        let Some(reader) = reader else { return ReloadReply::Nobody };
-        match reader.try_send(ReloadRequest(tell)) {
-            Ok(()) => told.await.map_or(ReloadReply::Nobody, ReloadReply::Done),
+        let request_queue = lock(&self.0.request_queue).clone();
+        let (sender, result) = oneshot::channel();
+        let Some(request_queue) = request_queue else { return ReloadReply::Unsupported };
+        match request_queue.try_send(ReloadRequest(sender)) {
+            Ok(()) => result.await.map_or(ReloadReply::Unsupported, ReloadReply::Done),
             Err(TrySendError::Full(_)) => ReloadReply::Busy,
-            Err(TrySendError::Closed(_)) => ReloadReply::Nobody,
+            Err(TrySendError::Closed(_)) => ReloadReply::Unsupported,
         }
     }
 
@@ -117,24 +117,24 @@ impl Reloader {
         let config = Arc::new(config);
         let mut in_force = lock(&self.0.in_force);
         *in_force = Arc::clone(&config);
-        let told = self.0.workers.iter().map(|worker| {
-            let (done, is_done) = oneshot::channel();
+        let acks = self.0.workers.iter().map(|worker| {
+            let (done, ack) = oneshot::channel();
             // If the message cannot be sent, the worker has ended.
-            drop(worker.send(WorkerMessage::Change(Arc::clone(&config), done)));
-            is_done
+            drop(worker.send(WorkerMessage::SwitchConfig(Arc::clone(&config), done)));
+            ack
         });
-        let told = told.collect();
+        let acks = acks.collect();
         lock(&self.0.reloads).count(true);
         info!(routes = config.routes.len(), "Configuration is in force");
-        told
+        acks
     }
 
     /// Asks a worker to explain a request. Returns `None` if no worker is running.
     pub(crate) async fn explain(&self, head: Parts, client: IpAddr) -> Option<Explanation> {
-        let (answer, answered) = oneshot::channel();
+        let (reply, explanation) = oneshot::channel();
         let worker = self.0.workers.first()?;
-        worker.send(WorkerMessage::Question(Box::new(head), client, answer)).ok()?;
-        answered.await.ok()
+        worker.send(WorkerMessage::Explain(Box::new(head), client, reply)).ok()?;
+        explanation.await.ok()
     }
 
     /// Reopens the access log after its file was moved away.

@@ -25,7 +25,7 @@ impl NoAssignment {
             State::Live { .. } => String::new(),
         };
         // This is the source's answer for an unknown job.
-        let is_answer = why.contains("does not know");
-        Some(if is_answer { Self::NoJob(clerk.job().clone()) } else { Self::NoAnswer(why) })
+        let is_unknown_job = why.contains("does not know");
+        Some(if is_unknown_job { Self::NoJob(clerk.job().clone()) } else { Self::NoAnswer(why) })
     }
 }

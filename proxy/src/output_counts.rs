@@ -1,4 +1,4 @@
-//! Counts what goes out by a queue: lines of the access log, or spans of traces.
+//! Counts the items of an output queue: lines of the access log, or spans of traces.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,7 +10,7 @@ pub(crate) struct OutputCounts {
     pub(crate) failed: AtomicU64,
 }
 
-/// What has become of the lines or spans so far.
+/// The outcomes of the lines or spans so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutputStats {
     /// Those that were written or exported.

@@ -15,25 +15,25 @@ use crate::metrics::stats::PauseStats;
 /// proxy has stopped.
 #[derive(Clone)]
 pub struct PauseReporter {
-    book: Arc<PauseRegistry>,
+    registry: Arc<PauseRegistry>,
     changes: watch::Receiver<()>,
 }
 
 impl PauseReporter {
-    pub(crate) fn new(book: Arc<PauseRegistry>) -> Self {
-        let changes = book.changes();
-        Self { book, changes }
+    pub(crate) fn new(registry: Arc<PauseRegistry>) -> Self {
+        let changes = registry.changes();
+        Self { registry, changes }
     }
 
     /// Returns the version of the flags that every worker has applied. No request that one of its
     /// pauses covers begins any more, and all earlier ones are counted.
     pub fn version(&self) -> Generation {
-        self.book.version()
+        self.registry.version()
     }
 
     /// Returns the report for the assigners: the version in force in the whole proxy, and the
     /// requests of each pause.
-    pub fn standing(&self) -> PauseReport {
+    pub fn report(&self) -> PauseReport {
         // Read the version first: its requests are counted from then on.
         let version = self.version();
         let in_force = self.stats().into_iter().filter(|pause| pause.in_force && !pause.ended);
@@ -44,12 +44,12 @@ impl PauseReporter {
     }
 
     /// Sends each new report to a channel. It never returns; dropping the future ends it.
-    pub async fn report_to(mut self, standing: watch::Sender<PauseReport>) {
+    pub async fn report_to(mut self, reports: watch::Sender<PauseReport>) {
         loop {
-            let now = self.standing();
-            standing.send_if_modified(|told| {
-                let is_new = *told != now;
-                *told = now;
+            let current = self.report();
+            reports.send_if_modified(|previous| {
+                let is_new = *previous != current;
+                *previous = current;
                 is_new
             });
             tokio::select! {
@@ -61,7 +61,7 @@ impl PauseReporter {
 
     /// Returns the statistics of the pauses in force and of the latest finished ones.
     pub fn stats(&self) -> Vec<PauseStats> {
-        self.book.stats()
+        self.registry.stats()
     }
 
     /// Waits for an urgent change: a new version, or a pause without earlier requests in flight.

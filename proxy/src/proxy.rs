@@ -40,7 +40,7 @@ use crate::workers::Worker;
 pub struct Proxy {
     addresses: Vec<ListenAddress>,
     admin: Option<SocketAddr>,
-    tally: CounterTotals,
+    totals: CounterTotals,
     reloader: Reloader,
     pauses: PauseReporter,
     stop: CancellationToken,
@@ -104,7 +104,7 @@ impl Proxy {
         let mut proxy = Self {
             addresses,
             admin: admin_address.and_then(|address| address.as_socket()),
-            tally: CounterTotals::new(Arc::clone(&counters), stats),
+            totals: CounterTotals::new(Arc::clone(&counters), stats),
             reloader,
             pauses: PauseReporter::new(Arc::clone(&pauses)),
             stop: stop.child_token(),
@@ -145,14 +145,14 @@ impl Proxy {
 
     /// Starts the thread of the admin address.
     fn start_admin(&self, socket: Socket) -> io::Result<WorkerThread> {
-        let tally = self.tally.clone();
+        let totals = self.totals.clone();
         let reloader = self.reloader.clone();
         let stop = self.stop.clone();
         let stopped = self.stopped.clone();
         spawn("mandoline-proxy-admin".to_owned(), move || {
             socket.set_nonblocking(true)?;
             let listener = TcpListener::from_std(socket.into())?;
-            let admin = Arc::new(AdminServer::new(tally, reloader, stop));
+            let admin = Arc::new(AdminServer::new(totals, reloader, stop));
             Ok(admin::run(admin, listener, stopped))
         })
     }
@@ -189,7 +189,7 @@ impl Proxy {
     /// Returns a handle to the statistics. It also works in other threads and after the proxy has
     /// stopped.
     pub fn totals(&self) -> CounterTotals {
-        self.tally.clone()
+        self.totals.clone()
     }
 
     /// Returns the token to cancel before a stop if another process has taken over the sockets.
@@ -198,7 +198,7 @@ impl Proxy {
         self.handed_over.clone()
     }
 
-    /// Returns the token to cancel at a stop that lets long answers finish. Tunnels and event
+    /// Returns the token to cancel at a stop that lets long responses finish. Tunnels and event
     /// streams that answer a GET do not prolong it.
     pub fn patient(&self) -> CancellationToken {
         self.patient.clone()
@@ -224,20 +224,20 @@ impl Proxy {
         }
         let in_force = self.reloader.in_force();
         let flush = move || {
-            in_force.services.log.iter().for_each(|log| log.flush(LAST_LINES_WAIT));
+            in_force.services.log.iter().for_each(|log| log.flush(LOG_FLUSH_TIMEOUT));
         };
         // The closure does not panic, and lines after the timeout are lost.
         drop(spawn_blocking(flush).await);
         if let Some(traces) = &self.reloader.in_force().services.traces {
-            traces.sink.flush(LAST_SPANS_WAIT).await;
+            traces.sink.flush(SPAN_FLUSH_TIMEOUT).await;
         }
     }
 }
 
 /// The time for the access log to write its last lines.
-const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for the last spans to be exported.
-const LAST_SPANS_WAIT: Duration = Duration::from_secs(2);
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Drop for Proxy {
     fn drop(&mut self) {
@@ -278,14 +278,14 @@ impl SharedByWorkers {
     ) -> io::Result<WorkerThread> {
         let Self { config, pauses, entrances, open_connections, tunnels, counts, stop } = self;
         spawn(format!("mandoline-proxy-{number}"), move || {
-            let listener = |(place, socket): (usize, Socket)| -> io::Result<WorkerListener> {
-                Ok((Arc::clone(&entrances[place]), ClientListener::new(socket)?))
+            let listener = |(index, socket): (usize, Socket)| -> io::Result<WorkerListener> {
+                Ok((Arc::clone(&entrances[index]), ClientListener::new(socket)?))
             };
             let listeners = sockets.into_iter().map(listener).collect::<Result<_, _>>()?;
             Ok(async move {
                 let worker = Rc::new(Worker::new(config, counters, pauses, tunnels, counts));
                 worker.start();
-                worker.pool.spawn(answer_messages(Rc::clone(&worker), messages));
+                worker.pool.spawn(handle_messages(Rc::clone(&worker), messages));
                 if number == 0 {
                     worker.pool.spawn(keep_certificates_fresh(entrances));
                 }
@@ -295,14 +295,14 @@ impl SharedByWorkers {
     }
 }
 
-/// Applies new configurations, and answers questions about requests.
-async fn answer_messages(worker: Rc<Worker>, mut messages: UnboundedReceiver<WorkerMessage>) {
+/// Applies new configurations, and explains requests.
+async fn handle_messages(worker: Rc<Worker>, mut messages: UnboundedReceiver<WorkerMessage>) {
     while let Some(message) = messages.recv().await {
         match message {
-            WorkerMessage::Change(config, _done) => worker.reload(config),
-            WorkerMessage::Question(head, client, answer) => {
+            WorkerMessage::SwitchConfig(config, _done) => worker.reload(config),
+            WorkerMessage::Explain(head, client, reply) => {
                 // The caller may have gone.
-                drop(answer.send(dry_run::explain(&worker, *head, client, true).await));
+                drop(reply.send(dry_run::explain(&worker, *head, client, true).await));
             }
         }
     }
@@ -344,10 +344,10 @@ async fn keep_certificates_fresh(entrances: Vec<Arc<Entrance>>) {
     if terminators(&entrances).next().is_none() {
         return;
     }
-    let mut look = interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(CERTIFICATE_POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        look.tick().await;
+        ticks.tick().await;
         let entrances = entrances.clone();
         // The thread itself reports a panic.
         drop(
@@ -359,30 +359,30 @@ async fn keep_certificates_fresh(entrances: Vec<Arc<Entrance>>) {
 
 /// The interval between checks of the files. People who renew a certificate check the result after
 /// a second or two.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a future on a new thread with its own runtime. `prepare` makes the future there.
 fn spawn<F: Future<Output = ()>>(
     name: String,
     prepare: impl FnOnce() -> io::Result<F> + Send + 'static,
 ) -> io::Result<WorkerThread> {
-    let (has_begun, began) = mpsc::channel();
+    let (start_sender, start_receiver) = mpsc::channel();
     let run = move || {
-        let (runtime, future) = match begin(prepare) {
+        let (runtime, future) = match build_runtime(prepare) {
             Ok(begun) => begun,
             // The caller is still waiting for this message.
-            Err(error) => return has_begun.send(Err(error)).expect("the caller is waiting"),
+            Err(error) => return start_sender.send(Err(error)).expect("the caller is waiting"),
         };
-        has_begun.send(Ok(())).expect("the caller is waiting");
+        start_sender.send(Ok(())).expect("the caller is waiting");
         runtime.block_on(future);
     };
     let handle = thread::Builder::new().name(name).spawn(run)?;
-    began.recv().expect("the thread reports its start")?;
+    start_receiver.recv().expect("the thread reports its start")?;
     Ok(WorkerThread(handle))
 }
 
 /// Creates a runtime that stays on its thread, so waking its tasks needs no lock.
-fn begin<F>(prepare: impl FnOnce() -> io::Result<F>) -> io::Result<(LocalRuntime, F)> {
+fn build_runtime<F>(prepare: impl FnOnce() -> io::Result<F>) -> io::Result<(LocalRuntime, F)> {
     let options = LocalOptions::default();
     let runtime = runtime::Builder::new_current_thread().enable_all().build_local(options)?;
     let future = {

@@ -30,14 +30,14 @@ macro_rules! row {
 }
 
 /// Collects the state of the proxy.
-pub(crate) fn state(config: &ActiveConfig, tally: &CounterTotals, began: Instant) -> ProxyState {
-    let stats = tally.stats();
+pub(crate) fn state(config: &ActiveConfig, totals: &CounterTotals, began: Instant) -> ProxyState {
+    let stats = totals.stats();
 
-    let places: Vec<String> = config.listeners.iter().map(|l| l.address.to_string()).collect();
+    let addresses: Vec<String> = config.listeners.iter().map(|l| l.address.to_string()).collect();
     let proxy = row! {
         "version": env!("CARGO_PKG_VERSION"),
         "id": config.id.as_str(),
-        "listen": places.join(", "),
+        "listen": addresses.join(", "),
         "workers": config.workers,
         "up_seconds": began.elapsed().as_secs(),
         "connections": stats.connections,
@@ -88,8 +88,8 @@ impl ProxyState {
 
 /// Returns the routes in the order of their specificity.
 fn routes(config: &ActiveConfig, stats: &ProxyStats) -> Vec<Row> {
-    let route = |place: usize| {
-        let route = &config.routes[place];
+    let route = |index: usize| {
+        let route = &config.routes[index];
         let (to, key) = route.describe();
         let empty = RouteStats::default();
         let stats = stats.routes.get(&*route.name).unwrap_or(&empty);
@@ -285,13 +285,13 @@ mod tests {
             ("pauses", Part::Each(Vec::new())),
             ("access_log", Part::One(None)),
         ]);
-        let told = json!({
+        let expected = json!({
             "proxy": {"id": "p1"},
             "routes": [{"route": name, "mean_seconds": 0.25, "to": null}],
             "pauses": [],
             "access_log": null,
         });
-        assert_eq!(state.to_json(), told);
+        assert_eq!(state.to_json(), expected);
         let page = html(&state);
         assert!(page.contains("<h2>routes</h2>"), "{page}");
         assert!(

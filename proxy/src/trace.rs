@@ -24,7 +24,7 @@ use crate::output_counts::{OutputCounts, OutputStats};
 
 /// The most requests whose spans may wait for the exporter: a few seconds' worth of a busy proxy
 /// that samples one per cent.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
@@ -155,11 +155,11 @@ pub enum ExportMessage {
 impl SpanQueue {
     /// Creates the queue, and its receiver for the exporter.
     pub fn new() -> (Self, mpsc::Receiver<ExportMessage>) {
-        let (queue, handed) = mpsc::channel(QUEUE);
-        (Self { queue, counts: Arc::default() }, handed)
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        (Self { queue, counts: Arc::default() }, receiver)
     }
 
-    fn hand(&self, spans: Vec<TraceSpan>) {
+    fn enqueue(&self, spans: Vec<TraceSpan>) {
         let count = spans.len() as u64;
         if self.queue.try_send(ExportMessage::Spans(spans)).is_err() {
             self.counts.dropped.fetch_add(count, Relaxed);
@@ -171,16 +171,16 @@ impl SpanQueue {
         self.counts.stats()
     }
 
-    /// Waits until all queued spans are exported, for at most `most`.
-    pub async fn flush(&self, most: Duration) {
-        let (done, is_done) = oneshot::channel();
+    /// Waits until all queued spans are exported, for at most `max_wait`.
+    pub async fn flush(&self, max_wait: Duration) {
+        let (done, done_receiver) = oneshot::channel();
         let flushed = async {
             // The exporter may have ended.
             drop(self.queue.send(ExportMessage::Flush(done)).await);
-            drop(is_done.await);
+            drop(done_receiver.await);
         };
         // After a timeout there is nothing more to do.
-        let _: Result<(), _> = timeout(most, flushed).await;
+        let _: Result<(), _> = timeout(max_wait, flushed).await;
     }
 }
 
@@ -191,9 +191,10 @@ pub(crate) struct RequestTrace {
     pub(crate) request: TraceContext,
     parent: Option<u64>,
     // The start time on both clocks.
-    began: (Instant, SystemTime),
-    // The current attempt.
-    tries: Option<(u64, Instant)>,
+    began: Instant,
+    began_wall: SystemTime,
+    // The span ID and start time of the current attempt.
+    attempt: Option<(u64, Instant)>,
     spans: Vec<TraceSpan>,
 }
 
@@ -204,18 +205,22 @@ impl TraceConfig {
         &self,
         headers: &mut HeaderMap,
         now: Instant,
-        chance: &mut SplitMix64,
+        prng: &mut SplitMix64,
     ) -> Option<Box<RequestTrace>> {
         let given = TraceContext::of(headers);
         let is_recorded = match given {
             Some(given) => given.is_sampled(),
-            None => chance.random_range(0..1_000_000_u32) < self.share.millionths(),
+            None => prng.random_range(0..1_000_000_u32) < self.share.millionths(),
         };
         let request = match given {
-            Some(given) => TraceContext { span: draw(chance), ..given },
+            Some(given) => TraceContext { span: random_id(prng), ..given },
             None => {
-                let trace = (u128::from(draw(chance)) << 64) | u128::from(draw(chance));
-                TraceContext { trace, span: draw(chance), flags: u8::from(is_recorded) * SAMPLED }
+                let trace = (u128::from(random_id(prng)) << 64) | u128::from(random_id(prng));
+                TraceContext {
+                    trace,
+                    span: random_id(prng),
+                    flags: u8::from(is_recorded) * SAMPLED,
+                }
             }
         };
         if given.is_none() {
@@ -230,40 +235,41 @@ impl TraceConfig {
             sink: self.sink.clone(),
             request,
             parent: given.map(|given| given.span),
-            began: (now, SystemTime::now()),
-            tries: None,
+            began: now,
+            began_wall: SystemTime::now(),
+            attempt: None,
             spans: Vec::new(),
         }))
     }
 }
 
 /// Draws a random ID, which is never zero.
-fn draw(chance: &mut SplitMix64) -> u64 {
-    let drawn = chance.next_u64();
+fn random_id(prng: &mut SplitMix64) -> u64 {
+    let drawn = prng.next_u64();
     if drawn == 0 { 1 } else { drawn }
 }
 
 impl RequestTrace {
     /// Adds a span for a hold that has just ended.
-    pub(crate) fn add_hold(&mut self, lasted: Duration, chance: &mut SplitMix64) {
-        let began = self.wall(Instant::now()).checked_sub(lasted).unwrap_or(self.began.1);
-        self.add_span(draw(chance), "hold", SpanKind::Internal, (began, lasted), Vec::new());
+    pub(crate) fn add_hold(&mut self, lasted: Duration, prng: &mut SplitMix64) {
+        let began = self.wall(Instant::now()).checked_sub(lasted).unwrap_or(self.began_wall);
+        self.add_span(random_id(prng), "hold", SpanKind::Internal, (began, lasted), Vec::new());
     }
 
     /// Begins the span of an attempt.
-    pub(crate) fn begin_attempt(&mut self, chance: &mut SplitMix64) {
-        self.tries = Some((draw(chance), Instant::now()));
+    pub(crate) fn begin_attempt(&mut self, prng: &mut SplitMix64) {
+        self.attempt = Some((random_id(prng), Instant::now()));
     }
 
     /// Returns the context of the current attempt.
     pub(crate) fn attempt_context(&self) -> TraceContext {
-        let span = self.tries.map_or(self.request.span, |(span, _)| span);
+        let span = self.attempt.map_or(self.request.span, |(span, _)| span);
         TraceContext { span, ..self.request }
     }
 
     /// Ends the span of the current attempt.
     pub(crate) fn end_attempt(&mut self, attributes: Vec<(&'static str, Value)>) {
-        let Some((span, began)) = self.tries.take() else { return };
+        let Some((span, began)) = self.attempt.take() else { return };
         let times = (self.wall(began), began.elapsed());
         self.add_span(span, "try", SpanKind::Client, times, attributes);
     }
@@ -289,8 +295,7 @@ impl RequestTrace {
     }
 
     fn wall(&self, moment: Instant) -> SystemTime {
-        let (instant, wall) = self.began;
-        wall + moment.saturating_duration_since(instant)
+        self.began_wall + moment.saturating_duration_since(self.began)
     }
 
     /// Ends the span of the request, and queues all its spans for the exporter.
@@ -306,12 +311,12 @@ impl RequestTrace {
             parent: self.parent,
             name,
             kind: SpanKind::Server,
-            began: self.began.1,
+            began: self.began_wall,
             lasted,
             attributes,
             failed,
         });
-        self.sink.hand(self.spans);
+        self.sink.enqueue(self.spans);
     }
 }
 
@@ -324,8 +329,8 @@ mod tests {
     const GOOD: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     fn traces(share: u32) -> (TraceConfig, mpsc::Receiver<ExportMessage>) {
-        let (sink, handed) = SpanQueue::new();
-        (TraceConfig { share: Ratio::percent(share), sink }, handed)
+        let (sink, receiver) = SpanQueue::new();
+        (TraceConfig { share: Ratio::percent(share), sink }, receiver)
     }
 
     fn headers(lines: &[&str]) -> HeaderMap {
@@ -392,8 +397,8 @@ mod tests {
 
     #[test]
     fn spans_that_nobody_takes_are_dropped_and_counted() {
-        let (traces, mut handed) = traces(100);
-        for _ in 0..QUEUE + 3 {
+        let (traces, mut receiver) = traces(100);
+        for _ in 0..QUEUE_CAPACITY + 3 {
             let mut headers = HeaderMap::new();
             let traced =
                 traces.begin(&mut headers, Instant::now(), &mut SplitMix64::seed_from_u64(7));
@@ -401,6 +406,6 @@ mod tests {
             trail.finish("GET".to_owned(), Duration::ZERO, false, Vec::new());
         }
         assert_eq!(traces.sink.stats().dropped, 3);
-        assert!(matches!(handed.try_recv(), Ok(ExportMessage::Spans(spans)) if spans.len() == 1));
+        assert!(matches!(receiver.try_recv(), Ok(ExportMessage::Spans(spans)) if spans.len() == 1));
     }
 }

@@ -48,9 +48,9 @@ type FieldReader = for<'a> fn(LogEntry<'a>) -> Option<FieldValue<'a>>;
 const FIELDS: [(&str, FieldReader); 23] = [
     ("time", |entry| {
         let began = entry.now.checked_sub(entry.record.duration);
-        own(timestamp(began.unwrap_or(entry.now)))
+        trusted_owned(timestamp(began.unwrap_or(entry.now)))
     }),
-    ("client", |entry| own(entry.request.client.to_string())),
+    ("client", |entry| trusted_owned(entry.request.client.to_string())),
     ("method", |entry| untrusted(entry.request.method.as_str())),
     ("host", |entry| match entry.request.uri.authority() {
         Some(authority) => untrusted(authority.as_str()),
@@ -58,17 +58,17 @@ const FIELDS: [(&str, FieldReader); 23] = [
     }),
     ("path", |entry| untrusted(entry.request.uri.path())),
     ("query", |entry| untrusted(entry.request.uri.query()?)),
-    ("protocol", |entry| own(format!("{:?}", entry.request.version))),
+    ("protocol", |entry| trusted_owned(format!("{:?}", entry.request.version))),
     ("status", |entry| Some(FieldValue::Number(entry.record.status?.into()))),
     ("outcome", |entry| trusted(entry.record.outcome.as_str())),
     ("route", |entry| untrusted(entry.record.route.as_deref()?)),
     ("job", |entry| trusted(entry.request.job.as_ref()?.as_str())),
-    ("key", |entry| own(format!("{:016x}", entry.record.key?.0))),
+    ("key", |entry| trusted_owned(format!("{:016x}", entry.record.key?.0))),
     ("generation", |entry| {
-        entry.record.first.and_then(|_| own(entry.record.generation.to_string()))
+        entry.record.first.and_then(|_| trusted_owned(entry.record.generation.to_string()))
     }),
-    ("task", |entry| own(entry.record.last?.to_string())),
-    ("upstream", |entry| own(entry.request.address.as_ref()?.to_string())),
+    ("task", |entry| trusted_owned(entry.record.last?.to_string())),
+    ("upstream", |entry| trusted_owned(entry.request.address.as_ref()?.to_string())),
     ("tries", |entry| Some(FieldValue::Number(entry.record.tries.into()))),
     ("held", |entry| Some(FieldValue::Seconds(entry.record.held))),
     ("upstream_time", |entry| Some(FieldValue::Seconds(entry.record.upstream))),
@@ -80,7 +80,7 @@ const FIELDS: [(&str, FieldReader); 23] = [
     ("shield", |entry| trusted(&entry.request.shield).filter(|_| !entry.request.shield.is_empty())),
 ];
 
-fn own<'a>(text: String) -> Option<FieldValue<'a>> {
+fn trusted_owned<'a>(text: String) -> Option<FieldValue<'a>> {
     Some(FieldValue::Trusted(text.into()))
 }
 
@@ -96,7 +96,7 @@ impl FieldValue<'_> {
     fn to_json(&self) -> Value {
         match self {
             Self::Trusted(text) => Value::from(text.as_ref()),
-            Self::Untrusted(bytes) => Value::from(String::from_utf8_lossy(cut(bytes))),
+            Self::Untrusted(bytes) => Value::from(String::from_utf8_lossy(truncate(bytes))),
             Self::Number(number) => Value::from(*number),
             Self::Seconds(length) => Value::from(length.as_micros() as f64 / 1e6),
         }
@@ -111,7 +111,8 @@ impl fmt::Display for FieldValue<'_> {
             Self::Untrusted(b"") => f.write_char('-'),
             Self::Untrusted(bytes) => {
                 // Plain bytes are written together, which costs less than one by one.
-                let mut runs = cut(bytes).chunk_by(|one, next| is_plain(*one) && is_plain(*next));
+                let mut runs =
+                    truncate(bytes).chunk_by(|one, next| is_plain(*one) && is_plain(*next));
                 runs.try_for_each(|run| match run {
                     [byte] if !is_plain(*byte) => write!(f, "\\x{byte:02X}"),
                     run => f.write_str(str::from_utf8(run).expect("the run is ASCII")),
@@ -127,7 +128,7 @@ const fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\')
 }
 
-fn cut(bytes: &[u8]) -> &[u8] {
+fn truncate(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(VALUE_BYTES_MAX)]
 }
 
@@ -141,7 +142,7 @@ pub struct LogField(FieldSource);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum FieldSource {
-    /// A place in `FIELDS`.
+    /// An index into `FIELDS`.
     Request(usize),
     Header(HeaderName),
 }
@@ -192,10 +193,10 @@ impl LogField {
     /// Returns the value for a request, if it has one.
     fn value<'a>(&self, entry: LogEntry<'a>) -> Option<FieldValue<'a>> {
         match &self.0 {
-            FieldSource::Request(place) => FIELDS[*place].1(entry),
+            FieldSource::Request(index) => FIELDS[*index].1(entry),
             FieldSource::Header(name) => {
-                let place = entry.headers.iter().position(|known| known == name)?;
-                untrusted(entry.request.headers.get(place)?.as_ref()?)
+                let index = entry.headers.iter().position(|known| known == name)?;
+                untrusted(entry.request.headers.get(index)?.as_ref()?)
             }
         }
     }
@@ -210,9 +211,9 @@ impl FromStr for LogField {
             let header = header.parse().map_err(|_| LogLineFormatError::Header(short()))?;
             return Ok(Self(FieldSource::Header(header)));
         }
-        let place = Self::names().position(|known| known == name);
-        let place = place.ok_or_else(|| LogLineFormatError::Unknown(short()))?;
-        Ok(Self(FieldSource::Request(place)))
+        let index = Self::names().position(|known| known == name);
+        let index = index.ok_or_else(|| LogLineFormatError::Unknown(short()))?;
+        Ok(Self(FieldSource::Request(index)))
     }
 }
 
@@ -220,7 +221,7 @@ impl fmt::Display for LogField {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             FieldSource::Header(name) => write!(f, "header:{name}"),
-            FieldSource::Request(place) => f.write_str(FIELDS[*place].0),
+            FieldSource::Request(index) => f.write_str(FIELDS[*index].0),
         }
     }
 }
@@ -249,13 +250,13 @@ impl LogLineFormat {
 
     fn new(pieces: Vec<TemplatePart<LogField>>, is_json: bool) -> Result<Self, LogLineFormatError> {
         let mut headers = Vec::new();
-        let mut names_any = false;
+        let mut has_field = false;
         for piece in &pieces {
             let TemplatePart::Value(field) = piece else { continue };
-            names_any = true;
+            has_field = true;
             headers.extend(field.header().filter(|name| !headers.contains(*name)).cloned());
         }
-        if names_any {
+        if has_field {
             Ok(Self { pieces, is_json, headers })
         } else {
             Err(LogLineFormatError::Empty)
@@ -263,8 +264,8 @@ impl LogLineFormat {
     }
 
     /// Copies the headers for the format from a request.
-    pub(crate) fn headers(&self, of: &HeaderMap) -> Vec<Option<HeaderValue>> {
-        self.headers.iter().map(|name| of.get(name).cloned()).collect()
+    pub(crate) fn headers(&self, request: &HeaderMap) -> Vec<Option<HeaderValue>> {
+        self.headers.iter().map(|name| request.get(name).cloned()).collect()
     }
 
     /// Returns the line of a request that ended at `now`.

@@ -41,17 +41,17 @@ impl AccessLog {
         writer: &LogWriter,
         record: &RequestRecord,
         request: &RequestInfo,
-        chance: &mut SplitMix64,
+        prng: &mut SplitMix64,
     ) {
-        if self.wants(record, chance) {
+        if self.should_log(record, prng) {
             writer.write(self.format.line(record, request, SystemTime::now()));
         }
     }
 
-    fn wants(&self, record: &RequestRecord, chance: &mut SplitMix64) -> bool {
+    fn should_log(&self, record: &RequestRecord, prng: &mut SplitMix64) -> bool {
         record.outcome == RequestOutcome::Failed
             || self.slow.is_some_and(|slow| record.duration >= slow)
-            || chance.random_range(0..1_000_000_u32) < self.share.millionths()
+            || prng.random_range(0..1_000_000_u32) < self.share.millionths()
     }
 }
 
@@ -83,22 +83,22 @@ mod tests {
     #[test]
     fn a_share_is_told_of_and_all_that_failed_or_were_slow() {
         let mut log = AccessLog::new(LogLineFormat::usual());
-        let mut chance = SplitMix64::seed_from_u64(7);
+        let mut prng = SplitMix64::seed_from_u64(7);
         let quick = record(RequestOutcome::Answered, Duration::from_millis(1));
-        let mut told_of = |log: &AccessLog, record: &RequestRecord| {
-            (0..10_000).filter(|_| log.wants(record, &mut chance)).count()
+        let mut count_logged = |log: &AccessLog, record: &RequestRecord| {
+            (0..10_000).filter(|_| log.should_log(record, &mut prng)).count()
         };
-        assert_eq!(told_of(&log, &quick), 10_000);
+        assert_eq!(count_logged(&log, &quick), 10_000);
         log.share = Ratio::percent(10);
-        let told = told_of(&log, &quick);
-        assert!((900..1_100).contains(&told), "{told}");
+        let logged = count_logged(&log, &quick);
+        assert!((900..1_100).contains(&logged), "{logged}");
         log.share = Ratio::percent(0);
         log.slow = Some(Duration::from_secs(1));
-        assert_eq!(told_of(&log, &quick), 0);
-        assert_eq!(told_of(&log, &record(RequestOutcome::Refused, Duration::ZERO)), 0);
-        assert_eq!(told_of(&log, &record(RequestOutcome::Failed, Duration::ZERO)), 10_000);
+        assert_eq!(count_logged(&log, &quick), 0);
+        assert_eq!(count_logged(&log, &record(RequestOutcome::Refused, Duration::ZERO)), 0);
+        assert_eq!(count_logged(&log, &record(RequestOutcome::Failed, Duration::ZERO)), 10_000);
         assert_eq!(
-            told_of(&log, &record(RequestOutcome::Answered, Duration::from_secs(1))),
+            count_logged(&log, &record(RequestOutcome::Answered, Duration::from_secs(1))),
             10_000
         );
     }

@@ -65,16 +65,16 @@ impl LogWriter {
     /// Opens the output and starts the thread.
     pub fn open(output: LogOutput) -> io::Result<Self> {
         let sink = output.open()?;
-        Self::over(Some(output), sink)
+        Self::with_sink(Some(output), sink)
     }
 
-    fn over(output: Option<LogOutput>, sink: Box<dyn Write + Send>) -> io::Result<Self> {
+    fn with_sink(output: Option<LogOutput>, sink: Box<dyn Write + Send>) -> io::Result<Self> {
         let (queue, messages) = sync_channel(LINES_MAX);
         let state: Arc<QueueState> = Arc::default();
-        let writing = Arc::clone(&state);
+        let thread_state = Arc::clone(&state);
         thread::Builder::new()
             .name("mandoline-access-log".to_owned())
-            .spawn(move || run(output, sink, &messages, &writing))?;
+            .spawn(move || run(output, sink, &messages, &thread_state))?;
         Ok(Self(Arc::new(LogWriterHandle { queue, state })))
     }
 
@@ -93,20 +93,20 @@ impl LogWriter {
 
     /// Reopens the file: later lines go to the file that has the path by then.
     pub fn reopen(&self) {
-        self.tell(LogWriterMessage::Reopen);
+        self.send_control(LogWriterMessage::Reopen);
     }
 
-    /// Waits until all queued lines are written, for at most `most`.
-    pub fn flush(&self, most: Duration) {
-        let (done, is_done) = sync_channel(1);
-        self.tell(LogWriterMessage::Flush(done));
+    /// Waits until all queued lines are written, for at most `timeout`.
+    pub fn flush(&self, timeout: Duration) {
+        let (done, done_receiver) = sync_channel(1);
+        self.send_control(LogWriterMessage::Flush(done));
         // After a timeout there is nothing more to do.
-        let _: Result<(), _> = is_done.recv_timeout(most);
+        let _: Result<(), _> = done_receiver.recv_timeout(timeout);
     }
 
     /// Queues a control message. If the queue is full, a helper thread waits for space instead of
     /// the caller.
-    fn tell(&self, message: LogWriterMessage) {
+    fn send_control(&self, message: LogWriterMessage) {
         let queue = &self.0.queue;
         if let Err(TrySendError::Full(message)) = queue.try_send(message) {
             let queue = queue.clone();
@@ -127,11 +127,11 @@ fn run(
     state: &QueueState,
 ) {
     let mut block = Vec::with_capacity(WRITE_BYTES);
-    let mut was_told = false;
+    let mut is_error_logged = false;
     while let Ok(first) = messages.recv() {
         let mut next = Ok(first);
         let mut lines = 0;
-        let mut then = None;
+        let mut control = None;
         // Write all queued lines together.
         loop {
             match next {
@@ -145,7 +145,7 @@ fn run(
                     }
                 }
                 Ok(other) => {
-                    then = Some(other);
+                    control = Some(other);
                     break;
                 }
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
@@ -157,16 +157,16 @@ fn run(
         match written {
             Ok(()) => {
                 state.lines.written.fetch_add(lines, Relaxed);
-                was_told = false;
+                is_error_logged = false;
             }
             Err(error) => {
                 state.lines.failed.fetch_add(lines, Relaxed);
-                if !std::mem::replace(&mut was_told, true) {
+                if !std::mem::replace(&mut is_error_logged, true) {
                     error!(%error, "Cannot write the access log: lines are lost until this is fixed");
                 }
             }
         }
-        match then {
+        match control {
             Some(LogWriterMessage::Reopen) => match output.as_ref().map(LogOutput::open) {
                 Some(Ok(fresh)) => sink = fresh,
                 Some(Err(error)) => {
@@ -276,7 +276,7 @@ mod tests {
     fn nobody_waits_for_a_writer_that_is_stuck() {
         let pipe = Arc::new(Mutex::new(()));
         let stuck = pipe.lock().unwrap();
-        let writer = LogWriter::over(None, Box::new(Stuck(Arc::clone(&pipe)))).unwrap();
+        let writer = LogWriter::with_sink(None, Box::new(Stuck(Arc::clone(&pipe)))).unwrap();
         let lines = LINES_MAX as u64 * 2;
         (0..lines).for_each(|n| writer.write(n.to_string()));
         let dropped = writer.stats().dropped;
@@ -309,7 +309,7 @@ mod tests {
             }
         }
 
-        let writer = LogWriter::over(None, Box::new(Broken)).unwrap();
+        let writer = LogWriter::with_sink(None, Box::new(Broken)).unwrap();
         writer.write("one".to_owned());
         writer.flush(TEST_TIMEOUT);
         assert_eq!(writer.stats(), OutputStats { written: 0, dropped: 0, failed: 1 });

@@ -1,4 +1,4 @@
-//! The places of credentials, and the auth methods that a route accepts.
+//! The locations of credentials, and the auth methods that a route accepts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use http::request::Parts;
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_core::key_source::KeyError;
 
-/// The place of a credential in a request.
+/// The location of a credential in a request.
 #[derive(Clone, Debug)]
 pub enum CredentialSource {
     /// `Authorization: Bearer ..`.
@@ -34,7 +34,7 @@ impl CredentialSource {
     }
 }
 
-/// Returns the token of `Authorization: Bearer` (RFC 6750, 2.1). Another scheme is none.
+/// Returns the token of `Authorization: Bearer` (RFC 6750, 2.1). Returns `None` for other schemes.
 fn bearer(headers: &HeaderMap) -> Result<Option<Vec<u8>>, KeyError> {
     let mut lines = headers.get_all(header::AUTHORIZATION).iter();
     let Some(line) = lines.next() else { return Ok(None) };
@@ -59,7 +59,7 @@ impl fmt::Display for CredentialSource {
     }
 }
 
-/// The auth methods that a route accepts: their names, or what runs for them.
+/// The auth methods that a route accepts: their names, or the running methods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedAuth<M = Arc<str>> {
     /// The methods. The first that accepts a request counts. A service is the last one, because it

@@ -55,13 +55,13 @@ impl FromStr for ResponseCoding {
         let coding = coding.ok_or_else(|| {
             InvalidText::new(name, "is not a coding that the proxy can write: use zstd, br or gzip")
         })?;
-        let (usual, most) = coding.levels();
-        let Some(text) = level else { return Ok(Self { coding, level: usual }) };
-        let level = text.trim().parse().ok().filter(|level| (1..=most).contains(level));
+        let (default_level, max_level) = coding.levels();
+        let Some(text) = level else { return Ok(Self { coding, level: default_level }) };
+        let level = text.trim().parse().ok().filter(|level| (1..=max_level).contains(level));
         let level = level.ok_or_else(|| {
             let name = coding.as_str();
             let level = shown(text);
-            InvalidText(format!("{name} has no level {level:?}: use 1 to {most}"))
+            InvalidText(format!("{name} has no level {level:?}: use 1 to {max_level}"))
         })?;
         Ok(Self { coding, level })
     }
@@ -82,9 +82,9 @@ mod tests {
         let read = |text: &str| text.parse::<ResponseCoding>().map(|coding| coding.to_string());
         assert_eq!(read("zstd").as_deref(), Ok("zstd:3"));
         assert_eq!(read("gzip: 9").as_deref(), Ok("gzip:9"));
-        let told = |text: &str| read(text).unwrap_err().to_string();
-        assert!(told("deflate").contains("use zstd, br or gzip"));
-        assert!(told("br:12").contains("br has no level \"12\": use 1 to 11"));
-        assert!(told("gzip:").contains("use 1 to 9"));
+        let error_text = |text: &str| read(text).unwrap_err().to_string();
+        assert!(error_text("deflate").contains("use zstd, br or gzip"));
+        assert!(error_text("br:12").contains("br has no level \"12\": use 1 to 11"));
+        assert!(error_text("gzip:").contains("use 1 to 9"));
     }
 }

@@ -1,5 +1,8 @@
-//! Finds out which conditions a request may meet, without a look at each. Most requests meet none
-//! but those for everyone.
+//! A prefilter for the shield: finds the conditions that a request may meet, without testing each.
+//! Most requests only meet the conditions that apply to all requests.
+//!
+//! A condition's *position* is its index in the list that the index was built from. A *piece* is a
+//! literal substring that a pattern requires.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,27 +16,26 @@ use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, PieceSearch, TextPatterns};
 
 use crate::config::conditions::{ConditionInput, HeaderCondition, RequestConditions};
-use crate::config::pattern::{RouteHostPattern, any_takes_host};
+use crate::config::pattern::{RouteHostPattern, any_matches_host};
 
-/// Some of the conditions, by their places. The last bit stands for all places from there on.
+/// A bit set of positions. The last bit stands for all positions from `LAST_BIT` on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConditionSet(u128);
 
-/// The last bit. It stands for several places.
+/// The last bit. It stands for several positions.
 const LAST_BIT: usize = 127;
 
 impl ConditionSet {
-    /// Returns those of some conditions, given with their places, for which a function returns
-    /// true.
+    /// Returns the positions of the conditions for which `is_in` returns true.
     pub(super) fn of<T>(conditions: &[(usize, T)], is_in: impl Fn(&T) -> bool) -> Self {
         let mut set = Self::default();
         let found = conditions.iter().filter(|(_, condition)| is_in(condition));
-        found.for_each(|(place, _)| set.insert(*place));
+        found.for_each(|(position, _)| set.insert(*position));
         set
     }
 
-    pub(crate) const fn insert(&mut self, place: usize) {
-        self.0 |= 1 << if place < LAST_BIT { place } else { LAST_BIT };
+    pub(crate) const fn insert(&mut self, position: usize) {
+        self.0 |= 1 << if position < LAST_BIT { position } else { LAST_BIT };
     }
 
     pub(crate) const fn is_empty(self) -> bool {
@@ -52,21 +54,21 @@ impl ConditionSet {
         Self(self.0 | other.0)
     }
 
-    /// Returns the places in order. There are `count` conditions.
-    pub(crate) const fn places(self, count: usize) -> Places {
-        Places { rest: self.0, last: 0..0, count }
+    /// Returns the positions in order. There are `count` conditions.
+    pub(crate) const fn positions(self, count: usize) -> Positions {
+        Positions { rest: self.0, last: 0..0, count }
     }
 }
 
-/// The places of a set, in order.
-pub(crate) struct Places {
+/// The positions of a set, in order.
+pub(crate) struct Positions {
     rest: u128,
-    /// What the last bit stands for.
+    /// The positions that the last bit stands for.
     last: Range<usize>,
     count: usize,
 }
 
-impl Iterator for Places {
+impl Iterator for Positions {
     type Item = usize;
 
     #[inline]
@@ -74,10 +76,10 @@ impl Iterator for Places {
         if self.rest == 0 {
             return self.last.next();
         }
-        let place = self.rest.trailing_zeros() as usize;
+        let position = self.rest.trailing_zeros() as usize;
         self.rest &= self.rest - 1;
-        if place < LAST_BIT {
-            return Some(place);
+        if position < LAST_BIT {
+            return Some(position);
         }
         self.last = LAST_BIT..self.count;
         self.last.next()
@@ -87,7 +89,7 @@ impl Iterator for Places {
 /// All conditions of a shield, arranged by what a request needs to meet them.
 #[derive(Clone, Debug)]
 pub(crate) struct ConditionIndex {
-    /// Tells the findings of this index from those of another.
+    /// Distinguishes the findings of this index from those of another.
     id: u64,
     /// By the byte after the first slash of a path, in lower case, and 0 for the path `/`: the
     /// conditions without a path, and those with a pattern that begins like this.
@@ -96,14 +98,14 @@ pub(crate) struct ConditionIndex {
     path_pieces: PieceFinder,
     query_pieces: PieceFinder,
     any_header_pieces: PieceFinder,
-    /// The conditions on `User-Agent`, with their places.
+    /// The conditions on `User-Agent`, with their positions.
     agents: Box<[(usize, TextPatterns)]>,
     hosts: Box<[(usize, HostPatterns)]>,
     /// The conditions that need a header, by `name_bit`.
     by_header: Box<[(u64, ConditionSet)]>,
     other_than_get: ConditionSet,
     with_query: ConditionSet,
-    /// By the place of the condition.
+    /// The conditions on networks, with their positions.
     networks: Box<[(usize, NetworkSets)]>,
     with_networks: ConditionSet,
 }
@@ -122,7 +124,7 @@ struct PieceFinder {
     pieces: Option<PieceSearch>,
 }
 
-/// What an index has found out about a client. It holds for all requests of a connection.
+/// An index's cached results for a client. They hold for all requests of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct ClientFindings {
     agent: LatestText,
@@ -132,14 +134,15 @@ pub(crate) struct ClientFindings {
 }
 
 /// The latest text of a client, such as its `User-Agent`. Most clients send the same one each time.
-/// It is boxed, so that a proxy without such conditions has no room for it in each connection.
+/// It is boxed, so that a proxy without such conditions spends little memory on it in each
+/// connection.
 #[derive(Debug, Default)]
 struct LatestText(RefCell<Option<Box<KnownText>>>);
 
 #[derive(Debug)]
 struct KnownText {
     text: Box<[u8]>,
-    /// The index that has looked at it.
+    /// The ID of the index that computed `unmet`.
     index: u64,
     /// The conditions that it does not meet.
     unmet: ConditionSet,
@@ -179,50 +182,53 @@ impl ConditionIndex {
         let known = || all.iter().copied().take(LAST_BIT).enumerate();
         let set = |is_in: &dyn Fn(&RequestConditions) -> bool| {
             let mut set = ConditionSet::default();
-            let places = known().filter(|(_, conditions)| is_in(conditions));
-            places.for_each(|(place, _)| set.insert(place));
+            let positions = known().filter(|(_, conditions)| is_in(conditions));
+            positions.for_each(|(position, _)| set.insert(position));
             set
         };
         let agent = HeaderCondition::Named(header::USER_AGENT);
-        let agents = known().filter_map(|(place, one)| Some((place, one.header(&agent)?.clone())));
+        let agents =
+            known().filter_map(|(position, one)| Some((position, one.header(&agent)?.clone())));
         let hosts = known().filter(|(_, one)| !one.hosts.is_empty());
         let networks = known().filter(|(_, one)| !one.networks.is_empty());
         Self {
             id: IDS.fetch_add(1, Ordering::Relaxed),
             by_path: by_path(&all),
-            path_pieces: PieceFinder::new(known().filter_map(|(place, one)| {
+            path_pieces: PieceFinder::new(known().filter_map(|(position, one)| {
                 let pieces: Vec<&[u8]> = one.paths.as_ref()?.floating().collect();
-                (!pieces.is_empty()).then_some((place, pieces))
+                (!pieces.is_empty()).then_some((position, pieces))
             })),
             query_pieces: PieceFinder::new(
-                known().filter_map(|(place, one)| Some((place, one.queries.as_ref()?.pieces()?))),
+                known().filter_map(|(position, one)| {
+                    Some((position, one.queries.as_ref()?.pieces()?))
+                }),
             ),
-            any_header_pieces: PieceFinder::new(known().filter_map(|(place, one)| {
-                Some((place, one.header(&HeaderCondition::Any)?.pieces()?))
+            any_header_pieces: PieceFinder::new(known().filter_map(|(position, one)| {
+                Some((position, one.header(&HeaderCondition::Any)?.pieces()?))
             })),
             by_header: by_header(&all),
             agents: agents.collect(),
-            hosts: hosts.map(|(place, one)| (place, one.hosts.clone())).collect(),
+            hosts: hosts.map(|(position, one)| (position, one.hosts.clone())).collect(),
             other_than_get: set(&|one| {
                 !one.methods.is_empty() && !one.methods.contains(&Method::GET)
             }),
             with_query: set(&|one| {
                 one.queries.as_ref().is_some_and(|queries| !queries.matches(b""))
             }),
-            networks: networks.map(|(place, one)| (place, one.networks.clone())).collect(),
+            networks: networks.map(|(position, one)| (position, one.networks.clone())).collect(),
             with_networks: set(&|one| !one.networks.is_empty()),
         }
     }
 
-    /// Returns the conditions that a request may meet. All others it does not.
+    /// Returns the conditions that a request may meet. The request certainly meets no others.
     pub(crate) fn candidates(
         &self,
-        asked: &ConditionInput<'_>,
+        input: &ConditionInput<'_>,
         findings: &ClientFindings,
     ) -> ConditionSet {
-        let head = asked.head;
-        let mut found = self.by_path(&asked.path.plain);
-        if let Some(resolved) = &asked.path.resolved {
+        let head = input.head;
+        let mut found = self.by_path(&input.path.plain);
+        if let Some(resolved) = &input.path.resolved {
             found = found.or(self.by_path(resolved));
         }
         if head.method == Method::GET {
@@ -231,17 +237,17 @@ impl ConditionIndex {
         if head.uri.query().is_none() {
             found = found.without(self.with_query);
         } else if !found.and(self.query_pieces.needing).is_empty()
-            && !self.query_pieces.finds(asked.query())
+            && !self.query_pieces.finds(input.query())
         {
             found = found.without(self.query_pieces.needing);
         }
         found = self.by_headers(found, &head.headers, findings);
-        let takes = |hosts: &HostPatterns| any_takes_host(hosts, asked.host);
+        let is_met = |hosts: &HostPatterns| any_matches_host(hosts, input.host);
         found =
-            found.without(findings.host.unmet(asked.host.as_bytes(), self.id, &self.hosts, takes));
+            found.without(findings.host.unmet(input.host.as_bytes(), self.id, &self.hosts, is_met));
         if !found.and(self.with_networks).is_empty() {
             let has_client = |networks: &NetworkSets| {
-                networks.iter().any(|networks| networks.contains(asked.client))
+                networks.iter().any(|networks| networks.contains(input.client))
             };
             found =
                 found.without(findings.networks.unmet(b"", self.id, &self.networks, has_client));
@@ -285,10 +291,10 @@ impl ConditionIndex {
         if !has_piece {
             found = found.without(self.any_header_pieces.needing);
         }
-        // One of several may meet a condition.
+        // With several `User-Agent` lines, any of them may meet a condition.
         if let (Some(agent), 1) = (agent.map(HeaderValue::as_bytes), agents) {
-            let takes = |values: &TextPatterns| values.matches(agent);
-            found = found.without(findings.agent.unmet(agent, self.id, &self.agents, takes));
+            let is_met = |values: &TextPatterns| values.matches(agent);
+            found = found.without(findings.agent.unmet(agent, self.id, &self.agents, is_met));
         }
         found
     }
@@ -299,8 +305,8 @@ impl PieceFinder {
     fn new<'a>(needed: impl Iterator<Item = (usize, Vec<&'a [u8]>)>) -> Self {
         let mut needing = ConditionSet::default();
         let mut all = Vec::new();
-        for (place, pieces) in needed {
-            needing.insert(place);
+        for (position, pieces) in needed {
+            needing.insert(position);
             all.extend(pieces);
         }
         let pieces = (!all.is_empty()).then(|| PieceSearch::new(all, LetterCase::Ignored));
@@ -315,15 +321,15 @@ impl PieceFinder {
 /// Arranges conditions by the first byte of their paths.
 fn by_path(all: &[&RequestConditions]) -> Box<[ConditionSet; 256]> {
     let mut table = Box::new([ConditionSet::default(); 256]);
-    for (place, conditions) in all.iter().enumerate() {
-        let Some(paths) = conditions.paths.as_ref().filter(|_| place < LAST_BIT) else {
-            table.iter_mut().for_each(|set| set.insert(place));
+    for (position, conditions) in all.iter().enumerate() {
+        let Some(paths) = conditions.paths.as_ref().filter(|_| position < LAST_BIT) else {
+            table.iter_mut().for_each(|set| set.insert(position));
             continue;
         };
         for beginning in paths.beginnings() {
             match beginning.get(1) {
-                Some(byte) => table[usize::from(byte.to_ascii_lowercase())].insert(place),
-                None => table.iter_mut().for_each(|set| set.insert(place)),
+                Some(byte) => table[usize::from(byte.to_ascii_lowercase())].insert(position),
+                None => table.iter_mut().for_each(|set| set.insert(position)),
             }
         }
     }
@@ -333,12 +339,14 @@ fn by_path(all: &[&RequestConditions]) -> Box<[ConditionSet; 256]> {
 /// Arranges conditions by the headers that they need.
 fn by_header(all: &[&RequestConditions]) -> Box<[(u64, ConditionSet)]> {
     let mut found: BTreeMap<u64, ConditionSet> = BTreeMap::new();
-    for (place, conditions) in all.iter().enumerate().filter(|(place, _)| *place < LAST_BIT) {
+    for (position, conditions) in
+        all.iter().enumerate().filter(|(position, _)| *position < LAST_BIT)
+    {
         for (header, values) in &conditions.headers {
             if let HeaderCondition::Named(name) = header
                 && !values.given().any(str::is_empty)
             {
-                found.entry(name_bit(name)).or_default().insert(place);
+                found.entry(name_bit(name)).or_default().insert(position);
             }
         }
     }
@@ -360,20 +368,20 @@ mod tests {
 
     use super::*;
 
-    fn places(set: ConditionSet, count: usize) -> Vec<usize> {
-        set.places(count).collect()
+    fn positions(set: ConditionSet, count: usize) -> Vec<usize> {
+        set.positions(count).collect()
     }
 
     #[test]
     fn a_set_has_any_number_of_places() {
         let mut set = ConditionSet::default();
-        assert!(places(set, 200).is_empty() && set.is_empty());
-        for place in [0, 5, 126] {
-            set.insert(place);
+        assert!(positions(set, 200).is_empty() && set.is_empty());
+        for position in [0, 5, 126] {
+            set.insert(position);
         }
-        assert_eq!(places(set, 200), [0, 5, 126]);
+        assert_eq!(positions(set, 200), [0, 5, 126]);
         set.insert(150);
-        assert_eq!(places(set, 130), [0, 5, 126, 127, 128, 129]);
+        assert_eq!(positions(set, 130), [0, 5, 126, 127, 128, 129]);
     }
 
     /// Conditions of all kinds, in a fixed mixture.
@@ -452,18 +460,18 @@ mod tests {
                     let head = head.body(()).unwrap().into_parts().0;
                     let client = "192.0.2.1".parse().unwrap();
                     let host = if headers.len() == 1 { "Shop.example.com:80" } else { "a.org" };
-                    let asked = ConditionInput::new(&head, Some(host), client);
+                    let input = ConditionInput::new(&head, Some(host), client);
                     let found: Vec<usize> =
-                        index.candidates(&asked, &findings).places(all.len()).collect();
-                    for (place, conditions) in all.iter().enumerate() {
-                        let is_met = conditions.are_met(&asked);
+                        index.candidates(&input, &findings).positions(all.len()).collect();
+                    for (position, conditions) in all.iter().enumerate() {
+                        let is_met = conditions.are_met(&input);
                         assert!(
-                            !is_met || found.contains(&place),
+                            !is_met || found.contains(&position),
                             "{target} {headers:?} {conditions:?}"
                         );
-                        met += usize::from(is_met && place < LAST_BIT);
+                        met += usize::from(is_met && position < LAST_BIT);
                     }
-                    candidates += found.iter().filter(|place| **place < LAST_BIT).count();
+                    candidates += found.iter().filter(|position| **position < LAST_BIT).count();
                 }
             }
         }
@@ -474,7 +482,7 @@ mod tests {
     fn a_new_configuration_looks_at_a_client_again() {
         let head = Request::get("/").header("user-agent", "curl/8").body(()).unwrap();
         let head = head.into_parts().0;
-        let asked = ConditionInput::new(&head, Some("a.org"), "192.0.2.1".parse().unwrap());
+        let input = ConditionInput::new(&head, Some("a.org"), "192.0.2.1".parse().unwrap());
         let findings = ClientFindings::default();
         let conditions = |host: &str, agent, network| {
             let agents = TextPatterns::new([agent], LetterCase::Ignored);
@@ -492,7 +500,7 @@ mod tests {
         };
         let found = |conditions: [RequestConditions; 3]| {
             let index = ConditionIndex::new(&conditions);
-            index.candidates(&asked, &findings).places(3).collect::<Vec<_>>()
+            index.candidates(&input, &findings).positions(3).collect::<Vec<_>>()
         };
         assert_eq!(found(conditions("b.org", "firefox*", "10.0.0.0/8")), [0; 0]);
         assert_eq!(found(conditions("a.org", "curl*", "192.0.2.0/24")), [0, 1, 2]);

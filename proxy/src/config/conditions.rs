@@ -12,7 +12,7 @@ use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::TextPatterns;
 use mandoline_shield::spelling::{PathForms, plain_query};
 
-use crate::config::pattern::{RouteHostPattern, any_takes_host, normalize_path};
+use crate::config::pattern::{RouteHostPattern, any_matches_host, normalize_path};
 
 /// The conditions of a rule or a limit. A request has to meet all of them; of a list, one entry is
 /// enough.
@@ -46,10 +46,10 @@ pub enum HeaderCondition {
     Any,
 }
 
-/// The parts of a request that conditions read. What needs work is done once for all of them.
+/// The parts of a request that conditions read. Path and query are decoded once for all conditions.
 pub(crate) struct ConditionInput<'a> {
     pub(super) head: &'a Parts,
-    /// It may have a port.
+    /// The host, which may include a port.
     pub(super) host: &'a str,
     pub(super) client: IpAddr,
     pub(super) path: PathForms<'a>,
@@ -74,30 +74,30 @@ impl<'a> ConditionInput<'a> {
 
 impl RequestConditions {
     /// Returns true if a request meets all conditions. Those that cost least come first.
-    pub(crate) fn are_met(&self, asked: &ConditionInput<'_>) -> bool {
-        let headers = &asked.head.headers;
-        (self.methods.is_empty() || self.takes(&asked.head.method))
-            && (self.hosts.is_empty() || any_takes_host(&self.hosts, asked.host))
+    pub(crate) fn are_met(&self, input: &ConditionInput<'_>) -> bool {
+        let headers = &input.head.headers;
+        (self.methods.is_empty() || self.matches_method(&input.head.method))
+            && (self.hosts.is_empty() || any_matches_host(&self.hosts, input.host))
             && self.paths.as_ref().is_none_or(|paths| match self.needs_plain_path {
-                true => paths.matches(&asked.path.plain) && asked.is_path_plain(),
+                true => paths.matches(&input.path.plain) && input.is_path_plain(),
                 false => {
-                    paths.matches(&asked.path.plain)
-                        || asked.path.resolved.as_ref().is_some_and(|path| paths.matches(path))
+                    paths.matches(&input.path.plain)
+                        || input.path.resolved.as_ref().is_some_and(|path| paths.matches(path))
                 }
             })
             && self
                 .body_over
-                .is_none_or(|most| content_length(headers).is_some_and(|own| own > most))
-            && self.queries.as_ref().is_none_or(|queries| queries.matches(asked.query()))
+                .is_none_or(|max_bytes| content_length(headers).is_some_and(|own| own > max_bytes))
+            && self.queries.as_ref().is_none_or(|queries| queries.matches(input.query()))
             && self.headers.iter().all(|(header, values)| header.matches(headers, values))
             && (self.networks.is_empty()
-                || self.networks.iter().any(|networks| networks.contains(asked.client)))
+                || self.networks.iter().any(|networks| networks.contains(input.client)))
     }
 }
 
 impl RequestConditions {
-    /// Returns true if each request meets the conditions.
-    pub(crate) const fn are_none(&self) -> bool {
+    /// Returns true if there are no conditions, so every request matches.
+    pub(crate) const fn is_empty(&self) -> bool {
         let Self { hosts, paths, queries, methods, headers, networks, body_over, .. } = self;
         hosts.is_empty()
             && paths.is_none()
@@ -114,7 +114,7 @@ impl RequestConditions {
     }
 
     /// Some applications read a method in any case.
-    fn takes(&self, method: &Method) -> bool {
+    fn matches_method(&self, method: &Method) -> bool {
         self.methods.contains(method)
             || (!self.needs_plain_path
                 && self
@@ -142,7 +142,7 @@ impl HeaderCondition {
     }
 }
 
-/// Returns the length of a body, if the headers say it.
+/// Returns the length of a body, from `Content-Length`.
 pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }

@@ -60,8 +60,9 @@ impl FromStr for CorsOrigin {
         let is_origin = !scheme.is_empty() && !host.is_empty() && host.bytes().all(allowed);
         let origin = text.to_ascii_lowercase();
         // Browsers leave out the usual port.
-        let usual = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
-        let value = HeaderValue::try_from(origin.strip_suffix(usual).unwrap_or(&origin)).ok();
+        let default_port = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
+        let value =
+            HeaderValue::try_from(origin.strip_suffix(default_port).unwrap_or(&origin)).ok();
         let value = value.filter(|_| text == "*" || is_origin);
         let what = "is not an origin: use one such as https://app.example or https://*.app.example, without a path, or *";
         value.map(Self).ok_or_else(|| InvalidText::new(text, what))
@@ -97,8 +98,8 @@ impl CorsConfig {
         self.origins.iter().any(|CorsOrigin(origin)| origin == "*")
     }
 
-    /// Sets the headers that let the page of this origin read a response. Those of the task do not
-    /// count.
+    /// Sets the headers that let the page of this origin read a response. Removes the task's own
+    /// values of these headers.
     pub(crate) fn apply(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
         for name in [
             header::ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -125,15 +126,15 @@ impl CorsConfig {
         }
     }
 
-    /// Answers a browser that asks what a page may send. The route takes the method, and its task
-    /// judges the headers.
-    pub(crate) fn answer(&self, asked: &HeaderMap) -> ReadyAnswer {
+    /// Returns the response to a preflight request. It allows the requested method, which the route
+    /// has matched, and the requested headers, which the task will check.
+    pub(crate) fn answer(&self, request_headers: &HeaderMap) -> ReadyAnswer {
         let mut headers = HeaderMap::new();
         for (allowed, requested) in [
             (header::ACCESS_CONTROL_ALLOW_METHODS, header::ACCESS_CONTROL_REQUEST_METHOD),
             (header::ACCESS_CONTROL_ALLOW_HEADERS, header::ACCESS_CONTROL_REQUEST_HEADERS),
         ] {
-            if let Some(requested) = asked.get(requested) {
+            if let Some(requested) = request_headers.get(requested) {
                 headers.insert(allowed, requested.clone());
             }
         }
@@ -144,7 +145,7 @@ impl CorsConfig {
     }
 }
 
-/// Returns the method that a page wants to use, if a browser asks for it first.
+/// Returns the method that a page wants to use, if this is a preflight request.
 pub(crate) fn requested_method(head: &Parts) -> Option<Method> {
     if head.method != Method::OPTIONS || !head.headers.contains_key(header::ORIGIN) {
         return None;

@@ -11,7 +11,7 @@ pub enum ProxyConfigError {
     /// A setting cannot work. The text names it, and says what to do.
     #[error("{0}")]
     Setting(String),
-    /// The same, in the route with this place in the file, from 0.
+    /// A setting of a route cannot work. The number is the route's index in the file.
     #[error("{1}")]
     Route(usize, String),
 }

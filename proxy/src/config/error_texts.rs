@@ -54,18 +54,18 @@ impl ErrorTexts {
     ///
     /// If the route has no text or one in HTML, the `detail` of a JSON error is the proxy's own
     /// text.
-    pub(crate) fn apply(&self, asked: &HeaderMap, response: &mut Response<Bytes>) {
+    pub(crate) fn apply(&self, request_headers: &HeaderMap, response: &mut Response<Bytes>) {
         let status = response.status();
         if !status.is_client_error() && !status.is_server_error() {
             return;
         }
         let code = status.as_u16();
-        let own = [ErrorStatus::One(code), ErrorStatus::Class(code / 100)];
-        let own = own.iter().find_map(|status| self.0.get(status));
-        let (kind, text) = match own {
-            _ if accepts_json(asked) => {
-                let own = own.filter(|text| !is_html(text));
-                ("application/problem+json", problem(status, own, response.body()))
+        let custom = [ErrorStatus::One(code), ErrorStatus::Class(code / 100)];
+        let custom = custom.iter().find_map(|status| self.0.get(status));
+        let (kind, text) = match custom {
+            _ if accepts_json(request_headers) => {
+                let custom = custom.filter(|text| !is_html(text));
+                ("application/problem+json", problem(status, custom, response.body()))
             }
             Some(text) if is_html(text) => ("text/html; charset=utf-8", text.clone()),
             Some(text) => ("text/plain; charset=utf-8", text.clone()),
@@ -76,8 +76,8 @@ impl ErrorTexts {
     }
 }
 
-fn accepts_json(asked: &HeaderMap) -> bool {
-    weighted(asked, header::ACCEPT)
+fn accepts_json(request_headers: &HeaderMap) -> bool {
+    weighted(request_headers, header::ACCEPT)
         .any(|(kind, weight)| weight > 0 && kind.to_ascii_lowercase().ends_with("json"))
 }
 
@@ -85,9 +85,9 @@ fn is_html(text: &str) -> bool {
     text.starts_with('<')
 }
 
-fn problem(status: StatusCode, own: Option<&String>, usual: &Bytes) -> String {
-    let usual = String::from_utf8_lossy(usual);
-    let text = own.map_or_else(|| usual.trim(), |own| own.trim());
+fn problem(status: StatusCode, custom: Option<&String>, default_text: &Bytes) -> String {
+    let default_text = String::from_utf8_lossy(default_text);
+    let text = custom.map_or_else(|| default_text.trim(), |custom| custom.trim());
     let title = status.canonical_reason().unwrap_or_default();
     json!({"status": status.as_u16(), "title": title, "detail": text}).to_string()
 }

@@ -136,8 +136,8 @@ impl ProxyLimits {
             ("script_instructions", self.script_instructions as usize, 1_000, 10_000_000),
             ("script_bytes", self.script_bytes, 16 << 10, 32 << 20),
         ];
-        for (name, value, least, most) in limits {
-            check_range(name, value, least, most)?;
+        for (name, value, min, max) in limits {
+            check_range(name, value, min, max)?;
         }
         Ok(())
     }
@@ -147,11 +147,11 @@ impl ProxyLimits {
 pub(super) fn check_range(
     name: &'static str,
     value: usize,
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
 ) -> Result<(), ProxyConfigError> {
-    if !(least..=most).contains(&value) {
-        return reject(format!("the limit {name} is {value}: use {least} to {most}"));
+    if !(min..=max).contains(&value) {
+        return reject(format!("the limit {name} is {value}: use {min} to {max}"));
     }
     Ok(())
 }

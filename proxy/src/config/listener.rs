@@ -64,8 +64,8 @@ impl ListenerConfig {
             ("http2 stream_window", stream_window, 0xffff, 0x7fff_ffff),
             ("http2 connection_window", connection_window, 0xffff, 0x7fff_ffff),
         ];
-        for (name, value, least, most) in limits {
-            check_range(name, value as usize, least, most)?;
+        for (name, value, min, max) in limits {
+            check_range(name, value as usize, min, max)?;
         }
         Ok(())
     }

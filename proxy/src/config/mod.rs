@@ -51,7 +51,7 @@ use crate::config::timeouts::Timeouts;
 use crate::config::trusted_proxies::{TrustedProxies, X_FORWARDED_FOR};
 use crate::messages::verified_headers::VerifiedHeaders;
 
-/// The configuration of a proxy. It starts nothing, and names what has to run.
+/// The configuration of a proxy. It starts nothing, and only names the services that it needs.
 #[derive(Clone, Debug)]
 pub struct ProxyConfig {
     /// The addresses to listen on; at least one.
@@ -142,16 +142,19 @@ impl ProxyConfig {
         self.timeouts.check()?;
         self.limits.check()?;
         check_range("workers", self.workers.get(), 1, WORKERS_MAX)?;
-        if [X_FORWARDED_FOR, header::FORWARDED].iter().all(|name| self.forwarded.believes(name)) {
+        if [X_FORWARDED_FOR, header::FORWARDED]
+            .iter()
+            .all(|name| self.forwarded.trusts_header(name))
+        {
             return reject(TWO_CHAINS);
         }
         if self.listeners.is_empty() {
             return reject("no listener is configured: add the address to listen on");
         }
         self.listeners.iter().try_for_each(ListenerConfig::check)?;
-        for (place, route) in self.routes.iter().enumerate() {
+        for (index, route) in self.routes.iter().enumerate() {
             let checked = route.check(&self.limits);
-            checked.map_err(|error| ProxyConfigError::Route(place, error.to_string()))?;
+            checked.map_err(|error| ProxyConfigError::Route(index, error.to_string()))?;
             let job = route.to.job();
             if !self.jobs.contains_key(job) {
                 let route = &route.name;
@@ -203,12 +206,12 @@ pub struct DebugHeader {
     /// The networks of the clients that may ask.
     pub networks: Vec<IpNetwork>,
     /// The header that asks, with any value, and carries the explanation. Tasks never see it.
-    #[serde(default = "usual_debug_header", deserialize_with = "from_text")]
+    #[serde(default = "default_debug_header", deserialize_with = "from_text")]
     #[cfg_attr(test, schemars(with = "crate::config::headers::FieldName", extend("default" = "mandoline-explain")))]
     pub header: HeaderName,
 }
 
-const fn usual_debug_header() -> HeaderName {
+const fn default_debug_header() -> HeaderName {
     HeaderName::from_static("mandoline-explain")
 }
 

@@ -117,16 +117,16 @@ fn encode(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
 }
 
 impl RouteHostPattern {
-    /// Returns true if this pattern takes all hosts that the other one takes.
+    /// Returns true if this pattern matches all hosts that the other one matches.
     pub fn covers(&self, other: &Self) -> bool {
         match (self, other) {
-            (_, Self::Exact(host)) => self.takes(host),
+            (_, Self::Exact(host)) => self.matches(host),
             (Self::Below(own), Self::Below(end)) => end.ends_with(&**own),
             (Self::Exact(_), Self::Below(_)) => false,
         }
     }
 
-    pub(super) fn takes(&self, host: &str) -> bool {
+    pub(super) fn matches(&self, host: &str) -> bool {
         match self {
             Self::Exact(own) => host.eq_ignore_ascii_case(own),
             Self::Below(end) => host
@@ -140,7 +140,7 @@ impl RouteHostPattern {
 }
 
 impl RoutePathPattern {
-    pub(super) fn takes(&self, path: &[u8]) -> bool {
+    pub(super) fn matches(&self, path: &[u8]) -> bool {
         match self {
             Self::Exact(own) => path == &**own,
             Self::Below(own) => {
@@ -150,10 +150,10 @@ impl RoutePathPattern {
     }
 }
 
-/// Returns true if a pattern takes this host, which may have a port.
-pub(super) fn any_takes_host(patterns: &[RouteHostPattern], host: &str) -> bool {
+/// Returns true if a pattern matches this host, which may have a port.
+pub(super) fn any_matches_host(patterns: &[RouteHostPattern], host: &str) -> bool {
     let host = without_port(host);
-    patterns.iter().any(|pattern| pattern.takes(host))
+    patterns.iter().any(|pattern| pattern.matches(host))
 }
 
 /// Returns a host without its port and without the final dot of a full name.
@@ -230,8 +230,8 @@ mod tests {
         ] {
             assert_eq!(path(read), path(encoded));
             let own = read.trim_end_matches("/*");
-            for asked in [own, encoded.trim_end_matches("/*")] {
-                assert!(path(read).takes(&normalize_path(asked).unwrap()), "{read} {asked}");
+            for input in [own, encoded.trim_end_matches("/*")] {
+                assert!(path(read).matches(&normalize_path(input).unwrap()), "{read} {input}");
             }
         }
         // Bytes that are not text, and characters with a meaning in patterns, stay encoded.
@@ -242,6 +242,6 @@ mod tests {
         // An encoded slash is part of a name, whichever way it is encoded.
         assert_eq!(path("/a%2fb"), path("/a%2Fb"));
         assert_ne!(path("/a%252Fb"), path("/a%2Fb"));
-        assert!(!path("/a/*").takes(&normalize_path("/a%2Fb").unwrap()));
+        assert!(!path("/a/*").matches(&normalize_path("/a%2Fb").unwrap()));
     }
 }

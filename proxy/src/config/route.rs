@@ -39,7 +39,7 @@ pub struct RouteConfig {
     pub script: Option<ScriptConfig>,
     /// The proofs of identity that its requests need. By default they need none.
     pub auth: Option<AcceptedAuth>,
-    /// What happens to its requests and responses.
+    /// The options for its requests and responses.
     pub options: RouteOptions,
 }
 
@@ -93,7 +93,7 @@ pub struct RouteOptions {
 impl RouteOptions {
     /// Returns the protocols that a client may switch to.
     pub(crate) fn upgrades(&self) -> &[Upgrade] {
-        self.upgrades.as_deref().unwrap_or(&USUAL_UPGRADES)
+        self.upgrades.as_deref().unwrap_or(&DEFAULT_UPGRADES)
     }
 }
 
@@ -120,16 +120,16 @@ impl RouteConfig {
             .is_some_and(|key| self.options.llm.unwrap_or_else(|| key.reads_conversation()))
     }
 
-    /// Returns the time until a task begins its response. `usual` is `timeouts.response`.
-    pub(crate) fn response_timeout(&self, usual: Duration) -> Duration {
+    /// Returns the time until a task begins its response. `default` is `timeouts.response`.
+    pub(crate) fn response_timeout(&self, default: Duration) -> Duration {
         match self.options.response_timeout {
             Some(HumanDuration(own)) => own,
-            None if self.is_llm() => usual.max(LLM_RESPONSE),
-            None => usual,
+            None if self.is_llm() => default.max(LLM_RESPONSE_TIMEOUT),
+            None => default,
         }
     }
 
-    /// Describes the destination for people, such as `job carts`, and the place of the key.
+    /// Describes the destination for people, such as `job carts`, and the location of the key.
     pub fn describe(&self) -> (String, String) {
         let (to, mut key) = self.to.describe();
         if let Some(script) = self.script.as_ref().filter(|script| script.finds_key()) {
@@ -177,10 +177,11 @@ impl RouteConfig {
     }
 }
 
-/// The time that a model has to begin its answer. The clients of OpenAI and Anthropic wait as long.
-const LLM_RESPONSE: Duration = Duration::from_secs(600);
+/// The time that a model has to begin its response. The clients of OpenAI and Anthropic wait as
+/// long.
+const LLM_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-static USUAL_UPGRADES: [Upgrade; 1] = [Upgrade::WEBSOCKET];
+static DEFAULT_UPGRADES: [Upgrade; 1] = [Upgrade::WEBSOCKET];
 
 /// The destination of a route.
 #[derive(Clone, Debug)]
@@ -189,7 +190,7 @@ pub enum RouteDestination {
     Job {
         /// The name of the job, which the configuration defines.
         job: JobName,
-        /// The place of the key in a request.
+        /// The location of the key in a request.
         key: KeyFrom,
     },
     /// Any server of a fixed pool. A pool is a job whose tasks are listed in the configuration, and
@@ -198,7 +199,7 @@ pub enum RouteDestination {
 }
 
 impl RouteDestination {
-    /// Describes the destination for people, such as `job carts`, and the place of the key.
+    /// Describes the destination for people, such as `job carts`, and the location of the key.
     fn describe(&self) -> (String, String) {
         match self {
             Self::Job { job, key } => (format!("job {job}"), key.to_string()),
@@ -206,7 +207,7 @@ impl RouteDestination {
         }
     }
 
-    /// Returns the place of the key. Requests to a pool have none.
+    /// Returns the location of the key. Requests to a pool have none.
     pub(crate) const fn key(&self) -> Option<&KeyFrom> {
         match self {
             Self::Job { key, .. } => Some(key),

@@ -51,43 +51,56 @@ impl fmt::Display for Match {
 }
 
 /// The specificity of a route. Of two routes that match a request, the greater one gets it.
-type Rank = (HostRank, PathRank, bool, usize);
-type HostRank = (bool, usize);
-type PathRank = (bool, usize);
+/// The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    host: PatternRank,
+    path: PatternRank,
+    has_methods: bool,
+    header_count: usize,
+}
+
+/// The specificity of a host or path pattern, from lowest to highest. The number is its length.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum PatternRank {
+    Wildcard(usize),
+    Exact(usize),
+}
 
 impl Match {
     fn rank(&self) -> Rank {
         let host = match &self.host {
-            Some(RouteHostPattern::Exact(host)) => (true, host.len()),
-            Some(RouteHostPattern::Below(host)) => (false, host.len()),
-            None => (false, 0),
+            Some(RouteHostPattern::Exact(host)) => PatternRank::Exact(host.len()),
+            Some(RouteHostPattern::Below(host)) => PatternRank::Wildcard(host.len()),
+            None => PatternRank::Wildcard(0),
         };
         // The pattern `/*` matches everything, but still ranks above no path at all.
         let path = match &self.path {
-            Some(RoutePathPattern::Exact(path)) => (true, path.len() + 1),
-            Some(RoutePathPattern::Below(path)) => (false, path.len() + 1),
-            None => (false, 0),
+            Some(RoutePathPattern::Exact(path)) => PatternRank::Exact(path.len() + 1),
+            Some(RoutePathPattern::Below(path)) => PatternRank::Wildcard(path.len() + 1),
+            None => PatternRank::Wildcard(0),
         };
-        (host, path, !self.methods.is_empty(), self.headers.len())
+        Rank { host, path, has_methods: !self.methods.is_empty(), header_count: self.headers.len() }
     }
 
-    fn takes(&self, asked: &MatchInput<'_>) -> bool {
-        self.mismatches(asked).next().is_none()
+    fn matches(&self, input: &MatchInput<'_>) -> bool {
+        self.mismatches(input).next().is_none()
     }
 
-    fn takes_but_for_method(&self, asked: &MatchInput<'_>) -> bool {
-        self.mismatches(asked).all(|miss| matches!(miss, Mismatch::Method(_)))
+    fn matches_except_method(&self, input: &MatchInput<'_>) -> bool {
+        self.mismatches(input).all(|miss| matches!(miss, Mismatch::Method(_)))
     }
 
     /// Returns the conditions that a request does not meet.
-    fn mismatches<'a>(&'a self, asked: &MatchInput<'_>) -> impl Iterator<Item = Mismatch<'a>> {
-        let host = self.host.iter().filter(|host| !host.takes(asked.host)).map(Mismatch::Host);
-        let path = self.path.iter().filter(|path| !path.takes(asked.path)).map(Mismatch::Path);
-        let lacks = |(name, value): &(&HeaderKey, &HeaderValue)| {
-            !asked.headers.get_all(&name.0).iter().any(|given| given == *value)
+    fn mismatches<'a>(&'a self, input: &MatchInput<'_>) -> impl Iterator<Item = Mismatch<'a>> {
+        let host = self.host.iter().filter(|host| !host.matches(input.host)).map(Mismatch::Host);
+        let path = self.path.iter().filter(|path| !path.matches(input.path)).map(Mismatch::Path);
+        let is_missing = |(name, value): &(&HeaderKey, &HeaderValue)| {
+            !input.headers.get_all(&name.0).iter().any(|given| given == *value)
         };
-        let headers = self.headers.iter().filter(lacks).map(|(name, _)| Mismatch::Header(name));
-        let is_other = !self.methods.is_empty() && !self.methods.contains(asked.method);
+        let headers =
+            self.headers.iter().filter(is_missing).map(|(name, _)| Mismatch::Header(name));
+        let is_other = !self.methods.is_empty() && !self.methods.contains(input.method);
         let method = is_other.then_some(Mismatch::Method(&self.methods));
         host.chain(path).chain(headers).chain(method)
     }
@@ -181,9 +194,9 @@ impl RouteTable {
     /// Builds the table, sorted by specificity.
     pub fn new<'a>(matches: impl IntoIterator<Item = &'a Match>) -> Result<Self, AmbiguousRoutes> {
         let mut entries: Vec<(Match, usize)> =
-            matches.into_iter().cloned().enumerate().map(|(place, m)| (m, place)).collect();
+            matches.into_iter().cloned().enumerate().map(|(index, m)| (m, index)).collect();
         // The sort is stable, so conflicting routes stay in their original order.
-        entries.sort_by_key(|(given, _)| Reverse(given.rank()));
+        entries.sort_by_key(|(conditions, _)| Reverse(conditions.rank()));
         if let Some((first, second)) = first_conflict(&entries) {
             let (_, first) = &entries[first];
             let (other, second) = &entries[second];
@@ -192,26 +205,26 @@ impl RouteTable {
             let what = other.to_string();
             return Err(AmbiguousRoutes { first, second, what });
         }
-        let reads_paths = entries.iter().any(|(given, _)| given.path.is_some());
+        let reads_paths = entries.iter().any(|(conditions, _)| conditions.path.is_some());
         Ok(Self { entries, reads_paths })
     }
 
     /// Returns the positions of the routes, the most specific first.
     pub fn order(&self) -> impl Iterator<Item = usize> {
-        self.entries.iter().map(|(_, place)| *place)
+        self.entries.iter().map(|(_, index)| *index)
     }
 
     /// Finds the route of a request to `host`, which may include a port.
     pub fn find(&self, head: &Parts, host: Option<&str>) -> Result<usize, NoMatch> {
         // Most proxies have a single route for everything.
-        if let [(only, place)] = &self.entries[..]
+        if let [(only, index)] = &self.entries[..]
             && *only == Match::default()
         {
-            return Ok(*place);
+            return Ok(*index);
         }
-        self.ask(head, host, |asked| {
-            let found = self.entries.iter().find(|(given, _)| given.takes(asked));
-            found.map(|(_, place)| *place).ok_or_else(|| self.no_match(asked))
+        self.with_input(head, host, |input| {
+            let found = self.entries.iter().find(|(conditions, _)| conditions.matches(input));
+            found.map(|(_, index)| *index).ok_or_else(|| self.no_match(input))
         })?
     }
 
@@ -222,17 +235,18 @@ impl RouteTable {
         head: &Parts,
         host: Option<&str>,
     ) -> Result<Vec<(usize, Vec<Mismatch<'_>>)>, NoMatch> {
-        self.ask(head, host, |asked| {
+        self.with_input(head, host, |input| {
             let all = self.entries.iter();
-            all.map(|(given, place)| (*place, given.mismatches(asked).collect())).collect()
+            all.map(|(conditions, index)| (*index, conditions.mismatches(input).collect()))
+                .collect()
         })
     }
 
-    fn ask<T>(
+    fn with_input<T>(
         &self,
         head: &Parts,
         host: Option<&str>,
-        ask: impl FnOnce(&MatchInput<'_>) -> T,
+        read: impl FnOnce(&MatchInput<'_>) -> T,
     ) -> Result<T, NoMatch> {
         let path = head.uri.path();
         let path = if self.reads_paths {
@@ -240,7 +254,7 @@ impl RouteTable {
         } else {
             path.as_bytes().into()
         };
-        Ok(ask(&MatchInput {
+        Ok(read(&MatchInput {
             host: without_port(host.unwrap_or_default()),
             path: &path,
             method: &head.method,
@@ -248,10 +262,11 @@ impl RouteTable {
         }))
     }
 
-    fn no_match(&self, asked: &MatchInput<'_>) -> NoMatch {
-        let others = self.entries.iter().filter(|(given, _)| given.takes_but_for_method(asked));
+    fn no_match(&self, input: &MatchInput<'_>) -> NoMatch {
+        let others =
+            self.entries.iter().filter(|(conditions, _)| conditions.matches_except_method(input));
         let mut methods: Vec<Method> =
-            others.flat_map(|(given, _)| given.methods.iter().cloned()).collect();
+            others.flat_map(|(conditions, _)| conditions.methods.iter().cloned()).collect();
         methods.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         methods.dedup();
         if methods.is_empty() { NoMatch::NoRoute } else { NoMatch::Method(methods) }
@@ -265,16 +280,18 @@ impl RouteTable {
 /// few of them.
 fn first_conflict(entries: &[(Match, usize)]) -> Option<(usize, usize)> {
     type ByValues<'a> = HashMap<Vec<&'a HeaderValue>, Vec<usize>>;
-    let mut places: HashMap<_, BTreeMap<Vec<&HeaderKey>, ByValues<'_>>> = HashMap::new();
-    for (n, (given, _)) in entries.iter().enumerate() {
-        let place = places.entry((&given.host, &given.path, given.headers.len())).or_default();
-        let alike = place.entry(given.headers.keys().collect()).or_default();
-        alike.entry(given.headers.values().collect()).or_default().push(n);
+    let mut groups: HashMap<_, BTreeMap<Vec<&HeaderKey>, ByValues<'_>>> = HashMap::new();
+    for (n, (conditions, _)) in entries.iter().enumerate() {
+        let group = groups
+            .entry((&conditions.host, &conditions.path, conditions.headers.len()))
+            .or_default();
+        let alike = group.entry(conditions.headers.keys().collect()).or_default();
+        alike.entry(conditions.headers.values().collect()).or_default().push(n);
     }
     entries.iter().enumerate().find_map(|(n, (one, _))| {
-        let place = &places[&(&one.host, &one.path, one.headers.len())];
+        let group = &groups[&(&one.host, &one.path, one.headers.len())];
         let values: Vec<_> = one.headers.values().collect();
-        let rivals = place.iter().flat_map(|(headers, by_values)| {
+        let rivals = group.iter().flat_map(|(headers, by_values)| {
             let is_same = headers.iter().copied().eq(one.headers.keys());
             let same = by_values.get(&values).filter(|_| is_same);
             let others = (!is_same).then(|| by_values.values()).into_iter().flatten();
@@ -294,9 +311,9 @@ mod tests {
     /// Parses `HOST/PATH METHOD,.. name=value`. Only the first part is mandatory; `*` is any host.
     fn read(text: &str) -> Match {
         let mut words = text.split(' ');
-        let place = words.next().unwrap();
-        let at = place.find('/').unwrap_or(place.len());
-        let (host, path) = place.split_at(at);
+        let target = words.next().unwrap();
+        let at = target.find('/').unwrap_or(target.len());
+        let (host, path) = target.split_at(at);
         let mut read = Match {
             host: (host != "*").then(|| host.parse().unwrap()),
             path: (!path.is_empty()).then(|| path.parse().unwrap()),
@@ -322,8 +339,8 @@ mod tests {
     fn find(table: &RouteTable, request: &str) -> Result<usize, NoMatch> {
         let mut words = request.split(' ');
         let method = words.next().unwrap();
-        let place = words.next().unwrap();
-        let (host, path) = place.split_at(place.find('/').unwrap());
+        let target = words.next().unwrap();
+        let (host, path) = target.split_at(target.find('/').unwrap());
         let mut head = Request::builder().method(method).uri(path);
         for (name, value) in words.map(|word| word.split_once('=').unwrap()) {
             head = head.header(name, value);
@@ -406,9 +423,9 @@ mod tests {
         let table = table(&["a.org/x/* GET x-a=1", "a.org/x", "*/x/*", "b.org"]).unwrap();
         let head = Request::put("/x/1").body(()).unwrap().into_parts().0;
         let misses =
-            table.mismatches(&head, Some("a.org")).unwrap().into_iter().map(|(place, misses)| {
+            table.mismatches(&head, Some("a.org")).unwrap().into_iter().map(|(index, misses)| {
                 let misses: Vec<String> = misses.iter().map(ToString::to_string).collect();
-                (place, misses.join("; "))
+                (index, misses.join("; "))
             });
         let expected = [
             (1, "its path is /x"),
@@ -416,13 +433,13 @@ mod tests {
             (3, "its host is b.org"),
             (2, ""),
         ];
-        let expected = expected.map(|(place, misses)| (place, misses.to_owned()));
+        let expected = expected.map(|(index, misses)| (index, misses.to_owned()));
         assert_eq!(misses.collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn two_routes_for_one_request_are_refused() {
-        for (routes, places) in [
+        for (routes, positions) in [
             (&["*/a", "*/b", "*/a"][..], (1, 3)),
             (&["a.org", "A.ORG"], (1, 2)),
             (&["a.org/x GET,PUT", "a.org/x PUT"], (1, 2)),
@@ -430,7 +447,7 @@ mod tests {
             (&["*", "*"], (1, 2)),
         ] {
             let error = table(routes).unwrap_err();
-            assert_eq!((error.first, error.second), places, "{routes:?}");
+            assert_eq!((error.first, error.second), positions, "{routes:?}");
         }
         for fine in [
             &["a.org/x GET", "a.org/x PUT"][..],

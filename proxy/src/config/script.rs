@@ -33,7 +33,7 @@ named_enum! {
     }
 }
 
-/// The proxy's own functions. Each suspends the script until the proxy has done what it asks for.
+/// The proxy's own functions. Each suspends the script until the proxy has carried out the action.
 const HOST_FUNCTIONS: [&str; 7] = ["answer", "body", "count", "lookup", "pause", "redirect", "tag"];
 
 impl ScriptConfig {

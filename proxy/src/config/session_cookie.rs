@@ -71,8 +71,9 @@ impl FromStr for SessionCookie {
                     others += &format!("; Max-Age={seconds}");
                 }
                 "domain" => {
-                    let is_one = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
-                    if value.is_empty() || !value.bytes().all(is_one) {
+                    let is_domain_byte =
+                        |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
+                    if value.is_empty() || !value.bytes().all(is_domain_byte) {
                         return Err(bad("Domain", "use a name such as example.com"));
                     }
                     others += &format!("; Domain={value}");

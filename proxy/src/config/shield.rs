@@ -10,7 +10,7 @@ use mandoline_core::named_enum;
 use mandoline_shield::challenge::Challenge;
 use serde::Deserialize;
 
-use crate::config::condition_index::{ClientFindings, ConditionIndex, Places};
+use crate::config::condition_index::{ClientFindings, ConditionIndex, Positions};
 use crate::config::conditions::{ConditionInput, RequestConditions};
 pub(crate) use crate::config::shield::limit::LimitStage;
 pub use crate::config::shield::limit::{LimitAmount, LimitBy, ShieldLimit};
@@ -27,7 +27,7 @@ pub struct ShieldConfig {
     for_all: usize,
     /// The conditions of the rules, and then those of the limits.
     index: ConditionIndex,
-    /// What rules and limits with the action `Challenge` ask for.
+    /// The proof of work that rules and limits with the action `Challenge` ask for.
     pub(crate) challenge: Challenge,
     is_challenging: bool,
     /// Set if tasks get no more requests than they can serve.
@@ -55,16 +55,17 @@ impl ShieldConfig {
     pub fn new(rules: Vec<ShieldRule>, mut limits: Vec<ShieldLimit>, challenge: Challenge) -> Self {
         let is_challenging = rules.iter().any(|rule| rule.action == RuleAction::Challenge)
             || limits.iter().any(|limit| limit.is_challenge);
-        let mut all_by: Vec<Arc<[LimitBy]>> = Vec::new();
+        let mut distinct_by: Vec<Arc<[LimitBy]>> = Vec::new();
         for limit in &mut limits {
-            match all_by.iter().find(|by| **by == limit.by) {
+            match distinct_by.iter().find(|by| **by == limit.by) {
                 Some(by) => limit.by = Arc::clone(by),
-                None => all_by.push(Arc::clone(&limit.by)),
+                None => distinct_by.push(Arc::clone(&limit.by)),
             }
         }
-        let place = |limit: &ShieldLimit| all_by.iter().position(|by| Arc::ptr_eq(by, &limit.by));
-        limits.sort_by_key(|limit| (!limit.conditions.are_none(), place(limit)));
-        let for_all = limits.iter().filter(|limit| limit.conditions.are_none()).count();
+        let position =
+            |limit: &ShieldLimit| distinct_by.iter().position(|by| Arc::ptr_eq(by, &limit.by));
+        limits.sort_by_key(|limit| (!limit.conditions.is_empty(), position(limit)));
+        let for_all = limits.iter().filter(|limit| limit.conditions.is_empty()).count();
         let conditions = rules.iter().map(|rule| &rule.conditions);
         let others = limits[for_all..].iter().map(|limit| &limit.conditions);
         let conditions = conditions.chain(others);
@@ -84,29 +85,29 @@ impl ShieldConfig {
         self.rules.iter()
     }
 
-    /// Returns the limits for all requests, with their places.
+    /// Returns the limits for all requests, with their indexes.
     pub(crate) fn for_all(&self) -> impl Iterator<Item = (usize, &ShieldLimit)> {
         self.limits[..self.for_all].iter().enumerate()
     }
 
-    /// Returns the rules that a request matches, in order, and then its limits with their places,
+    /// Returns the rules that a request matches, in order, and then its limits with their indexes,
     /// apart from those for all requests.
     pub(crate) fn matching<'a>(
         &'a self,
-        asked: &'a ConditionInput<'a>,
+        input: &'a ConditionInput<'a>,
         findings: &ClientFindings,
     ) -> Matching<'a> {
-        let candidates = self.index.candidates(asked, findings);
-        let candidates = candidates.places(self.rules.len() + self.limits.len() - self.for_all);
-        Matching { shield: self, asked, candidates }
+        let candidates = self.index.candidates(input, findings);
+        let candidates = candidates.positions(self.rules.len() + self.limits.len() - self.for_all);
+        Matching { shield: self, input, candidates }
     }
 }
 
 /// The rules and limits that a request matches.
 pub(crate) struct Matching<'a> {
     shield: &'a ShieldConfig,
-    asked: &'a ConditionInput<'a>,
-    candidates: Places,
+    input: &'a ConditionInput<'a>,
+    candidates: Positions,
 }
 
 impl<'a> Iterator for Matching<'a> {
@@ -116,15 +117,15 @@ impl<'a> Iterator for Matching<'a> {
     fn next(&mut self) -> Option<ShieldMatch<'a>> {
         let ShieldConfig { rules, limits, for_all, .. } = self.shield;
         loop {
-            let place = self.candidates.next()?;
-            let (conditions, found) = match place.checked_sub(rules.len()) {
-                None => (&rules[place].conditions, ShieldMatch::Rule(&rules[place])),
-                Some(place) => {
-                    let place = for_all + place;
-                    (&limits[place].conditions, ShieldMatch::Limit(place, &limits[place]))
+            let position = self.candidates.next()?;
+            let (conditions, found) = match position.checked_sub(rules.len()) {
+                None => (&rules[position].conditions, ShieldMatch::Rule(&rules[position])),
+                Some(position) => {
+                    let position = for_all + position;
+                    (&limits[position].conditions, ShieldMatch::Limit(position, &limits[position]))
                 }
             };
-            if conditions.are_met(self.asked) {
+            if conditions.are_met(self.input) {
                 return Some(found);
             }
         }
@@ -135,7 +136,7 @@ impl<'a> Iterator for Matching<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum ShieldMatch<'a> {
     Rule(&'a ShieldRule),
-    /// A limit, with its place among all.
+    /// A limit, with its index in `ShieldConfig::limits`.
     Limit(usize, &'a ShieldLimit),
 }
 
@@ -146,9 +147,9 @@ pub struct ShieldRule {
     pub name: Arc<str>,
     /// The requests that it is for.
     pub conditions: RequestConditions,
-    /// What happens to them.
+    /// The action for these requests.
     pub action: RuleAction,
-    /// True if it only says what it would do.
+    /// True if the decision is only reported, and not enforced.
     pub is_dry_run: bool,
 }
 

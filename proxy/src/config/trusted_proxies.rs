@@ -34,8 +34,8 @@ impl TrustedProxies {
     }
 
     /// Returns true if trusted proxies set this header themselves.
-    pub fn believes(&self, name: &HeaderName) -> bool {
-        self.headers.iter().any(|witness| witness.0 == *name)
+    pub fn trusts_header(&self, name: &HeaderName) -> bool {
+        self.headers.iter().any(|trusted| trusted.0 == *name)
     }
 }
 
@@ -62,7 +62,7 @@ pub struct ForwardingHeader(HeaderName);
 impl ForwardingHeader {
     /// Returns true if the name is a forwarding header. Underscores count as hyphens, because
     /// gateway interfaces (CGI, WSGI) treat them alike.
-    pub fn is(name: &HeaderName) -> bool {
+    pub fn matches(name: &HeaderName) -> bool {
         let name = name.as_str().as_bytes();
         let begins = |start: &[u8]| {
             let same = |(a, b): (&u8, &u8)| a == b || (*a == b'_' && *b == b'-');
@@ -96,7 +96,7 @@ impl FromStr for ForwardingHeader {
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let name = HeaderName::try_from(text).ok();
-        let name = name.filter(|name| Self::is(name) && !text.contains('_'));
+        let name = name.filter(|name| Self::matches(name) && !text.contains('_'));
         name.map(Self).ok_or_else(|| InvalidText::new(text, NOT_FORWARDING))
     }
 }
@@ -121,8 +121,8 @@ mod tests {
             assert!(bad.parse::<ForwardingHeader>().is_err(), "{bad}");
         }
         for alike in ["x_forwarded_for", "x-forwarded_host", "x_real_ip"] {
-            assert!(ForwardingHeader::is(&HeaderName::from_static(alike)), "{alike}");
+            assert!(ForwardingHeader::matches(&HeaderName::from_static(alike)), "{alike}");
         }
-        assert!(!ForwardingHeader::is(&HeaderName::from_static("x-forwardedfor")));
+        assert!(!ForwardingHeader::matches(&HeaderName::from_static("x-forwardedfor")));
     }
 }

@@ -28,7 +28,7 @@ pub struct Upgrade(HeaderValue);
 
 /// Protocols that carry or hide further requests. Upgrades to h2c are a known way to bypass a
 /// proxy.
-const UNSEEN: [&str; 6] = ["h2", "h2c", "h3", "http", "tls", "connect-udp"];
+const OPAQUE_PROTOCOLS: [&str; 6] = ["h2", "h2c", "h3", "http", "tls", "connect-udp"];
 
 impl Upgrade {
     /// WebSocket (RFC 6455).
@@ -74,7 +74,7 @@ impl FromStr for Upgrade {
         if text.len() > NAME_MAX_BYTES || !is_token(name) || !is_token(version) {
             return Err(InvalidText::new(text, NOT_A_PROTOCOL));
         }
-        if UNSEEN.iter().any(|unseen| unseen.eq_ignore_ascii_case(name)) {
+        if OPAQUE_PROTOCOLS.iter().any(|opaque| opaque.eq_ignore_ascii_case(name)) {
             return Err(InvalidText(format!(
                 "upgrades to {text} are not allowed: the proxy could not see the requests inside"
             )));
@@ -87,8 +87,8 @@ impl FromStr for Upgrade {
 const NAME_MAX_BYTES: usize = 64;
 
 fn is_token(text: &str) -> bool {
-    let is_one = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-    !text.is_empty() && text.bytes().all(is_one)
+    let is_token_byte = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
+    !text.is_empty() && text.bytes().all(is_token_byte)
 }
 
 impl fmt::Display for Upgrade {

@@ -21,9 +21,9 @@ use crate::file::settings::{ProxyFile, ProxySettings};
 use crate::file::watched_files::{self, NamedFiles, WatchedFiles};
 use crate::services::ProxyServices;
 
-/// The time for the first documents to arrive, if none are cached. They come with the first answer,
-/// in milliseconds.
-const FIRST_WITHIN: Duration = Duration::from_secs(5);
+/// The time for the first documents to arrive, if none are cached. They come with the first
+/// response, in milliseconds.
+const FIRST_DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The documents of a running proxy.
 #[derive(Default)]
@@ -44,7 +44,7 @@ pub(crate) struct NextConfig {
 
 struct DocumentSource {
     newest: watch::Receiver<Arc<Documents>>,
-    /// The revisions that were last looked at.
+    /// The revisions at the time of the last build.
     seen: DocumentRevisions,
     cache: DocumentCache,
 }
@@ -64,7 +64,7 @@ impl DocumentsInForce {
         services.follow_flags(&settings.flags_config())?;
         let Some(mut newest) = services.newest_documents() else { return Ok(started) };
         let has_none = started.in_force.by_name.is_empty();
-        if has_none && timeout(FIRST_WITHIN, newest.changed()).await.is_err() {
+        if has_none && timeout(FIRST_DOCUMENTS_TIMEOUT, newest.changed()).await.is_err() {
             warn!(
                 "No assigner has sent documents yet, and none are cached; the proxy starts without them"
             );
@@ -92,13 +92,13 @@ impl DocumentsInForce {
     pub(crate) async fn build(
         &mut self,
         file: &ProxyFile,
-        within: Duration,
+        fetch_timeout: Duration,
         watched: &mut WatchedFiles,
     ) -> Result<NextConfig, UserError> {
         let mut files = NamedFiles::new();
         // Long lists take a while to read.
         let mut built = block_in_place(|| self.build_now(file, &mut files));
-        if file.remote.wait(within).await {
+        if file.remote.wait(fetch_timeout).await {
             built = block_in_place(|| self.build_now(file, &mut files));
         }
         // The correction of a mistake in a named file, such as a script, is a change, too.
@@ -129,7 +129,7 @@ impl DocumentsInForce {
     ) -> Result<(ChosenDocuments<(ProxySettings, BuiltConfig)>, Documents), UserError> {
         let build = |documents: &Documents| {
             let settings = ProxySettings::new(file, &Arc::new(documents.clone()))?;
-            watched_files::note(files, settings.files());
+            watched_files::record_stamps(files, settings.files());
             let built = settings.build()?;
             Ok((settings, built))
         };

@@ -13,7 +13,7 @@ use mandoline_core::user_error::UserError;
 pub(crate) struct ChosenDocuments<T> {
     /// The documents to use.
     pub(crate) documents: Documents,
-    /// What was built from them.
+    /// The configuration built from them.
     pub(crate) built: T,
     /// The documents whose newest version cannot be used, and why.
     pub(crate) rejected: BTreeMap<DocumentName, UserError>,
@@ -41,15 +41,15 @@ pub(crate) fn choose<T>(
     let has_changed =
         |name: &&DocumentName| newest.by_name.get(*name) != documents.by_name.get(*name);
     let changed: BTreeSet<DocumentName> = names.filter(has_changed).cloned().collect();
-    let mut left: Vec<DocumentName> = changed.into_iter().collect();
+    let mut remaining: Vec<DocumentName> = changed.into_iter().collect();
     let mut chosen = ChosenDocuments { documents, built, rejected };
     // A document may need another one that comes later, so the rest is tried until nothing more
     // fits.
     loop {
-        let before = left.len();
+        let before = remaining.len();
         chosen.rejected.clear();
-        left = update(&mut chosen, newest, left, &mut build);
-        if left.is_empty() || left.len() == before {
+        remaining = update(&mut chosen, newest, remaining, &mut build);
+        if remaining.is_empty() || remaining.len() == before {
             // The version stays that of the base, so that the assigners send the others again.
             return Ok(chosen);
         }
@@ -84,9 +84,9 @@ fn update<T>(
         }
         Err(_) => {
             let second = names.split_off(names.len() / 2);
-            let mut left = update(chosen, newest, names, build);
-            left.extend(update(chosen, newest, second, build));
-            left
+            let mut remaining = update(chosen, newest, names, build);
+            remaining.extend(update(chosen, newest, second, build));
+            remaining
         }
     }
 }

@@ -31,7 +31,7 @@ use crate::services::limit_exchange::LimitSharing;
 use crate::services::plan::{self, ServicePlan};
 use crate::services::server_pools::PoolConfig;
 
-/// A valid configuration, and what has to run for it.
+/// A valid configuration, and the plan of its services.
 pub struct BuiltConfig {
     /// The configuration.
     pub config: CheckedConfig,
@@ -39,7 +39,7 @@ pub struct BuiltConfig {
 }
 
 impl BuiltConfig {
-    /// Returns a configuration that asks nobody, for a look at it.
+    /// Returns a configuration for inspection, whose services make no calls.
     pub fn idle(self) -> Result<ActiveConfig, UserError> {
         Ok(ActiveConfig { services: self.plan.idle()?, config: self.config })
     }
@@ -50,20 +50,20 @@ impl ProxySettings {
     pub fn build(&self) -> Result<BuiltConfig, UserError> {
         let args = &self.args;
         let sections = &self.args.sections;
-        let beside = &self.texts.folder;
+        let base_dir = &self.texts.folder;
         let plan = self.service_plan()?;
         let routes = self.routes(&plan)?;
         let mut jobs: BTreeMap<JobName, UpstreamTransport> =
             plan.clerks.keys().map(|job| (job.clone(), UpstreamTransport::default())).collect();
         for (Text(job), own) in &sections.jobs {
-            let transport = own.value.transport.load(beside)?;
+            let transport = own.value.transport.load(base_dir)?;
             jobs.entry(job.clone()).and_modify(|known| *known = transport);
         }
         jobs.extend(plan.pools.iter().map(|(name, pool)| (name.clone(), pool.transport.clone())));
         let mut config = ProxyConfig::with(self.listen(), jobs, routes);
         config.listeners = self.listeners();
         if let Some(headers) = &sections.verified_headers {
-            config.verified = headers.build(|headers| headers.headers(beside))?.into();
+            config.verified = headers.build(|headers| headers.headers(base_dir))?.into();
         }
         if let Some(shield) = &sections.shield {
             config.shield = Some(Arc::new(shield.shield(&self.texts)?));
@@ -71,7 +71,7 @@ impl ProxySettings {
         config.admin = Some(local(args.admin, 7480));
         config.admin_hosts = args.access.known_host.clone().unwrap_or_default();
         config.llm_alone = args.llm_alone;
-        config.max_staleness = args.max_staleness.map(|HumanDuration(most)| most);
+        config.max_staleness = args.max_staleness.map(|HumanDuration(max_age)| max_age);
         config.workers = args.workers.unwrap_or(config.workers);
         config.id = self.id();
         self.apply_limits(&mut config)?;
@@ -86,7 +86,7 @@ impl ProxySettings {
         Ok(BuiltConfig { config, plan })
     }
 
-    /// Returns what has to run beside the proxy.
+    /// Returns the plan of the services that the proxy needs.
     fn service_plan(&self) -> Result<ServicePlan, UserError> {
         let sections = &self.args.sections;
         let lookups = sections.lookups.iter().map(|(LookupName(name), lookup)| {
@@ -167,7 +167,7 @@ impl ProxySettings {
         }
     }
 
-    /// Returns the routes. They may only name what is in the plan.
+    /// Returns the routes. They may only name pools, lookups and auth methods of the plan.
     fn routes(&self, plan: &ServicePlan) -> Result<Vec<RouteConfig>, UserError> {
         let Some(routes) = &self.args.sections.routes else {
             let job = self.job();
@@ -176,12 +176,12 @@ impl ProxySettings {
             let to = RouteDestination::Job { job, key };
             return Ok(vec![RouteConfig { name, ..RouteConfig::new(Match::default(), to) }]);
         };
-        let mut made: Vec<RouteConfig> = Vec::with_capacity(routes.len());
+        let mut configs: Vec<RouteConfig> = Vec::with_capacity(routes.len());
         let mut names = HashMap::new();
         for route in routes {
             let section = &route.value;
-            let mut one = route.build(RouteSection::route)?;
-            if let RouteDestination::Pool(pool) = &one.to
+            let mut config = route.build(RouteSection::route)?;
+            if let RouteDestination::Pool(pool) = &config.to
                 && !plan.pools.contains_key(pool)
             {
                 let failure = UserError::new(format!("there is no pool {pool}")).at(route.place());
@@ -189,27 +189,27 @@ impl ProxySettings {
                 let hint = "add it with its servers under pools";
                 return Err(suggest(failure, pool.as_str(), known, Some(hint)));
             }
-            one.document = document_name(route.file()).map(Into::into);
+            config.document = document_name(route.file()).map(Into::into);
             let lookup = section.lookup.as_ref();
-            one.lookup = lookup.map(|name| known_lookup(name, plan)).transpose()?;
+            config.lookup = lookup.map(|name| known_lookup(name, plan)).transpose()?;
             if let Some(script) = &section.script {
                 let text = script.build(|script| self.texts.read(script))?.into();
                 let name = script.value.display().to_string().into();
-                one.script = Some(ScriptConfig { name, text });
+                config.script = Some(ScriptConfig { name, text });
             }
             let auth = section.auth.as_ref();
-            one.auth = auth.map(|names| accepted_auth(names, &plan.auth)).transpose()?;
-            let earlier = *names.entry(one.name.clone()).or_insert(made.len());
+            config.auth = auth.map(|names| accepted_auth(names, &plan.auth)).transpose()?;
+            let earlier = *names.entry(config.name.clone()).or_insert(configs.len());
             // Routes for the same requests are duplicates, and their error is not about the names.
-            if made.get(earlier).is_some_and(|earlier| earlier.matches != one.matches) {
+            if configs.get(earlier).is_some_and(|earlier| earlier.matches != config.matches) {
                 let place = routes[earlier].place();
-                return Err(UserError::new(format!("two routes are called {:?}", one.name))
+                return Err(UserError::new(format!("two routes are called {:?}", config.name))
                     .because(format!("the other is at {place}"))
                     .at(route.place()));
             }
-            made.push(one);
+            configs.push(config);
         }
-        Ok(made)
+        Ok(configs)
     }
 
     /// Sets timeouts and limits. Those for held requests are flags, too, and override the sections.

@@ -1,5 +1,5 @@
-//! Documents from a folder, for a look at a configuration without assigners. Each file is a
-//! document, named by its path in the folder.
+//! Documents from a folder, to inspect a configuration without assigners. Each file is a document,
+//! named by its path in the folder.
 
 use std::fs;
 use std::io;

@@ -1,5 +1,5 @@
-//! The texts that a configuration names, such as scripts and keys: files, documents, or what a URL
-//! gives.
+//! The texts that a configuration names, such as scripts and keys: files, documents, or the content
+//! of a URL.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use crate::file::remote_texts::{
     REMOTE_TEXT_MAX_BYTES, RemoteText, RemoteTexts, check, split_checksum,
 };
 
-/// The texts that a configuration names: files beside its own file, documents, and what URLs give.
+/// The texts that a configuration names: files beside its own file, documents, and the content of
+/// URLs.
 #[derive(Debug, Default)]
 pub(crate) struct NamedTexts {
     /// Relative paths start here.
@@ -92,7 +93,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<String, UserError> {
 
 /// Reads a file of up to `REMOTE_TEXT_MAX_BYTES`.
 fn read_long(path: &Path) -> Result<Vec<u8>, UserError> {
-    // A device has no length, so only the read tells.
+    // A device has no length, so the limit is checked after reading.
     let read = yaml_file::read_start(path, REMOTE_TEXT_MAX_BYTES + 1).and_then(|bytes| {
         let is_long = bytes.len() as u64 > REMOTE_TEXT_MAX_BYTES;
         if is_long { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(bytes) }
@@ -100,7 +101,7 @@ fn read_long(path: &Path) -> Result<Vec<u8>, UserError> {
     read.map_err(|error| UserError::new(format!("cannot read {}", path.display())).because(error))
 }
 
-/// Returns the name of the document that a source of configuration is. Returns `None` for a file.
+/// Returns the name in `document:NAME`. Returns `None` for a file.
 pub(crate) fn document_name(source: &str) -> Option<&str> {
     source.strip_prefix(DOCUMENT_PREFIX)
 }

@@ -2,7 +2,7 @@
 //! checksum never changes, so it is fetched once and kept.
 //!
 //! To change such a text, publish the new one beside the old one, and change the document that
-//! names it. The document's former version stays in force until the new text has come. The proxy
+//! names it. The document's former version stays in force until the new text has arrived. The proxy
 //! keeps the texts beside `documents.cache` for its next start.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,13 +26,13 @@ use crate::file::transport::tls_to;
 /// The longest text with a checksum.
 pub(crate) const REMOTE_TEXT_MAX_BYTES: u64 = 64 << 20;
 /// The time between two attempts to fetch a text.
-const FETCH_PAUSE: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time for one attempt.
-const FETCH_WITHIN: Duration = Duration::from_secs(60);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a text is kept after its last use. A rollback may need it.
-const KEEP_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// A URL, and the SHA-256 digest of what it gives.
+/// A URL, and the SHA-256 digest of its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteText {
     url: String,
@@ -70,9 +70,9 @@ impl RemoteText {
         let url: ServiceUrl = self.url.parse().map_err(UserError::new)?;
         let tls = tls_to(&url, url.is_secure, None, Path::new(""))?;
         let fetched = http_get(&url, tls.as_deref(), "*/*", REMOTE_TEXT_MAX_BYTES as usize);
-        let fetched = timeout(FETCH_WITHIN, fetched).await;
+        let fetched = timeout(FETCH_TIMEOUT, fetched).await;
         let fetched = fetched
-            .map_err(|_| UserError::new(format!("it takes more than {FETCH_WITHIN:?}")))?
+            .map_err(|_| UserError::new(format!("it takes more than {FETCH_TIMEOUT:?}")))?
             .map_err(UserError::new)?;
         check(&fetched, &self.sha256)?;
         Ok(fetched.into())
@@ -82,22 +82,22 @@ impl RemoteText {
 /// The texts that a configuration names by URL.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteTexts {
-    kept: KeptTexts,
+    storage: TextStorage,
     state: Mutex<TextState>,
     /// Changes with the end of each attempt.
-    ended: watch::Sender<()>,
+    attempt_ended: watch::Sender<()>,
 }
 
 /// Where texts are kept.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum KeptTexts {
+pub(crate) enum TextStorage {
     /// In this folder, also for the next process.
     Folder(PathBuf),
-    /// In memory, for a command that looks at a configuration.
+    /// In memory, for a command that inspects a configuration.
     Memory,
-    /// Nowhere: the configuration has no place for them.
+    /// Nowhere: the configuration names no document cache.
     #[default]
-    Nowhere,
+    Disabled,
 }
 
 #[derive(Debug, Default)]
@@ -107,10 +107,10 @@ struct TextState {
     /// The texts that were read since the last change of the configuration, by digest.
     read: BTreeMap<String, Arc<str>>,
     /// The digests of all texts that were asked for since then.
-    asked: BTreeSet<String>,
+    requested: BTreeSet<String>,
     /// The digests of the texts in force.
     in_force: BTreeSet<String>,
-    /// Whether a text has come that no configuration was built with yet.
+    /// True if a text has arrived since the last build of a configuration.
     has_new: bool,
 }
 
@@ -123,19 +123,19 @@ struct TextFetch {
 }
 
 impl RemoteTexts {
-    pub(crate) fn new(kept: KeptTexts) -> Arc<Self> {
-        Arc::new(Self { kept, ..Self::default() })
+    pub(crate) fn new(storage: TextStorage) -> Arc<Self> {
+        Arc::new(Self { storage, ..Self::default() })
     }
 
     /// Returns a text. If it is missing, begins to fetch it, and fails. Call this within a Tokio
     /// runtime.
     pub(crate) fn read(self: &Arc<Self>, text: &RemoteText) -> Result<String, UserError> {
         let RemoteText { url, sha256 } = text;
-        self.state().asked.insert(sha256.clone());
+        self.state().requested.insert(sha256.clone());
         if let Some(known) = self.state().read.get(sha256) {
             return Ok(known.to_string());
         }
-        if let KeptTexts::Nowhere = self.kept {
+        if let TextStorage::Disabled = self.storage {
             return Err(UserError::new(format!("{url} needs the section documents"))
                 .because("a text from a URL is kept beside its cache")
                 .try_this("add documents: {cache: FILE}"));
@@ -156,7 +156,7 @@ impl RemoteTexts {
 
     /// Reads a stored text, and notes its use.
     fn stored(&self, sha256: &str) -> Option<Vec<u8>> {
-        let KeptTexts::Folder(folder) = &self.kept else { return None };
+        let TextStorage::Folder(folder) = &self.storage else { return None };
         let path = folder.join(sha256);
         let known = fs::read(&path).ok()?;
         if check(&known, sha256).is_err() {
@@ -167,7 +167,7 @@ impl RemoteTexts {
         Some(known)
     }
 
-    /// Fetches a text, again and again until it comes.
+    /// Fetches a text, and retries until that succeeds.
     async fn fetch(self: Arc<Self>, text: RemoteText) {
         let RemoteText { url, sha256 } = &text;
         let mut has_failed = false;
@@ -179,26 +179,26 @@ impl RemoteTexts {
             if let Some(fetch) = self.state().fetches.get_mut(sha256) {
                 fetch.why = Some(why);
             }
-            self.ended.send_replace(());
-            sleep(FETCH_PAUSE).await;
+            self.attempt_ended.send_replace(());
+            sleep(RETRY_INTERVAL).await;
         }
         info!(%url, "Fetched a text of the configuration");
         let mut state = self.state();
         state.fetches.remove(sha256);
         state.has_new = true;
         drop(state);
-        self.ended.send_replace(());
+        self.attempt_ended.send_replace(());
     }
 
     async fn fetch_once(&self, text: &RemoteText) -> Result<(), UserError> {
         let bytes = text.fetch().await?;
         let sha256 = text.sha256.clone();
-        match self.kept.clone() {
-            KeptTexts::Folder(folder) => {
+        match self.storage.clone() {
+            TextStorage::Folder(folder) => {
                 let saved = spawn_blocking(move || save(&folder, &sha256, &bytes)).await;
                 saved.unwrap_or_else(|panic| Err(UserError::new(panic)))
             }
-            KeptTexts::Memory | KeptTexts::Nowhere => {
+            TextStorage::Memory | TextStorage::Disabled => {
                 let text = decode_text(&bytes)?;
                 self.state().read.insert(sha256, text.into());
                 Ok(())
@@ -206,43 +206,44 @@ impl RemoteTexts {
         }
     }
 
-    /// Waits until each missing text has come or failed, but no longer than `within`. Returns true
-    /// if one has come that this function and `arrived` have not reported yet.
-    pub(crate) async fn wait(&self, within: Duration) -> bool {
-        let mut ended = self.ended.subscribe();
+    /// Waits until each missing text has arrived or failed, but no longer than `max_wait`. Returns
+    /// true if one has arrived that this function and `arrived` have not reported yet.
+    pub(crate) async fn wait(&self, max_wait: Duration) -> bool {
+        let mut attempt_ended = self.attempt_ended.subscribe();
         let is_under_way = || self.state().fetches.values().any(|fetch| fetch.why.is_none());
-        let done = async { while is_under_way() && ended.changed().await.is_ok() {} };
-        drop(timeout(within, done).await);
+        let done = async { while is_under_way() && attempt_ended.changed().await.is_ok() {} };
+        drop(timeout(max_wait, done).await);
         std::mem::take(&mut self.state().has_new)
     }
 
-    /// Waits until a text has come. Safe to cancel.
+    /// Waits until a text has arrived. Safe to cancel.
     pub(crate) async fn arrived(&self) {
-        let mut ended = self.ended.subscribe();
-        while !std::mem::take(&mut self.state().has_new) && ended.changed().await.is_ok() {}
+        let mut attempt_ended = self.attempt_ended.subscribe();
+        while !std::mem::take(&mut self.state().has_new) && attempt_ended.changed().await.is_ok() {}
     }
 
-    /// Notes that a configuration has come into force. Fetches nothing that it did not ask for, and
-    /// removes texts that were not used for some days.
+    /// Call this when a configuration has come into force. Cancels the fetches that it does not
+    /// need, and removes texts that were not used for some days.
     pub(crate) fn adopt(&self) {
         let mut state = self.state();
         state.read.clear();
-        let asked = std::mem::take(&mut state.asked);
+        let requested = std::mem::take(&mut state.requested);
         state.fetches.retain(|sha256, fetch| {
-            let is_wanted = asked.contains(sha256);
+            let is_wanted = requested.contains(sha256);
             if !is_wanted {
                 fetch.task.abort();
             }
             is_wanted
         });
-        let before = std::mem::replace(&mut state.in_force, asked.clone());
+        let before = std::mem::replace(&mut state.in_force, requested.clone());
         drop(state);
-        let KeptTexts::Folder(folder) = &self.kept else { return };
-        before.difference(&asked).for_each(|sha256| touch(&folder.join(sha256)));
+        let TextStorage::Folder(folder) = &self.storage else { return };
+        before.difference(&requested).for_each(|sha256| touch(&folder.join(sha256)));
         for file in fs::read_dir(folder).into_iter().flatten().flatten() {
-            let is_in_force = file.file_name().to_str().is_some_and(|name| asked.contains(name));
+            let is_in_force =
+                file.file_name().to_str().is_some_and(|name| requested.contains(name));
             let used = file.metadata().and_then(|data| data.modified());
-            let is_old = used.is_ok_and(|used| used.elapsed().is_ok_and(|since| since > KEEP_FOR));
+            let is_old = used.is_ok_and(|used| used.elapsed().is_ok_and(|since| since > RETENTION));
             if is_old && !is_in_force {
                 drop(fs::remove_file(file.path()));
             }
@@ -254,23 +255,23 @@ impl RemoteTexts {
     }
 }
 
-/// Notes the use of a file.
+/// Marks a file as used, by its modification time.
 fn touch(path: &Path) {
     // Without the permission, it is fetched again after some days.
     let file = File::options().append(true).open(path);
     drop(file.and_then(|file| file.set_modified(SystemTime::now())));
 }
 
-/// Writes a text whole or not at all.
+/// Writes a text atomically.
 fn save(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), UserError> {
     // Two processes may do this during a handover.
-    let beside = folder.join(format!("{name}.{}", std::process::id()));
+    let temp_path = folder.join(format!("{name}.{}", std::process::id()));
     let write = || {
         fs::create_dir_all(folder)?;
-        let mut file = File::create(&beside)?;
+        let mut file = File::create(&temp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&beside, folder.join(name))
+        fs::rename(&temp_path, folder.join(name))
     };
     write().map_err(|error| {
         UserError::new(format!("cannot write to {}", folder.display())).because(error)

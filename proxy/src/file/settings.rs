@@ -23,7 +23,7 @@ use crate::config::listener::{ListenAddress, ListenerConfig};
 use crate::file::document_folder;
 use crate::file::named_texts::NamedTexts;
 use crate::file::options::ProxyArgs;
-use crate::file::remote_texts::{KeptTexts, RemoteText, RemoteTexts};
+use crate::file::remote_texts::{RemoteText, RemoteTexts, TextStorage};
 use crate::file::sections::FileSections;
 use crate::file::sections::names::suggest;
 use crate::file::sections::shield::ShieldSection;
@@ -31,7 +31,7 @@ use crate::file::transport::TaskTlsSection;
 use crate::services::assigners::FlagsConfig;
 
 /// The time for a command to fetch the texts that a configuration names by URL.
-const LOOK_WITHIN: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of a proxy, before any document is included.
 #[derive(Clone)]
@@ -88,8 +88,8 @@ impl ProxyFile {
         args.id.get_or_insert_with(|| Text(ProxyId::random()));
         let folder = name.as_deref().and_then(Path::parent).unwrap_or_else(|| Path::new(""));
         let documents = args.sections.documents.as_ref();
-        let remote = RemoteTexts::new(documents.map_or(KeptTexts::Nowhere, |documents| {
-            KeptTexts::Folder(folder.join(&documents.cache).with_added_extension("texts"))
+        let remote = RemoteTexts::new(documents.map_or(TextStorage::Disabled, |documents| {
+            TextStorage::Folder(folder.join(&documents.cache).with_added_extension("texts"))
         }));
         Ok(Self { args, folder: folder.to_owned(), remote, warnings, is_empty })
     }
@@ -109,12 +109,12 @@ impl ProxySettings {
         Ok(Self { args, texts, warnings, is_file_empty: is_empty })
     }
 
-    /// Reads a file for a look at it. Its documents are the files in a folder. Call this within a
+    /// Reads a file for inspection. Its documents are the files in a folder. Call this within a
     /// Tokio runtime.
     pub fn of_file(file: PathBuf, documents: Option<&Path>) -> Result<Self, UserError> {
         let mut file = ProxyFile::read(ProxyArgs { config: Some(file), ..ProxyArgs::default() })?;
-        // This process may not write where a proxy may.
-        file.remote = RemoteTexts::new(KeptTexts::Memory);
+        // This command may lack the permission to write to the proxy's cache.
+        file.remote = RemoteTexts::new(TextStorage::Memory);
         let documents = documents.map(document_folder::read).transpose()?.unwrap_or_default();
         let settings = Self::new(&file, &Arc::new(documents))?;
         let remote = settings.named_texts().filter_map(|named| RemoteText::parse(named.to_str()?));
@@ -122,7 +122,7 @@ impl ProxySettings {
         if !remote.is_empty() {
             // This begins all fetches at once.
             remote.iter().for_each(|text| drop(file.remote.read(text)));
-            let fetched = file.remote.wait(LOOK_WITHIN);
+            let fetched = file.remote.wait(FETCH_TIMEOUT);
             block_in_place(|| Handle::current().block_on(fetched));
         }
         Ok(settings)

@@ -23,9 +23,9 @@ pub(crate) struct TransportSection {
 }
 
 impl TransportSection {
-    /// Reads the TLS files. Relative paths start at the folder `beside`.
-    pub(crate) fn load(&self, beside: &Path) -> Result<UpstreamTransport, UserError> {
-        let tls = self.tls.as_ref().map(|tls| tls.load(beside)).transpose()?;
+    /// Reads the TLS files. Relative paths start at the folder `base_dir`.
+    pub(crate) fn load(&self, base_dir: &Path) -> Result<UpstreamTransport, UserError> {
+        let tls = self.tls.as_ref().map(|tls| tls.load(base_dir)).transpose()?;
         Ok(UpstreamTransport { protocol: self.protocol, tls })
     }
 }
@@ -55,23 +55,23 @@ impl TaskTlsSection {
         [&self.ca].into_iter().chain(&self.cert).chain(&self.key)
     }
 
-    /// Reads the files. Relative paths start at the folder `beside`.
-    pub(crate) fn load(&self, beside: &Path) -> Result<Arc<UpstreamTls>, UserError> {
+    /// Reads the files. Relative paths start at the folder `base_dir`.
+    pub(crate) fn load(&self, base_dir: &Path) -> Result<Arc<UpstreamTls>, UserError> {
         let identity = match (&self.cert, &self.key) {
             (None, None) => None,
-            (Some(cert), Some(key)) => Some((beside.join(cert), beside.join(key))),
+            (Some(cert), Some(key)) => Some((base_dir.join(cert), base_dir.join(key))),
             _ => {
                 return Err(UserError::new("a certificate and its key belong together")
                     .try_this("give both cert and key, or neither"));
             }
         };
-        let authorities = beside.join(&self.ca);
+        let authorities = base_dir.join(&self.ca);
         load("tasks", UpstreamTlsFiles { authorities, identity, name: self.name.clone() })
     }
 }
 
-fn load(whom: &str, files: UpstreamTlsFiles) -> Result<Arc<UpstreamTls>, UserError> {
-    let failed = |error| UserError::new(format!("cannot set up TLS to {whom}")).because(error);
+fn load(peer: &str, files: UpstreamTlsFiles) -> Result<Arc<UpstreamTls>, UserError> {
+    let failed = |error| UserError::new(format!("cannot set up TLS to {peer}")).because(error);
     UpstreamTls::load(files).map(Arc::new).map_err(failed)
 }
 
@@ -80,10 +80,10 @@ pub(crate) fn tls_to(
     url: &dyn fmt::Display,
     is_secure: bool,
     given: Option<&TaskTlsSection>,
-    beside: &Path,
+    base_dir: &Path,
 ) -> Result<Option<Arc<UpstreamTls>>, UserError> {
     match (given, is_secure) {
-        (Some(tls), true) => tls.load(beside).map(Some),
+        (Some(tls), true) => tls.load(base_dir).map(Some),
         (None, true) => public_authorities().map(Some),
         (None, false) => Ok(None),
         (Some(_), false) => Err(UserError::new(format!("{url} does not use TLS"))
@@ -94,8 +94,8 @@ pub(crate) fn tls_to(
 /// Returns the authorities that the system trusts, since most issuers are public services.
 fn public_authorities() -> Result<Arc<UpstreamTls>, UserError> {
     let given = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let usual = AUTHORITIES.map(PathBuf::from).into_iter().find(|file| file.exists());
-    let authorities = given.or(usual).ok_or_else(|| {
+    let system_file = AUTHORITIES.map(PathBuf::from).into_iter().find(|file| file.exists());
+    let authorities = given.or(system_file).ok_or_else(|| {
         UserError::new("this system has no file of public certificate authorities")
             .try_this("install the package ca-certificates, or add tls with a ca")
     })?;

@@ -9,8 +9,8 @@ use crate::file_stamp::FileStamp;
 /// The files that a configuration names, with the stamp of each from before it was read.
 pub(crate) type NamedFiles = BTreeMap<PathBuf, Option<FileStamp>>;
 
-/// Notes files that will be read next.
-pub(crate) fn note(files: &mut NamedFiles, named: Vec<PathBuf>) {
+/// Records the stamps of files that will be read next.
+pub(crate) fn record_stamps(files: &mut NamedFiles, named: Vec<PathBuf>) {
     for file in named {
         files.entry(file).or_insert_with_key(|path| FileStamp::at(path));
     }
@@ -20,7 +20,7 @@ pub(crate) fn note(files: &mut NamedFiles, named: Vec<PathBuf>) {
 pub(crate) struct WatchedFiles {
     config: Option<PathBuf>,
     seen: BTreeMap<PathBuf, Option<FileStamp>>,
-    /// The stamps of the last look, if they had changed.
+    /// The stamps of the last poll, if they had changed.
     changing: Option<BTreeMap<PathBuf, Option<FileStamp>>>,
 }
 
@@ -75,7 +75,7 @@ mod tests {
     fn a_change_counts_once_it_is_complete() {
         let named = |file: &Path| {
             let mut files = NamedFiles::new();
-            note(&mut files, vec![file.to_owned()]);
+            record_stamps(&mut files, vec![file.to_owned()]);
             files
         };
         let folder = tempfile::tempdir().unwrap();

@@ -12,16 +12,16 @@ use mandoline_identity::token::TokenRules;
 use crate::config::auth::{AcceptedAuth, CredentialSource};
 pub use crate::identity::auth_method::service::AuthService;
 pub(crate) use crate::identity::auth_method::service::{
-    AcceptedHead, AuthQuestion, AuthServiceError, AuthVerdict, RequestHead,
+    AcceptedHead, AuthQuery, AuthServiceError, AuthVerdict, RequestHead,
 };
-pub use crate::identity::auth_method::token_keys::{FETCH_PAUSE, KeyFetcher, TokenKeys};
+pub use crate::identity::auth_method::token_keys::{FETCH_INTERVAL_MIN, KeyFetcher, TokenKeys};
 
 /// A way for callers to prove who they are.
 #[derive(Clone, Debug)]
 pub struct AuthMethod {
     /// Its name in routes, and in the header `mandoline-auth`.
     pub name: Arc<str>,
-    /// The place of the proof in a request.
+    /// The location of the proof in a request.
     pub from: CredentialSource,
     /// The proof.
     pub proof: Proof,
@@ -34,7 +34,7 @@ pub enum Proof {
     Token(TokenRules, TokenKeys),
     /// An API key.
     ApiKey(Arc<ApiKeys>),
-    /// Whatever this service accepts.
+    /// Any request that this service accepts.
     Service(AuthService),
 }
 

@@ -1,4 +1,4 @@
-//! The callers of requests: how one proves who it is, and what a task learns of it.
+//! Authenticates the caller of a request, and writes the headers that name the caller to the task.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -26,11 +26,11 @@ use crate::own_responses::refusals::AuthError;
 /// The reason to reject a request.
 pub(crate) struct CheckError {
     pub(crate) error: AuthError,
-    /// The keys of which newer ones may change the result.
+    /// The key sets whose refresh may change the result.
     pub(crate) keys: Vec<TokenKeys>,
 }
 
-/// Checks a request by the ways that its route accepts, without waiting. A service is asked
+/// Checks a request by the methods that its route accepts, without waiting. A service is asked
 /// elsewhere.
 pub(crate) fn check(
     auth: &RouteAuth,
@@ -52,7 +52,7 @@ pub(crate) fn check(
                 if let Some(known) = outdated_keys(method, &error) {
                     keys.push(known.clone());
                 }
-                failed = Some(better(failed, error));
+                failed = Some(more_specific(failed, error));
             }
         }
     }
@@ -78,25 +78,32 @@ fn missing(auth: &RouteAuth) -> AuthError {
     AuthError::Missing { proofs, accepts_token: auth.methods.iter().any(is_token) }
 }
 
-/// Chooses between the reasons of two methods. One that knows the key of a token says more than one
-/// that does not.
-fn better(known: Option<AuthError>, next: AuthError) -> AuthError {
+/// Chooses between the reasons of two methods. An error about an unknown key is less specific than
+/// other errors.
+fn more_specific(known: Option<AuthError>, next: AuthError) -> AuthError {
     let is_vague = |error: &AuthError| {
         matches!(error, AuthError::Token(_, TokenError::UnknownKey) | AuthError::ApiKey(_))
     };
     known.filter(|known| !is_vague(known) || is_vague(&next)).unwrap_or(next)
 }
 
-/// The caller of a request, who has proved it.
+/// An authenticated caller.
 pub(crate) struct Caller {
     method: Arc<AuthMethod>,
     claims: Claims,
-    /// The latest assertion, with the job that it is for and the time of its making.
-    assertion: RefCell<Option<(JobName, HeaderValue, Instant)>>,
+    /// The latest assertion, for reuse.
+    assertion: RefCell<Option<SignedAssertion>>,
     /// The cookies that an auth service gives to the client.
     cookies: Vec<HeaderValue>,
     /// The headers that an auth service keeps from the task.
     removed: Vec<HeaderName>,
+}
+
+/// A token that tells the tasks of one job who the caller is.
+struct SignedAssertion {
+    job: JobName,
+    value: HeaderValue,
+    signed_at: Instant,
 }
 
 impl Caller {
@@ -107,8 +114,8 @@ impl Caller {
         Self { method, claims, assertion, cookies: Vec::new(), removed: Vec::new() }
     }
 
-    /// Creates the caller that an auth service has accepted. What its answer says in headers are
-    /// the claims.
+    /// Creates the caller that an auth service has accepted. The headers of the service's response
+    /// are the claims.
     pub(crate) fn accepted(
         method: &Arc<AuthMethod>,
         subject: Option<&HeaderName>,
@@ -145,7 +152,7 @@ impl Caller {
         }
     }
 
-    /// Says who it is, for explanations.
+    /// Returns the claim `sub`, for explanations.
     pub(crate) fn subject(&self) -> &str {
         self.claims.get("sub").and_then(Value::as_str).unwrap_or_default()
     }
@@ -196,11 +203,11 @@ impl Caller {
     ) {
         let Some(signer) = verified.signer() else { return };
         let mut latest = self.assertion.borrow_mut();
-        let is_fresh = |(known, _, made): &&(JobName, HeaderValue, Instant)| {
-            known == job && made.elapsed() < LIFETIME / 2
-        };
-        if let Some((_, assertion, _)) = latest.as_ref().filter(is_fresh) {
-            headers.insert(ASSERTION, assertion.clone());
+        if let Some(signed) = &*latest
+            && signed.job == *job
+            && signed.signed_at.elapsed() < LIFETIME / 2
+        {
+            headers.insert(ASSERTION, signed.value.clone());
             return;
         }
         let mut claims = Claims::new();
@@ -217,7 +224,8 @@ impl Caller {
         let assertion =
             HeaderValue::try_from(signer.sign(claims)).expect("a token is visible text");
         headers.insert(ASSERTION, assertion.clone());
-        *latest = Some((job.clone(), assertion, Instant::now()));
+        *latest =
+            Some(SignedAssertion { job: job.clone(), value: assertion, signed_at: Instant::now() });
     }
 }
 
@@ -245,8 +253,8 @@ fn claim_text(value: &Value) -> Option<HeaderValue> {
     }
 }
 
-/// The callers that have proved who they are a moment ago. Checking a signature costs more than
-/// forwarding a request.
+/// A cache of recently authenticated callers. Checking a signature costs more than forwarding a
+/// request.
 #[derive(Default)]
 pub(crate) struct KnownCallers(RefCell<HashMap<Credential, (Rc<Caller>, Instant)>>);
 
@@ -257,16 +265,16 @@ type Credential = (Arc<str>, Box<[u8]>);
 const CALLERS_MAX: usize = 8192;
 /// The longest credential to remember.
 const CREDENTIAL_MAX_BYTES: usize = 4096;
-/// How long a proof counts without a new look. A token may expire in the meantime, or its key may
+/// How long a proof counts without a new check. A token may expire in the meantime, or its key may
 /// be withdrawn.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+const CALLER_TTL: Duration = Duration::from_secs(10);
 
 impl KnownCallers {
     fn find(&self, method: &Arc<AuthMethod>, credential: &[u8]) -> Result<Rc<Caller>, AuthError> {
         let key = (Arc::clone(&method.name), credential.into());
         let mut known = self.0.borrow_mut();
-        if let Some((caller, checked)) = known.get(&key)
-            && checked.elapsed() < KNOWN_FOR
+        if let Some((caller, checked_at)) = known.get(&key)
+            && checked_at.elapsed() < CALLER_TTL
         {
             return Ok(Rc::clone(caller));
         }

@@ -23,9 +23,10 @@ pub(crate) struct ClientInfo {
     address: IpAddr,
     /// The subject of the client's certificate, if it presented one.
     pub(crate) identity: Option<Rc<CertificateIdentity>>,
-    // The latest value of `Forwarded`, with its host. A client asks one host for many things.
+    // The latest value of `Forwarded`, with its host. A client's requests usually name the same
+    // host.
     forwarded: RefCell<Option<(HeaderValue, HeaderValue)>>,
-    /// What the shield has found out about the client.
+    /// The shield's cached results for the client.
     pub(crate) findings: ClientFindings,
 }
 
@@ -38,7 +39,7 @@ pub(crate) struct ForwardedInfo {
     pub(crate) host: Option<HeaderValue>,
 }
 
-/// Who is at the other end of a connection.
+/// The other end of a connection.
 pub(crate) struct Peer {
     /// None on a Unix socket.
     pub(crate) address: Option<IpAddr>,
@@ -72,13 +73,13 @@ impl ClientInfo {
     }
 
     /// Returns the client on whose behalf this one, a trusted proxy, sends a request.
-    pub(crate) fn with_forwarded(&self, told: &ForwardedInfo) -> Self {
-        let ForwardedInfo { hops, proto, host } = told;
+    pub(crate) fn with_forwarded(&self, info: &ForwardedInfo) -> Self {
+        let ForwardedInfo { hops, proto, host } = info;
         let mut prefix = String::new();
         let mut x_for = String::new();
-        for (place, hop) in hops.iter().enumerate() {
+        for (index, hop) in hops.iter().enumerate() {
             prefix.push_str(&node(*hop));
-            if place == 0 {
+            if index == 0 {
                 let proto = proto.as_ref().and_then(|proto| proto.to_str().ok());
                 let host = host.as_ref().and_then(|host| host.to_str().ok());
                 proto.into_iter().for_each(|proto| prefix.extend([";proto=", proto]));

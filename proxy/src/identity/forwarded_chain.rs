@@ -30,17 +30,17 @@ use crate::identity::client::{ClientInfo, ForwardedInfo, is_host};
 const HOPS_MAX: usize = 16;
 
 /// Returns the client of a request: the peer of the connection, or the client named by it if the
-/// peer is a trusted proxy. Returns false if what that says is invalid.
+/// peer is a trusted proxy. Returns false if that proxy's forwarding headers are invalid.
 pub(crate) fn resolve_client(
     connected: Rc<ClientInfo>,
     headers: &HeaderMap,
-    by: &TrustedProxies,
+    proxies: &TrustedProxies,
 ) -> (Rc<ClientInfo>, bool) {
-    if !by.trusts(connected.address()) {
+    if !proxies.trusts(connected.address()) {
         return (connected, true);
     }
-    let (told, is_sound) = read_forwarded(headers, by);
-    (Rc::new(connected.with_forwarded(&told)), is_sound)
+    let (info, is_valid) = read_forwarded(headers, proxies);
+    (Rc::new(connected.with_forwarded(&info)), is_valid)
 }
 
 /// Removes forwarding headers that the proxy has evaluated or does not trust. Other headers of
@@ -48,16 +48,16 @@ pub(crate) fn resolve_client(
 pub(crate) fn strip_forwarding_headers(
     headers: &mut HeaderMap,
     connected: IpAddr,
-    by: &TrustedProxies,
+    proxies: &TrustedProxies,
 ) {
-    let is_heard = |name: &HeaderName| {
+    let is_evaluated = |name: &HeaderName| {
         [header::FORWARDED, X_FORWARDED_FOR, X_FORWARDED_PROTO, X_FORWARDED_HOST].contains(name)
     };
-    let goes = |name: &&HeaderName| {
-        ForwardingHeader::is(name)
-            && (is_heard(name) || !by.believes(name) || !by.trusts(connected))
+    let should_remove = |name: &&HeaderName| {
+        ForwardingHeader::matches(name)
+            && (is_evaluated(name) || !proxies.trusts_header(name) || !proxies.trusts(connected))
     };
-    let all: Vec<HeaderName> = headers.keys().filter(goes).cloned().collect();
+    let all: Vec<HeaderName> = headers.keys().filter(should_remove).cloned().collect();
     for name in all {
         headers.remove(name);
     }
@@ -65,11 +65,11 @@ pub(crate) fn strip_forwarding_headers(
 
 /// Reads the forwarding headers of a trusted proxy. Returns false if a part is invalid; the parts
 /// before it still count.
-fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, bool) {
-    let believed = |name: &HeaderName| by.believes(name);
-    let mut told = ForwardedInfo::default();
-    let mut is_sound = true;
-    if believed(&header::FORWARDED) {
+fn read_forwarded(headers: &HeaderMap, proxies: &TrustedProxies) -> (ForwardedInfo, bool) {
+    let is_trusted = |name: &HeaderName| proxies.trusts_header(name);
+    let mut info = ForwardedInfo::default();
+    let mut is_valid = true;
+    if is_trusted(&header::FORWARDED) {
         let lines = headers.get_all(header::FORWARDED).iter().rev();
         let elements = lines.flat_map(|line| split(line.as_bytes(), b',').into_iter().rev());
         let elements = elements.map(<[u8]>::trim_ascii).filter(|element| !element.is_empty());
@@ -78,54 +78,54 @@ fn read_forwarded(headers: &HeaderMap, by: &TrustedProxies) -> (ForwardedInfo, b
             client = element;
             pair(element, "for").and_then(address)
         });
-        is_sound &= follow(entries, by, &mut told.hops);
+        is_valid &= follow(entries, proxies, &mut info.hops);
         // The last element in use belongs to the client, unless it was invalid.
-        if is_sound {
-            let said_proto = pair(client, "proto");
-            let said_host = pair(client, "host");
-            told.proto = said_proto.and_then(proto);
-            told.host = said_host.and_then(host);
-            is_sound = said_proto.is_some() == told.proto.is_some()
-                && said_host.is_some() == told.host.is_some();
+        if is_valid {
+            let raw_proto = pair(client, "proto");
+            let raw_host = pair(client, "host");
+            info.proto = raw_proto.and_then(proto);
+            info.host = raw_host.and_then(host);
+            is_valid = raw_proto.is_some() == info.proto.is_some()
+                && raw_host.is_some() == info.host.is_some();
         }
-    } else if believed(&X_FORWARDED_FOR) {
+    } else if is_trusted(&X_FORWARDED_FOR) {
         let lines = headers.get_all(X_FORWARDED_FOR).iter().rev();
         let entries = lines.flat_map(|line| line.as_bytes().rsplit(|b| *b == b','));
         let entries = entries.map(<[u8]>::trim_ascii).filter(|entry| !entry.is_empty());
-        is_sound &= follow(entries.map(address), by, &mut told.hops);
+        is_valid &= follow(entries.map(address), proxies, &mut info.hops);
     }
     for (name, read, to) in [
-        (X_FORWARDED_PROTO, proto as fn(&[u8]) -> _, &mut told.proto),
-        (X_FORWARDED_HOST, host, &mut told.host),
+        (X_FORWARDED_PROTO, proto as fn(&[u8]) -> _, &mut info.proto),
+        (X_FORWARDED_HOST, host, &mut info.host),
     ] {
-        if believed(&name) && headers.contains_key(&name) {
+        if is_trusted(&name) && headers.contains_key(&name) {
             *to = single(headers, &name).and_then(read);
-            is_sound &= to.is_some();
+            is_valid &= to.is_some();
         }
     }
-    (told, is_sound)
+    (info, is_valid)
 }
 
 /// Follows a chain from its end to the client. Returns false if an entry is invalid or the chain is
 /// too long. `hops` begins with the client.
 fn follow(
     entries: impl Iterator<Item = Option<IpAddr>>,
-    by: &TrustedProxies,
+    proxies: &TrustedProxies,
     hops: &mut Vec<IpAddr>,
 ) -> bool {
-    let mut is_sound = true;
+    let mut is_valid = true;
     for entry in entries {
         let Some(address) = entry.filter(|_| hops.len() < HOPS_MAX) else {
-            is_sound = false;
+            is_valid = false;
             break;
         };
         hops.push(address);
-        if !by.trusts(address) {
+        if !proxies.trusts(address) {
             break;
         }
     }
     hops.reverse();
-    is_sound
+    is_valid
 }
 
 /// Parses an address with an optional port.
@@ -146,8 +146,8 @@ fn proto(text: &[u8]) -> Option<HeaderValue> {
 }
 
 fn host(text: &[u8]) -> Option<HeaderValue> {
-    let is_one = !text.is_empty() && is_host(text);
-    HeaderValue::from_bytes(text).ok().filter(|_| is_one)
+    let is_valid = !text.is_empty() && is_host(text);
+    HeaderValue::from_bytes(text).ok().filter(|_| is_valid)
 }
 
 /// Returns the value of a header that occurs exactly once.
@@ -173,8 +173,8 @@ fn pair<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let pairs = split(element, b';').into_iter();
     let mut values = pairs.filter_map(|pair| {
         let at = pair.iter().position(|byte| *byte == b'=')?;
-        let is_it = pair[..at].trim_ascii().eq_ignore_ascii_case(name.as_bytes());
-        is_it.then(|| pair[at + 1..].trim_ascii())
+        let has_name = pair[..at].trim_ascii().eq_ignore_ascii_case(name.as_bytes());
+        has_name.then(|| pair[at + 1..].trim_ascii())
     });
     let value = values.next().filter(|_| values.next().is_none())?;
     value.strip_prefix(b"\"").map_or(Some(value), |rest| rest.strip_suffix(b"\""))
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use crate::identity::client::{Host, Peer};
 
-    fn by(headers: &[&str]) -> TrustedProxies {
+    fn proxies(headers: &[&str]) -> TrustedProxies {
         let trusted = ["10.0.0.0/8", "fd00::/8"].map(|network| network.parse().unwrap());
         let headers = headers.iter().map(|name| name.parse().unwrap()).collect();
         TrustedProxies { trusted: trusted.into(), headers, ..TrustedProxies::default() }
@@ -199,8 +199,8 @@ mod tests {
         for line in lines {
             headers.append(name, line.parse().unwrap());
         }
-        let (told, is_sound) = read_forwarded(&headers, &by(&[name]));
-        (told.hops.iter().map(ToString::to_string).collect(), is_sound)
+        let (info, is_valid) = read_forwarded(&headers, &proxies(&[name]));
+        (info.hops.iter().map(ToString::to_string).collect(), is_valid)
     }
 
     #[test]
@@ -221,9 +221,9 @@ mod tests {
             // Entries that only the client vouches for are not even parsed.
             (&["nonsense, 192.0.2.1, 10.0.0.1"], &["192.0.2.1", "10.0.0.1"]),
         ] {
-            let (all, is_sound) = hops("x-forwarded-for", lines);
+            let (all, is_valid) = hops("x-forwarded-for", lines);
             assert_eq!(
-                (all, is_sound),
+                (all, is_valid),
                 (found.iter().map(|&hop| hop.to_owned()).collect(), true),
                 "{lines:?}"
             );
@@ -240,9 +240,9 @@ mod tests {
             ("192.0.2.1, 10.0.0.2:99999, 10.0.0.1", &["10.0.0.1"]),
             ("192.0.2.1, [10.0.0.2], 10.0.0.1", &["10.0.0.1"]),
         ] {
-            let (all, is_sound) = hops("x-forwarded-for", &[line]);
+            let (all, is_valid) = hops("x-forwarded-for", &[line]);
             assert_eq!(
-                (all, is_sound),
+                (all, is_valid),
                 (found.iter().map(|&hop| hop.to_owned()).collect(), false),
                 "{line}"
             );
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn forwarded_is_read_as_rfc_7239_has_it() {
-        for (lines, found, is_sound) in [
+        for (lines, found, is_valid) in [
             (&["for=192.0.2.1;proto=https"][..], &["192.0.2.1"][..], true),
             (
                 &["for=6.6.6.6, For=\"192.0.2.1:80\" ; by=x", "for=10.0.0.1"],
@@ -273,7 +273,7 @@ mod tests {
             let (all, sound) = hops("forwarded", lines);
             assert_eq!(
                 (all, sound),
-                (found.iter().map(|&hop| hop.to_owned()).collect(), is_sound),
+                (found.iter().map(|&hop| hop.to_owned()).collect(), is_valid),
                 "{lines:?}"
             );
         }
@@ -281,38 +281,38 @@ mod tests {
 
     #[test]
     fn what_stands_beside_the_client_is_told_by_the_same_proxy() {
-        let said = |headers: &[&str], lines: &[(&'static str, &str)]| {
+        let proto_and_host = |headers: &[&str], lines: &[(&'static str, &str)]| {
             let mut map = HeaderMap::new();
             for (name, value) in lines {
                 map.append(*name, value.parse().unwrap());
             }
-            let (told, is_sound) = read_forwarded(&map, &by(headers));
+            let (info, is_valid) = read_forwarded(&map, &proxies(headers));
             let text =
                 |value: Option<HeaderValue>| value.map(|value| value.to_str().unwrap().to_owned());
-            (text(told.proto), text(told.host), is_sound)
+            (text(info.proto), text(info.host), is_valid)
         };
         let own = |text: &str| Some(text.to_owned());
         let line = "for=6.6.6.6;proto=http;host=evil, for=192.0.2.1;proto=HTTPS;host=\"a.org:8\", for=10.0.0.1;proto=http";
         assert_eq!(
-            said(&["forwarded"], &[("forwarded", line)]),
+            proto_and_host(&["forwarded"], &[("forwarded", line)]),
             (own("https"), own("a.org:8"), true)
         );
         let bad = "for=192.0.2.1;proto=gopher;host=\"a b\"";
-        assert_eq!(said(&["forwarded"], &[("forwarded", bad)]), (None, None, false));
+        assert_eq!(proto_and_host(&["forwarded"], &[("forwarded", bad)]), (None, None, false));
 
         let both = [("x-forwarded-proto", "https"), ("x-forwarded-host", "a.org")];
         let all = ["x-forwarded-proto", "x-forwarded-host"];
-        assert_eq!(said(&all, &both), (own("https"), own("a.org"), true));
-        assert_eq!(said(&all[..1], &both), (own("https"), None, true));
-        assert_eq!(said(&[], &both), (None, None, true));
+        assert_eq!(proto_and_host(&all, &both), (own("https"), own("a.org"), true));
+        assert_eq!(proto_and_host(&all[..1], &both), (own("https"), None, true));
+        assert_eq!(proto_and_host(&[], &both), (None, None, true));
         for bad in [
             ("x-forwarded-proto", "https, http"),
             ("x-forwarded-host", "a b"),
             ("x-forwarded-host", ""),
         ] {
-            assert_eq!(said(&all, &[bad]), (None, None, false), "{bad:?}");
+            assert_eq!(proto_and_host(&all, &[bad]), (None, None, false), "{bad:?}");
         }
-        assert_eq!(said(&all, &[both[0], both[0]]), (None, None, false));
+        assert_eq!(proto_and_host(&all, &[both[0], both[0]]), (None, None, false));
     }
 
     #[test]
@@ -340,17 +340,17 @@ mod tests {
         ];
         let mut prng = SplitMix64::seed_from_u64(1);
         for name in ["forwarded", "x-forwarded-for"] {
-            let by = by(&[name]);
+            let proxies = proxies(&[name]);
             for _ in 0..20_000 {
                 let mut piece = || pieces[prng.next_u64() as usize % pieces.len()];
                 let line: String = (0..12).map(|_| piece()).collect();
                 let mut headers = HeaderMap::new();
                 headers.insert(name, HeaderValue::from_bytes(line.as_bytes()).unwrap());
-                let (told, _) = read_forwarded(&headers, &by);
+                let (info, _) = read_forwarded(&headers, &proxies);
                 // All hops except the client are trusted, and the result fits a header.
-                assert!(told.hops.iter().skip(1).all(|hop| by.trusts(*hop)), "{line}");
+                assert!(info.hops.iter().skip(1).all(|hop| proxies.trusts(*hop)), "{line}");
                 let peer = Peer { address: None, is_https: false, identity: None };
-                let client = ClientInfo::new(&peer).with_forwarded(&told);
+                let client = ClientInfo::new(&peer).with_forwarded(&info);
                 client.forwarded(&Host(HeaderValue::from_static("")));
             }
         }

@@ -50,8 +50,8 @@ impl HeaderRules {
         }
     }
 
-    /// Adds the headers that the rules set to an answer of the proxy itself. The answer keeps all
-    /// of its own.
+    /// Adds the headers that the rules set to a response of the proxy itself. Existing headers are
+    /// not replaced.
     ///
     /// `{task}` and `{translation}` are empty there.
     pub(crate) fn add_to_own(&self, headers: &mut HeaderMap, values: &RequestValues<'_>) {

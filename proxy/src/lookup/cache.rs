@@ -14,7 +14,7 @@ use crate::lookup::{LookupError, LookupLimits, LookupStats, TableAnswer, Transla
 const ENTRY_BYTES: usize = 128;
 /// The number of times to repeat a query because its key changed meanwhile. After that the requests
 /// get the latest answer.
-const ROUNDS_MAX: u8 = 3;
+const RETRIES_MAX: u8 = 3;
 
 /// The time before a key with an error is queried again. A popular key whose query hangs must not
 /// occupy the table.
@@ -30,14 +30,14 @@ pub(super) type ReplyReceiver = oneshot::Receiver<Result<Translation, LookupErro
 /// The answers of a table. All clones share them.
 pub(crate) type SharedCache = Arc<Mutex<Cache>>;
 
-/// The answers of a table, and its questions.
+/// The answers of a table, and its pending queries.
 #[derive(Debug)]
 pub(crate) struct Cache {
     limits: LookupLimits,
     answers: HashMap<Arc<[u8]>, CachedAnswer>,
     /// The cached keys by the numbers of their answers, oldest first.
     order: BTreeMap<u64, Arc<[u8]>>,
-    questions: HashMap<Box<[u8]>, PendingQuestion>,
+    questions: HashMap<Box<[u8]>, PendingQuery>,
     /// The keys whose last query failed.
     backoffs: HashMap<Box<[u8]>, KeyBackoff>,
     bytes: usize,
@@ -58,22 +58,22 @@ struct KeyBackoff {
     fault: LookupError,
     began: Instant,
     /// The time of the query.
-    asked: Instant,
+    queried_at: Instant,
 }
 
 #[derive(Debug)]
-struct PendingQuestion {
+struct PendingQuery {
     since: Instant,
     /// The time of the query, once it has begun.
-    asked: Option<Instant>,
+    queried_at: Option<Instant>,
     /// The waiting requests, each with the earliest query time that it accepts.
     waiting: Vec<(ReplySender, Option<Instant>)>,
     /// The key changed during the query, so the answer may be outdated.
     is_outdated: bool,
-    rounds: u8,
+    retries: u8,
 }
 
-/// The result of a look into the cache.
+/// The result of reading the cache.
 pub(super) enum CacheResult {
     Hit(Translation),
     /// Another request has already asked for the key.
@@ -126,34 +126,35 @@ impl Cache {
             return CacheResult::Hit(answer);
         }
         self.stats.misses += 1;
-        if let Some(rest) = self.backoffs.get(key)
-            && now.duration_since(rest.began) < KEY_BACKOFF
-            && since.is_none_or(|since| rest.asked >= since)
+        if let Some(backoff) = self.backoffs.get(key)
+            && now.duration_since(backoff.began) < KEY_BACKOFF
+            && since.is_none_or(|since| backoff.queried_at >= since)
         {
-            return CacheResult::Failed(rest.fault.clone());
+            return CacheResult::Failed(backoff.fault.clone());
         }
-        let (said, hears) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         match self.questions.get_mut(key) {
-            Some(question) if now.duration_since(question.since) >= self.limits.within => {
+            Some(query) if now.duration_since(query.since) >= self.limits.within => {
                 CacheResult::Failed(LookupError::TimedOut)
             }
-            Some(question) => {
-                if question.asked.zip(since).is_some_and(|(asked, since)| asked < since) {
-                    question.mark_outdated();
+            Some(query) => {
+                if query.queried_at.zip(since).is_some_and(|(queried_at, since)| queried_at < since)
+                {
+                    query.mark_outdated();
                 }
-                question.waiting.push((said, since));
-                CacheResult::Pending(hears)
+                query.waiting.push((sender, since));
+                CacheResult::Pending(receiver)
             }
             None => {
-                let question = PendingQuestion {
+                let query = PendingQuery {
                     since: now,
-                    asked: None,
-                    waiting: vec![(said, since)],
+                    queried_at: None,
+                    waiting: vec![(sender, since)],
                     is_outdated: false,
-                    rounds: 0,
+                    retries: 0,
                 };
-                self.questions.insert(key.into(), question);
-                CacheResult::Miss(hears)
+                self.questions.insert(key.into(), query);
+                CacheResult::Miss(receiver)
             }
         }
     }
@@ -187,16 +188,16 @@ impl Cache {
         Ok(answer)
     }
 
-    pub(super) fn drop_question(&mut self, key: &[u8]) {
+    pub(super) fn cancel_query(&mut self, key: &[u8]) {
         self.questions.remove(key);
     }
 
     /// Marks the beginning of a query. Its answer may miss all later changes.
-    pub(crate) fn mark_asked(&mut self, key: &[u8], now: Instant) {
+    pub(crate) fn begin_query(&mut self, key: &[u8], now: Instant) {
         self.stats.questions += 1;
-        if let Some(question) = self.questions.get_mut(key) {
-            question.is_outdated = false;
-            question.asked = Some(now);
+        if let Some(query) = self.questions.get_mut(key) {
+            query.is_outdated = false;
+            query.queried_at = Some(now);
         }
     }
 
@@ -209,34 +210,34 @@ impl Cache {
             }
             answer => Ok(answer.map(Arc::from)),
         });
-        let question = self.questions.get_mut(key);
-        let is_outdated = question.as_ref().is_some_and(|one| one.is_outdated);
-        if let Some(question) = question.filter(|one| is_outdated && one.rounds < ROUNDS_MAX) {
-            question.is_outdated = false;
-            question.asked = Some(now);
-            question.rounds += 1;
+        let query = self.questions.get_mut(key);
+        let is_outdated = query.as_ref().is_some_and(|one| one.is_outdated);
+        if let Some(query) = query.filter(|one| is_outdated && one.retries < RETRIES_MAX) {
+            query.is_outdated = false;
+            query.queried_at = Some(now);
+            query.retries += 1;
             self.stats.questions += 1;
             return false;
         }
-        let asked = self.questions.get(key).and_then(|question| question.asked).unwrap_or(now);
+        let queried_at = self.questions.get(key).and_then(|query| query.queried_at).unwrap_or(now);
         match &answer {
-            Ok(answer) if !is_outdated => self.insert(key, answer.clone(), asked),
+            Ok(answer) if !is_outdated => self.insert(key, answer.clone(), queried_at),
             Err(
                 fault @ (LookupError::TwoAnswers
                 | LookupError::BadLength(_)
                 | LookupError::TimedOut),
             ) if !is_outdated => {
-                self.back_off(key, KeyBackoff { fault: fault.clone(), began: now, asked });
+                self.back_off(key, KeyBackoff { fault: fault.clone(), began: now, queried_at });
             }
             _ => {}
         }
-        let waiting = self.questions.remove(key).map(|question| question.waiting);
-        for (said, since) in waiting.into_iter().flatten() {
+        let waiting = self.questions.remove(key).map(|query| query.waiting);
+        for (sender, since) in waiting.into_iter().flatten() {
             // After the last repetition the answer may still be too old for this request.
-            let is_late = since.is_some_and(|since| asked < since);
+            let is_late = since.is_some_and(|since| queried_at < since);
             let answer = if is_late { Err(LookupError::TimedOut) } else { answer.clone() };
             // The request may have ended.
-            let _left = said.send(answer);
+            let _unsent = sender.send(answer);
         }
         true
     }
@@ -249,8 +250,8 @@ impl Cache {
             self.order.remove(&entry.number);
             self.bytes -= size(key, &entry.answer);
         }
-        if let Some(question) = self.questions.get_mut(key) {
-            question.mark_outdated();
+        if let Some(query) = self.questions.get_mut(key) {
+            query.mark_outdated();
         }
     }
 
@@ -261,19 +262,20 @@ impl Cache {
         self.order.clear();
         self.backoffs.clear();
         self.bytes = 0;
-        self.questions.values_mut().for_each(PendingQuestion::mark_outdated);
+        self.questions.values_mut().for_each(PendingQuery::mark_outdated);
     }
 
     pub(super) fn stats(&self) -> LookupStats {
         LookupStats { keys: self.answers.len(), bytes: self.bytes, ..self.stats }
     }
 
-    fn back_off(&mut self, key: &[u8], rest: KeyBackoff) {
+    fn back_off(&mut self, key: &[u8], backoff: KeyBackoff) {
         if self.backoffs.len() >= BACKOFFS_MAX {
-            self.backoffs.retain(|_, other| rest.began.duration_since(other.began) < KEY_BACKOFF);
+            self.backoffs
+                .retain(|_, other| backoff.began.duration_since(other.began) < KEY_BACKOFF);
         }
         if self.backoffs.len() < BACKOFFS_MAX {
-            self.backoffs.insert(key.into(), rest);
+            self.backoffs.insert(key.into(), backoff);
         }
     }
 
@@ -297,10 +299,10 @@ impl Cache {
     }
 }
 
-impl PendingQuestion {
+impl PendingQuery {
     fn mark_outdated(&mut self) {
         // A query that has not begun will see the change.
-        self.is_outdated = self.asked.is_some();
+        self.is_outdated = self.queried_at.is_some();
     }
 }
 
@@ -339,7 +341,7 @@ mod tests {
         let now = Instant::now();
         let fails = |cache: &mut Cache, key: &[u8], at| match cache.get(key, at, None) {
             CacheResult::Miss(_) => {
-                cache.mark_asked(key, at);
+                cache.begin_query(key, at);
                 cache.answer(key, Err(LookupError::TimedOut), at);
                 false
             }
@@ -367,30 +369,30 @@ mod tests {
     fn what_changes_while_it_is_asked_for_is_asked_for_again() {
         let mut cache = Cache::new(LookupLimits::default());
         let now = Instant::now();
-        let CacheResult::Miss(mut hears) = cache.get(b"a", now, None) else {
+        let CacheResult::Miss(mut receiver) = cache.get(b"a", now, None) else {
             panic!("nothing is known")
         };
         // The query has not begun, so its answer will be up to date.
         cache.flush();
-        cache.mark_asked(b"a", now);
+        cache.begin_query(b"a", now);
         cache.forget(b"a");
         assert!(!cache.answer(b"a", Ok(Some(b"old".to_vec())), now));
-        assert!(hears.try_recv().is_err());
+        assert!(receiver.try_recv().is_err());
         cache.forget(b"b");
         assert!(cache.answer(b"a", Ok(Some(b"new".to_vec())), now));
-        assert_eq!(hears.try_recv().unwrap().unwrap().as_deref(), Some(&b"new"[..]));
+        assert_eq!(receiver.try_recv().unwrap().unwrap().as_deref(), Some(&b"new"[..]));
 
         // If a key changes constantly, requests get the answer but it is not cached.
-        let CacheResult::Miss(mut hears) = cache.get(b"c", now, None) else {
+        let CacheResult::Miss(mut receiver) = cache.get(b"c", now, None) else {
             panic!("nothing is known")
         };
-        cache.mark_asked(b"c", now);
-        for round in 0..=ROUNDS_MAX {
+        cache.begin_query(b"c", now);
+        for round in 0..=RETRIES_MAX {
             cache.flush();
             let is_complete = cache.answer(b"c", Ok(Some(vec![round + 1])), now);
-            assert_eq!(is_complete, round >= ROUNDS_MAX);
+            assert_eq!(is_complete, round >= RETRIES_MAX);
         }
-        assert!(hears.try_recv().unwrap().is_ok());
+        assert!(receiver.try_recv().unwrap().is_ok());
         assert!(cache.fresh(b"c", now, None).is_none());
         let stats = cache.stats();
         assert_eq!((stats.questions, stats.misses, stats.keys), (2 + 4, 2, 0));
@@ -404,7 +406,7 @@ mod tests {
         let CacheResult::Miss(mut early) = cache.get(b"a", now, None) else {
             panic!("nothing is known")
         };
-        cache.mark_asked(b"a", now);
+        cache.begin_query(b"a", now);
         // The change happens during the query, so its answer may be outdated for all waiting
         // requests.
         let CacheResult::Pending(mut late) = cache.get(b"a", after, Some(after)) else {
@@ -412,8 +414,8 @@ mod tests {
         };
         assert!(!cache.answer(b"a", Ok(Some(b"old".to_vec())), after));
         assert!(cache.answer(b"a", Ok(Some(b"new".to_vec())), after));
-        for hears in [&mut early, &mut late] {
-            assert_eq!(hears.try_recv().unwrap().unwrap().as_deref(), Some(&b"new"[..]));
+        for receiver in [&mut early, &mut late] {
+            assert_eq!(receiver.try_recv().unwrap().unwrap().as_deref(), Some(&b"new"[..]));
         }
         // The key changes during each repetition. Requests that arrived after the last change get
         // no older answer.
@@ -421,15 +423,15 @@ mod tests {
         let CacheResult::Miss(mut first) = cache.get(b"b", at(0), None) else {
             panic!("nothing is known")
         };
-        cache.mark_asked(b"b", at(0));
-        for round in 0..=ROUNDS_MAX {
+        cache.begin_query(b"b", at(0));
+        for round in 0..=RETRIES_MAX {
             let CacheResult::Pending(mut last) =
                 cache.get(b"b", at(round + 1), Some(at(round + 1)))
             else {
                 panic!("it is being asked for")
             };
             let is_complete = cache.answer(b"b", Ok(Some(b"old".to_vec())), at(round));
-            assert_eq!(is_complete, round >= ROUNDS_MAX);
+            assert_eq!(is_complete, round >= RETRIES_MAX);
             if is_complete {
                 assert_eq!(last.try_recv().unwrap(), Err(LookupError::TimedOut));
             }
@@ -437,7 +439,7 @@ mod tests {
         assert!(first.try_recv().unwrap().is_ok());
         // An earlier error does not count for a later request either.
         let CacheResult::Miss(_) = cache.get(b"two", now, None) else { panic!("nothing is known") };
-        cache.mark_asked(b"two", now);
+        cache.begin_query(b"two", now);
         assert!(cache.answer(b"two", Err(LookupError::TwoAnswers), at(1)));
         assert!(matches!(
             cache.get(b"two", at(2), None),

@@ -32,7 +32,7 @@ pub type Translation = Option<Arc<[u8]>>;
 
 /// The most keys that may wait for the table. It matches the limit of held requests, which may all
 /// ask at once when they are released. A longer queue means that the table is overloaded.
-const WAITING_MAX: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 
 /// The limits of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -141,8 +141,8 @@ pub struct LookupStats {
 
 /// The keys to look up in a table.
 pub(crate) struct LookupQueue {
-    /// Ends once no request can ask any more.
-    pub(crate) asked: mpsc::Receiver<Box<[u8]>>,
+    /// Closes when the last `Lookup` is dropped.
+    pub(crate) keys: mpsc::Receiver<Box<[u8]>>,
     /// Takes the answers.
     pub(crate) cache: SharedCache,
     /// The time that a request waits. No query needs to take longer.
@@ -151,8 +151,7 @@ pub(crate) struct LookupQueue {
 
 /// A source of answers, such as a database.
 pub(crate) trait TableSource: Send + 'static {
-    /// Answers keys from the queue until no request can ask any more. It runs on a separate thread,
-    /// so it may block.
+    /// Answers keys from the queue until it closes. It runs on a separate thread, so it may block.
     fn serve(self, queue: LookupQueue) -> impl Future<Output = ()>;
 }
 
@@ -162,7 +161,7 @@ pub struct Lookup {
     name: Arc<str>,
     limits: LookupLimits,
     cache: SharedCache,
-    ask: Sender<Box<[u8]>>,
+    key_sender: Sender<Box<[u8]>>,
     log_throttle: Arc<LogThrottle>,
 }
 
@@ -174,15 +173,19 @@ impl Lookup {
         source: impl TableSource,
     ) -> io::Result<Self> {
         let (lookup, queue) = Self::with_queue(name, limits);
-        let (give, given) = std::sync::mpsc::sync_channel::<Runtime>(1);
+        let (runtime_sender, runtime_receiver) = std::sync::mpsc::sync_channel::<Runtime>(1);
         std::thread::Builder::new().name(format!("lookup {name}")).spawn(move || {
             // Without a runtime there is nothing to do, and the caller has the error.
-            if let Ok(own) = given.recv() {
-                LocalSet::new().block_on(&own, source.serve(queue));
+            if let Ok(runtime) = runtime_receiver.recv() {
+                LocalSet::new().block_on(&runtime, source.serve(queue));
             }
         })?;
-        // Made once there is a thread for it: an asynchronous caller must not drop a runtime.
-        drop(give.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?));
+        // The runtime is built after the thread has started, because an asynchronous caller must
+        // not drop a runtime.
+        drop(
+            runtime_sender
+                .send(tokio::runtime::Builder::new_current_thread().enable_all().build()?),
+        );
         Ok(lookup)
     }
 
@@ -192,10 +195,10 @@ impl Lookup {
     }
 
     fn with_queue(name: &str, limits: LookupLimits) -> (Self, LookupQueue) {
-        let (ask, asked) = mpsc::channel(WAITING_MAX);
+        let (key_sender, keys) = mpsc::channel(QUEUE_CAPACITY);
         let cache = Arc::new(Mutex::new(Cache::new(limits)));
-        let queue = LookupQueue { asked, cache: Arc::clone(&cache), within: limits.within };
-        (Self { name: name.into(), limits, cache, ask, log_throttle: Arc::default() }, queue)
+        let queue = LookupQueue { keys, cache: Arc::clone(&cache), within: limits.within };
+        (Self { name: name.into(), limits, cache, key_sender, log_throttle: Arc::default() }, queue)
     }
 
     /// Returns the name of the lookup.
@@ -226,27 +229,27 @@ impl Lookup {
     }
 
     async fn answer(&self, key: &[u8], since: Option<Instant>) -> Result<Translation, LookupError> {
-        let hears = {
+        let receiver = {
             let mut cache = lock(&self.cache);
             match cache.get(key, Instant::now(), since) {
                 CacheResult::Hit(answer) => return Ok(answer),
                 CacheResult::Failed(fault) => return Err(fault),
-                CacheResult::Pending(hears) => hears,
-                CacheResult::Miss(hears) => match self.ask.try_send(key.into()) {
-                    Ok(()) => hears,
+                CacheResult::Pending(receiver) => receiver,
+                CacheResult::Miss(receiver) => match self.key_sender.try_send(key.into()) {
+                    Ok(()) => receiver,
                     Err(error) => {
-                        cache.drop_question(key);
+                        cache.cancel_query(key);
                         return Err(match error {
                             TrySendError::Full(_) => LookupError::QueueFull,
-                            TrySendError::Closed(_) => ended(),
+                            TrySendError::Closed(_) => thread_stopped(),
                         });
                     }
                 },
             }
         };
-        match timeout(self.limits.within, hears).await {
+        match timeout(self.limits.within, receiver).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Err(ended()),
+            Ok(Err(_)) => Err(thread_stopped()),
             Err(_) => Err(LookupError::TimedOut),
         }
     }
@@ -290,7 +293,7 @@ impl Lookup {
     }
 }
 
-fn ended() -> LookupError {
+fn thread_stopped() -> LookupError {
     LookupError::Unavailable("the lookup thread has stopped".to_owned())
 }
 
@@ -302,16 +305,16 @@ mod tests {
 
     /// Returns the test's answers, each when the test allows it.
     struct Slow {
-        asked: Arc<AtomicUsize>,
+        query_count: Arc<AtomicUsize>,
         answers: mpsc::UnboundedReceiver<TableAnswer>,
     }
 
     impl TableSource for Slow {
         async fn serve(mut self, mut queue: LookupQueue) {
-            while let Some(key) = queue.asked.recv().await {
-                lock(&queue.cache).mark_asked(&key, Instant::now());
+            while let Some(key) = queue.keys.recv().await {
+                lock(&queue.cache).begin_query(&key, Instant::now());
                 loop {
-                    self.asked.fetch_add(1, Ordering::SeqCst);
+                    self.query_count.fetch_add(1, Ordering::SeqCst);
                     let Some(found) = self.answers.recv().await else { return };
                     let is_complete = lock(&queue.cache).answer(&key, found, Instant::now());
                     if is_complete {
@@ -325,35 +328,35 @@ mod tests {
     type Answers = mpsc::UnboundedSender<TableAnswer>;
 
     /// Returns limits under which no query times out and no answer expires.
-    fn patient() -> LookupLimits {
+    fn long_limits() -> LookupLimits {
         let long = Duration::from_secs(600);
         LookupLimits { within: long, ttl: long, negative_ttl: long, ..LookupLimits::default() }
     }
 
     fn slow(limits: LookupLimits) -> (Lookup, Answers, Arc<AtomicUsize>) {
         let (send, answers) = mpsc::unbounded_channel();
-        let asked = Arc::new(AtomicUsize::new(0));
-        let table = Slow { asked: Arc::clone(&asked), answers };
-        (Lookup::start("shops", limits, table).unwrap(), send, asked)
+        let query_count = Arc::new(AtomicUsize::new(0));
+        let table = Slow { query_count: Arc::clone(&query_count), answers };
+        (Lookup::start("shops", limits, table).unwrap(), send, query_count)
     }
 
     #[tokio::test]
     async fn a_thousand_requests_for_one_name_ask_once() {
-        let (lookup, answers, asked) = slow(patient());
+        let (lookup, answers, query_count) = slow(long_limits());
         let all = futures_util::future::join_all((0..1000).map(|_| lookup.find(b"a.org")));
         let (all, ()) = tokio::join!(all, async { answers.send(Ok(Some(b"7".to_vec()))).unwrap() });
         assert!(all.iter().all(|answer| answer.as_deref() == Ok(&b"7"[..])));
         assert_eq!(lookup.find(b"a.org").await.as_deref(), Ok(&b"7"[..]));
-        assert_eq!(asked.load(Ordering::SeqCst), 1);
+        assert_eq!(query_count.load(Ordering::SeqCst), 1);
     }
 
     #[tokio::test]
     async fn what_is_not_there_is_remembered_too_until_a_flush() {
-        let (lookup, answers, asked) = slow(patient());
+        let (lookup, answers, query_count) = slow(long_limits());
         answers.send(Ok(None)).unwrap();
         assert_eq!(lookup.find(b"a").await, Err(LookupError::NotFound));
         assert_eq!(lookup.find(b"a").await, Err(LookupError::NotFound));
-        assert_eq!(asked.load(Ordering::SeqCst), 1);
+        assert_eq!(query_count.load(Ordering::SeqCst), 1);
         assert_eq!(lookup.cached(b"a", None), Err(LookupError::NotFound));
         lookup.flush();
         assert_eq!(lookup.cached(b"a", None), Err(LookupError::NotCached));
@@ -363,35 +366,35 @@ mod tests {
 
     #[tokio::test]
     async fn a_table_that_hangs_holds_nobody_for_longer_than_is_set() {
-        let (lookup, answers, asked) =
+        let (lookup, answers, query_count) =
             slow(LookupLimits { within: Duration::from_millis(20), ..LookupLimits::default() });
         assert_eq!(lookup.find(b"a").await, Err(LookupError::TimedOut));
         // The query still hangs, so later requests fail without waiting for it.
         assert_eq!(lookup.find(b"a").await, Err(LookupError::TimedOut));
-        assert!(asked.load(Ordering::SeqCst) <= 1);
+        assert!(query_count.load(Ordering::SeqCst) <= 1);
         drop(answers);
     }
 
     #[tokio::test]
     async fn a_table_that_does_not_keep_up_is_not_asked_for_more() {
-        let (lookup, answers, asked) = slow(patient());
+        let (lookup, answers, query_count) = slow(long_limits());
         // The table has one key, and the queue is full.
         let mut waiting = tokio::task::JoinSet::new();
-        let mut ask = |n: usize| {
+        let mut enqueue = |n: usize| {
             let lookup = lookup.clone();
             waiting.spawn(async move { lookup.find(&n.to_be_bytes()).await });
         };
-        ask(0);
-        while asked.load(Ordering::SeqCst) == 0 {
+        enqueue(0);
+        while query_count.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        (1..=WAITING_MAX).for_each(ask);
-        while lookup.stats().misses <= WAITING_MAX as u64 {
+        (1..=QUEUE_CAPACITY).for_each(enqueue);
+        while lookup.stats().misses <= QUEUE_CAPACITY as u64 {
             tokio::task::yield_now().await;
         }
         assert_eq!(lookup.find(b"one more").await, Err(LookupError::QueueFull));
         assert_eq!(lookup.stats().busy, 1);
-        for _ in 0..=WAITING_MAX {
+        for _ in 0..=QUEUE_CAPACITY {
             answers.send(Ok(Some(b"1".to_vec()))).unwrap();
         }
         assert!(waiting.join_all().await.iter().all(Result::is_ok));
@@ -401,7 +404,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_that_is_no_key_is_refused_and_not_kept() {
-        let (lookup, answers, _) = slow(patient());
+        let (lookup, answers, _) = slow(long_limits());
         for (answer, fault) in [
             (Ok(Some(Vec::new())), LookupError::BadLength(0)),
             (Ok(Some(vec![0; KEY_MAX_BYTES + 1])), LookupError::BadLength(KEY_MAX_BYTES + 1)),
@@ -412,7 +415,7 @@ mod tests {
             assert_eq!(lookup.find(b"a").await, Err(fault.clone()));
             // It is not queried again at once.
             let again = lock(&lookup.cache).get(b"a", asked_at, None);
-            assert!(matches!(again, CacheResult::Failed(kept) if kept == fault));
+            assert!(matches!(again, CacheResult::Failed(cached) if cached == fault));
             lookup.forget(b"a");
         }
         answers.send(Ok(Some(b"1".to_vec()))).unwrap();
@@ -421,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_old_answer_serves_while_the_table_is_down() {
-        let (lookup, answers, _) = slow(LookupLimits { ttl: Duration::ZERO, ..patient() });
+        let (lookup, answers, _) = slow(LookupLimits { ttl: Duration::ZERO, ..long_limits() });
         let down = || Err(LookupError::Unavailable("gone".to_owned()));
         answers.send(Ok(Some(b"1".to_vec()))).unwrap();
         assert!(lookup.find(b"a").await.is_ok());

@@ -35,8 +35,8 @@ macro_rules! counters {
         impl EventCounts {
             pub(super) fn read(sum: impl Fn(CounterId) -> u64) -> Self {
                 let mut sums = [0; COUNTS.len()];
-                // Ends stand below their beginnings. They are read first, so that no difference is
-                // negative.
+                // Counters of ends are declared after those of the beginnings. Ends are read first,
+                // so that no difference is negative.
                 for (id, ..) in COUNTS.iter().rev() {
                     sums[*id as usize] = sum(*id);
                 }
@@ -247,20 +247,20 @@ fn bump(cell: &AtomicU64, by: u64) {
 }
 
 impl Durations {
-    fn record(&self, took: Duration) {
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+    fn record(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         bump(&self.buckets[bucket(nanos)], 1);
         bump(&self.nanos, nanos);
     }
 }
 
 impl Counters {
-    pub(crate) fn count(&self, what: CounterId) {
-        self.add(what, 1);
+    pub(crate) fn count(&self, counter: CounterId) {
+        self.add(counter, 1);
     }
 
-    pub(crate) fn add(&self, what: CounterId, by: u64) {
-        bump(&self.cells.0[what as usize], by);
+    pub(crate) fn add(&self, counter: CounterId, by: u64) {
+        bump(&self.cells.0[counter as usize], by);
     }
 
     /// Returns the counters of a task, and creates them if needed. This takes a lock, so callers
@@ -291,7 +291,7 @@ impl Counters {
     /// Removes the counters of deleted routes. Otherwise the list would grow with each reload.
     pub(crate) fn keep_routes<'a>(&self, names: impl Iterator<Item = &'a str> + Clone) {
         let mut routes = lock(&self.routes);
-        routes.retain(|name, _| names.clone().any(|kept| *kept == **name));
+        routes.retain(|name, _| names.clone().any(|current| *current == **name));
     }
 
     /// Counts a request under a tag. Beyond `TAGS_MAX` all new tags count as `other`.
@@ -334,8 +334,8 @@ impl Counters {
     }
 
     /// Counts the end of a hold, and its duration.
-    pub(crate) fn hold_ended(&self, how: CounterId, after: Duration) {
-        self.count(how);
+    pub(crate) fn hold_ended(&self, outcome: CounterId, after: Duration) {
+        self.count(outcome);
         self.holds.record(after);
     }
 }
@@ -367,8 +367,8 @@ impl RouteCounters {
 }
 
 impl TaskCounters {
-    pub(crate) fn count(&self, what: TaskCounterId) {
-        bump(&self.cells[what as usize], 1);
+    pub(crate) fn count(&self, counter: TaskCounterId) {
+        bump(&self.cells[counter as usize], 1);
     }
 }
 
@@ -378,8 +378,8 @@ mod tests {
 
     #[test]
     fn each_count_is_listed_where_it_is_counted() {
-        for (place, (what, ..)) in COUNTS.iter().enumerate() {
-            assert_eq!(*what as usize, place, "{what:?}");
+        for (index, (counter, ..)) in COUNTS.iter().enumerate() {
+            assert_eq!(*counter as usize, index, "{counter:?}");
         }
     }
 

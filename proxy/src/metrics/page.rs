@@ -178,8 +178,8 @@ mod tests {
 
     #[test]
     fn workers_are_added_up() {
-        let tally = CounterTotals::new([worker(), worker()].into(), config_stats);
-        let stats = tally.stats();
+        let totals = CounterTotals::new([worker(), worker()].into(), config_stats);
+        let stats = totals.stats();
         assert_eq!((stats.requests, stats.answered, stats.in_flight, stats.retried), (4, 2, 2, 2));
         assert_eq!(stats.tasks[&SessionId(7)].tried, 2);
         assert_eq!((stats.holds, stats.holds_released, stats.held), (4, 2, 2));
@@ -190,8 +190,8 @@ mod tests {
 
     #[test]
     fn the_page_has_every_metric() {
-        let tally = CounterTotals::new([worker(), worker()].into(), config_stats);
-        let text = tally.page();
+        let totals = CounterTotals::new([worker(), worker()].into(), config_stats);
+        let text = totals.page();
         assert!(text == include_str!("page.txt"), "{text}");
     }
 

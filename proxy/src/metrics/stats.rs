@@ -167,10 +167,10 @@ pub struct ReloadStats {
 
 impl ReloadStats {
     /// Counts a reload.
-    pub(crate) fn count(&mut self, is_taken: bool) {
-        let count = if is_taken { &mut self.taken } else { &mut self.refused };
+    pub(crate) fn count(&mut self, is_accepted: bool) {
+        let count = if is_accepted { &mut self.taken } else { &mut self.refused };
         *count += 1;
-        self.last_refused = !is_taken;
+        self.last_refused = !is_accepted;
     }
 }
 
@@ -226,7 +226,7 @@ impl JobStats {
 #[derive(Clone)]
 pub struct CounterTotals {
     pub(super) workers: Arc<[Arc<Counters>]>,
-    /// Reads what the configuration in force has to say.
+    /// Reads the statistics that depend on the configuration in force.
     config_stats: Arc<dyn Fn() -> ProxyStats + Send + Sync>,
 }
 
@@ -265,8 +265,8 @@ impl CounterTotals {
         (self.config_stats)().jobs.iter().all(|known| known.generation != Generation::ZERO)
     }
 
-    pub(super) fn sum(&self, what: CounterId) -> u64 {
-        self.workers.iter().map(|worker| worker.cells.0[what as usize].load(Relaxed)).sum()
+    pub(super) fn sum(&self, counter: CounterId) -> u64 {
+        self.workers.iter().map(|worker| worker.cells.0[counter as usize].load(Relaxed)).sum()
     }
 
     fn tasks(&self) -> BTreeMap<SessionId, TaskStats> {

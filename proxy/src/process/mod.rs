@@ -37,7 +37,7 @@ use crate::services::ProxyServices;
 /// Runs a proxy until a signal stops it, or a new process takes over.
 pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     // This must come first, because it removes variables from the environment.
-    let held = handover::from_service_manager().map_err(|error| {
+    let inherited = handover::from_service_manager().map_err(|error| {
         UserError::new("cannot use the sockets of the service manager").because(error)
     })?;
     let files = descriptors::raise();
@@ -53,37 +53,37 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
     let hub = Hub::new();
     let watch = bind_watch_port(&settings, &access)?;
-    let passes_on = watch.is_some().then(|| hub.clone());
+    let served_hub = watch.is_some().then(|| hub.clone());
     let peers_at = watch.as_ref().and_then(|watch| watch.local_addr().ok());
-    let mut kept =
-        ProxyServices::new(access.clone(), passes_on, settings.id()).with_peers(peers_at, &stop);
-    let lender = Routes::new(kept.limit_lender());
-    let mut documents = DocumentsInForce::start(&settings, &mut kept).await?;
+    let mut proxy_services =
+        ProxyServices::new(access.clone(), served_hub, settings.id()).with_peers(peers_at, &stop);
+    let lender = Routes::new(proxy_services.limit_lender());
+    let mut documents = DocumentsInForce::start(&settings, &mut proxy_services).await?;
     let NextConfig { settings, built, documents: chosen } =
-        documents.build(&file, FIRST_TEXTS_WITHIN, &mut watched).await?;
+        documents.build(&file, FIRST_TEXTS_TIMEOUT, &mut watched).await?;
     settings.warnings().iter().for_each(log_warning);
     misspelt_stages(&built.config).iter().for_each(log_warning);
-    let (started, services) = kept.start(&built.plan)?;
-    kept.adopt(started);
+    let (started, services) = proxy_services.start(&built.plan)?;
+    proxy_services.adopt(started);
     let config = ActiveConfig { config: built.config, services };
-    documents.adopt(chosen, &mut kept).await;
+    documents.adopt(chosen, &mut proxy_services).await;
     file.remote.adopt();
-    kept.wait_for_flags().await;
-    let mut standby = SocketSource::new(held, &settings, &kept).await?;
-    let sockets = standby.sockets(&config)?;
+    proxy_services.wait_for_flags().await;
+    let mut socket_source = SocketSource::new(inherited, &settings, &proxy_services).await?;
+    let sockets = socket_source.sockets(&config)?;
     let offer = sockets.share().map_err(|error| {
         UserError::new("cannot share the sockets with the next process").because(error)
     })?;
     let proxy = Proxy::start_on(sockets, config, &stop).map_err(not_started)?;
-    be_patient_on_interrupt(proxy.patient())?;
+    extend_grace_on_interrupt(proxy.patient())?;
     // The admin address answers already.
     let requests = proxy.reloader().reload_requests();
-    kept.report_pauses(proxy.pauses());
-    let offer = standby.finish_takeover(offer, proxy.handed_over(), &stop)?;
-    let places: Vec<String> = proxy.addresses().iter().map(ToString::to_string).collect();
-    eprintln!("proxy: requests for {} at {}", settings.jobs(), places.join(", "));
+    proxy_services.report_pauses(proxy.pauses());
+    let offer = socket_source.finish_takeover(offer, proxy.handed_over(), &stop)?;
+    let addresses: Vec<String> = proxy.addresses().iter().map(ToString::to_string).collect();
+    eprintln!("proxy: requests for {} at {}", settings.jobs(), addresses.join(", "));
     // This task ends by itself after a second.
-    drop(tokio::spawn(report_unknown_jobs(kept.clerks())));
+    drop(tokio::spawn(report_unknown_jobs(proxy_services.clerks())));
     let port =
         FollowerPort { hub, assigners: settings.assigners(), calls: lender, ..Default::default() };
     let reload = ConfigReload {
@@ -93,7 +93,7 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
         file,
         watched,
         documents,
-        services: kept,
+        services: proxy_services,
         reloader: proxy.reloader(),
         requests,
     };
@@ -114,16 +114,16 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
         proxy.stop().await;
     }
     // Requests need the services until the last one has ended.
-    if let Ok(kept) = reloading.await {
-        kept.stop().await;
+    if let Ok(proxy_services) = reloading.await {
+        proxy_services.stop().await;
     }
     eprintln!("proxy: stopped");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the stop by SIGINT let long answers finish. A restart needs the quick stop of SIGTERM,
+/// Makes the stop by SIGINT let long responses finish. A restart needs the quick stop of SIGTERM,
 /// because new clients wait for the next process.
-fn be_patient_on_interrupt(patient: CancellationToken) -> Result<(), UserError> {
+fn extend_grace_on_interrupt(patient: CancellationToken) -> Result<(), UserError> {
     let mut interrupt = signal(SignalKind::interrupt())
         .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
     // It ends with the process.
@@ -133,7 +133,7 @@ fn be_patient_on_interrupt(patient: CancellationToken) -> Result<(), UserError> 
 
 /// The time to fetch the texts that the configuration names by URL, before the proxy starts without
 /// them.
-const FIRST_TEXTS_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_TEXTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Binds the port for processes that watch the assignment, if the settings have one.
 fn bind_watch_port(

@@ -17,12 +17,12 @@ use crate::services::ProxyServices;
 
 /// Timeout for a new process to get its assignments. The old process waits 30 s for it, so this is
 /// shorter.
-const READY_WITHIN: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for the assignments if the service manager has the sockets. New clients wait in their
 /// queues until then, so a job without an assignment must not delay the requests of all others for
 /// long.
-const CLIENTS_WAIT: Duration = Duration::from_secs(2);
+const INHERITED_READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The source of a proxy's sockets during its start.
 pub(crate) struct SocketSource {
@@ -32,16 +32,16 @@ pub(crate) struct SocketSource {
 }
 
 impl SocketSource {
-    /// Looks for sockets that already listen: those that the service manager `held`, or those of a
-    /// running proxy. In the second case it waits until this process has its assignments. If that
-    /// fails, the running proxy continues.
+    /// Looks for sockets that already listen: those `inherited` from the service manager, or those
+    /// of a running proxy. In the second case it waits until this process has its assignments. If
+    /// that fails, the running proxy continues.
     pub(crate) async fn new(
-        held: Option<Vec<TcpListener>>,
+        inherited: Option<Vec<TcpListener>>,
         settings: &ProxySettings,
-        kept: &ProxyServices,
+        proxy_services: &ProxyServices,
     ) -> Result<Self, UserError> {
-        let place = settings.args.handover.clone();
-        let taken = match (&held, &place) {
+        let handover_path = settings.args.handover.clone();
+        let received = match (&inherited, &handover_path) {
             (None, Some(path)) => handover::request_sockets(path).map_err(|error| {
                 UserError::new(format!(
                     "the running proxy did not hand over its sockets at {}",
@@ -52,19 +52,25 @@ impl SocketSource {
             })?,
             _ => None,
         };
-        if taken.is_some() {
-            kept.wait_until_ready(READY_WITHIN).await?;
-        } else if held.is_some() {
-            kept.wait_until_ready(CLIENTS_WAIT).await.ok();
+        if received.is_some() {
+            proxy_services.wait_until_ready(READY_TIMEOUT).await?;
+        } else if inherited.is_some() {
+            proxy_services.wait_until_ready(INHERITED_READY_TIMEOUT).await.ok();
         }
-        Ok(Self { handover: place, from_service_manager: held, from_process: taken })
+        Ok(Self {
+            handover: handover_path,
+            from_service_manager: inherited,
+            from_process: received,
+        })
     }
 
     /// Returns the sockets.
     pub(crate) fn sockets(&mut self, config: &CheckedConfig) -> Result<Sockets, UserError> {
         let sockets = match (&mut self.from_process, self.from_service_manager.take()) {
-            (Some(taken), _) => Sockets::take_over(config, std::mem::take(&mut taken.sockets)),
-            (None, Some(held)) => Sockets::adopt(config, held),
+            (Some(received), _) => {
+                Sockets::take_over(config, std::mem::take(&mut received.sockets))
+            }
+            (None, Some(inherited)) => Sockets::adopt(config, inherited),
             (None, None) => Sockets::bind(config),
         };
         sockets.map_err(no_sockets)
@@ -79,7 +85,7 @@ impl SocketSource {
         stop: &CancellationToken,
     ) -> Result<Option<HandoverOffer>, UserError> {
         let path = self.handover.as_deref();
-        let nobody = |error| {
+        let handover_error = |error| {
             let path = path.unwrap_or_else(|| Path::new("")).display();
             UserError::new(format!("no later process could take over at {path}"))
                 .because(error)
@@ -87,14 +93,14 @@ impl SocketSource {
                     "set --handover to a file in an existing folder that this user can write to",
                 )
         };
-        let prepared = path.map(handover::prepare).transpose().map_err(nobody)?;
-        if let Some(taken) = self.from_process {
-            taken.confirm_serving().map_err(|error| {
+        let prepared = path.map(handover::prepare).transpose().map_err(handover_error)?;
+        if let Some(received) = self.from_process {
+            received.confirm_serving().map_err(|error| {
                 UserError::new("the old process did not wait for this one").because(error)
             })?;
         }
         let Some(prepared) = prepared else { return Ok(None) };
-        prepared.offer(sockets, handed_over, stop.clone()).map(Some).map_err(nobody)
+        prepared.offer(sockets, handed_over, stop.clone()).map(Some).map_err(handover_error)
     }
 }
 

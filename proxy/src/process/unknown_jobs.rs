@@ -10,11 +10,11 @@ use crate::no_assignment::NoAssignment;
 
 /// Time for the assigners to answer before the proxy prints a warning. Usually they answer within
 /// milliseconds.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const WARNING_DELAY: Duration = Duration::from_secs(1);
 
 /// Prints a warning for each job without an assignment shortly after the start.
 pub(crate) async fn report_unknown_jobs(clerks: Vec<Clerk>) {
-    sleep(ANSWER_WITHIN).await;
+    sleep(WARNING_DELAY).await;
     for missing in clerks.iter().filter_map(NoAssignment::of) {
         eprintln!("{}", explain(&missing));
     }

@@ -24,14 +24,14 @@ use crate::services::ProxyServices;
 
 /// Time between two checks of the file. After saving it, an operator looks at the log within a
 /// second or two.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a reload waits for texts that the configuration names by URL. It goes on without them,
 /// and they come later.
-const TEXTS_WITHIN: Duration = Duration::from_secs(2);
+const TEXTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for new clerks to get their assignments. After that, the old clerks stay.
-const READY_WITHIN: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sources of a proxy's configuration, and all that a new configuration changes.
 pub(crate) struct ConfigReload {
@@ -60,18 +60,18 @@ impl ConfigReload {
             stop.cancelled().await;
             return self.services;
         };
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut request = None;
             let mut cause = ReloadCause::File;
             tokio::select! {
                 () = stop.cancelled() => return self.services,
                 _ = hangups.recv() => {}
-                Some(asked) = self.requests.recv() => request = Some(asked),
+                Some(received) = self.requests.recv() => request = Some(received),
                 () = self.documents.changed() => cause = ReloadCause::Documents,
                 () = self.file.remote.arrived() => cause = ReloadCause::Text,
-                _ = look.tick() => {
+                _ = ticks.tick() => {
                     if !self.watched.have_changed() {
                         continue;
                     }
@@ -79,8 +79,8 @@ impl ConfigReload {
             }
             // Log rotation needs this even if the new configuration is invalid.
             self.reloader.reopen_log();
-            let done = self.reload(cause, &stop).await;
-            match &done {
+            let result = self.reload(cause, &stop).await;
+            match &result {
                 Ok(()) => info!("Reloaded the configuration"),
                 Err(failure) => {
                     self.reloader.count_refused();
@@ -88,7 +88,7 @@ impl ConfigReload {
                 }
             }
             if let Some(request) = request {
-                request.answer(done.map_err(|failure| failure.to_string()));
+                request.answer(result.map_err(|failure| failure.to_string()));
             }
         }
     }
@@ -110,12 +110,12 @@ impl ConfigReload {
             self.pending = Some(file.clone());
         }
         let NextConfig { settings, built, documents } =
-            self.documents.build(&file, TEXTS_WITHIN, &mut self.watched).await?;
+            self.documents.build(&file, TEXTS_TIMEOUT, &mut self.watched).await?;
         check_reload(&self.started, &self.reloader.in_force(), &settings, &built.config)?;
         settings.warnings().iter().for_each(log_warning);
         let (started, services) = self.services.start(&built.plan)?;
         // Jobs with an assignment must not lose it through a reload.
-        let ready = self.services.wait_for_replacements(&started, READY_WITHIN);
+        let ready = self.services.wait_for_replacements(&started, READY_TIMEOUT);
         tokio::select! {
             ready = ready => ready?,
             () = stop.cancelled() => return Err(UserError::new("the proxy is shutting down")),
@@ -148,9 +148,9 @@ impl ConfigReload {
 /// The reason for a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReloadCause {
-    /// The file has changed, or somebody asks for it.
+    /// The file has changed, or an operator has requested a reload.
     File,
     Documents,
-    /// A text that was missing has come.
+    /// A text that was missing has arrived.
     Text,
 }

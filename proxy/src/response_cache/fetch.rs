@@ -1,5 +1,7 @@
-//! One request at a time for a missing response. The others wait for it. It goes to its client and
-//! into the cache.
+//! Request coalescing: if a response is missing, one request fetches it and the others wait.
+//!
+//! The fetching request holds the *lead*. A *recording* copies the response into the cache while it
+//! streams to that request's client.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,13 +11,13 @@ use http::HeaderMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::response_cache::{CacheKey, Changes, ResponseCache, StoredResponse};
+use crate::response_cache::{CacheKey, Invalidations, ResponseCache, StoredResponse};
 
 /// The longest wait for the responses to other requests. Then a request goes to the task itself.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The right to fetch a response for all others. If it is dropped without an end, another request
-/// gets it.
+/// The right to fetch a response for all others. If it is dropped before `end` is called, another
+/// request gets it.
 pub(crate) struct FetchLead {
     pub(super) cache: ResponseCache,
     pub(crate) key: CacheKey,
@@ -25,22 +27,23 @@ pub(crate) struct FetchLead {
 }
 
 /// A fetch that others wait for.
-pub(super) struct FetchUnderWay {
-    /// True once it has ended. If the sender is gone before, it was broken off.
+pub(super) struct PendingFetch {
+    /// True once the fetch has ended. If the sender is dropped earlier, the fetch was aborted.
     has_ended: watch::Receiver<bool>,
     began: Instant,
 }
 
 impl ResponseCache {
-    /// Lets a request fetch a response. If another one does, returns what tells of its end.
+    /// Lets a request fetch a response. If another one does, returns a receiver that signals the
+    /// end of that fetch.
     pub(crate) fn begin_fetch(&self, key: &[u8]) -> Result<FetchLead, watch::Receiver<bool>> {
-        let Changes { fetches, purges } = &mut *self.changes();
+        let Invalidations { fetches, purges } = &mut *self.invalidations();
         // The client of an older fetch may read slowly, and the others must not wait for that.
         if let Some(fetch) = fetches.get(key).filter(|fetch| fetch.began.elapsed() < WAIT_MAX) {
             return Err(fetch.has_ended.clone());
         }
         let (sender, has_ended) = watch::channel(false);
-        fetches.insert(key.into(), FetchUnderWay { has_ended, began: Instant::now() });
+        fetches.insert(key.into(), PendingFetch { has_ended, began: Instant::now() });
         let cache = self.clone();
         let key = key.into();
         let purges = purges.number();
@@ -49,27 +52,27 @@ impl ResponseCache {
 }
 
 impl FetchLead {
-    /// Stores the response. Returns false if another fetch has taken the place of this one, or the
-    /// target was changed or purged since it began.
+    /// Stores the response. Returns false if another fetch has replaced this one, or the target was
+    /// changed or purged since it began.
     pub(crate) fn store(&self, request: &HeaderMap, response: &Arc<StoredResponse>) -> bool {
-        let changes = self.cache.changes();
-        let is_current = self.is_under_way(&changes)
-            && !changes.purges.has_purged_since(self.purges, &self.key, &response.head);
+        let invalidations = self.cache.invalidations();
+        let is_current = self.is_registered(&invalidations)
+            && !invalidations.purges.has_purged_since(self.purges, &self.key, &response.head);
         if is_current {
             let source = response.source();
             let newest = Some(Arc::clone(response));
-            self.cache.replace(&changes, &self.key, source, request, newest);
+            self.cache.replace(&invalidations, &self.key, source, request, newest);
         }
         is_current
     }
 
-    /// Returns false if another fetch has taken the place of this one, or the target was changed.
-    fn is_under_way(&self, changes: &Changes) -> bool {
-        let fetch = changes.fetches.get(&self.key);
+    /// Returns false if another fetch has replaced this one, or the target was changed.
+    fn is_registered(&self, invalidations: &Invalidations) -> bool {
+        let fetch = invalidations.fetches.get(&self.key);
         fetch.is_some_and(|fetch| fetch.has_ended.same_channel(&self.has_ended.subscribe()))
     }
 
-    /// Lets those go on that wait. Without a response in the cache, they ask the task themselves.
+    /// Wakes the waiting requests. Without a response in the cache, they ask the task themselves.
     pub(crate) fn end(&self) {
         self.has_ended.send_replace(true);
     }
@@ -77,18 +80,17 @@ impl FetchLead {
 
 impl Drop for FetchLead {
     fn drop(&mut self) {
-        let mut changes = self.cache.changes();
-        if self.is_under_way(&changes) {
-            changes.fetches.remove(&self.key);
+        let mut invalidations = self.cache.invalidations();
+        if self.is_registered(&invalidations) {
+            invalidations.fetches.remove(&self.key);
         }
     }
 }
 
-/// Waits for a fetch. Returns true if it was broken off, so that another request can take its
-/// place.
-pub(crate) async fn is_broken_off(mut fetch: watch::Receiver<bool>, until: Instant) -> bool {
+/// Waits for a fetch. Returns true if it was aborted, so that another request can take the lead.
+pub(crate) async fn is_broken_off(mut fetch: watch::Receiver<bool>, deadline: Instant) -> bool {
     let ended = fetch.wait_for(|has_ended| *has_ended);
-    matches!(timeout_at(until, ended).await, Ok(Err(_)))
+    matches!(timeout_at(deadline, ended).await, Ok(Err(_)))
 }
 
 /// Collects the body of a response. If it is dropped before the end, nothing is stored.
@@ -135,19 +137,19 @@ impl Recording {
         body.extend_from_slice(piece);
         recorded.count += bytes;
         // All recordings together take no more than the cache.
-        let has_room =
+        let is_within_budget =
             cache.0.recorded_bytes.fetch_add(bytes, Relaxed) + bytes <= cache.0.limits.bytes;
-        if !has_room {
+        if !is_within_budget {
             lead.end();
         }
-        has_room
+        is_within_budget
     }
 
     /// Stores the response, which is complete.
     pub(crate) fn finish(self) {
         let Self { lead, request, response, mut body, .. } = self;
         body.shrink_to_fit();
-        // Otherwise one of those that wait takes the lead.
+        // If the response is not stored, a waiting request takes the lead.
         if lead.store(&request, &Arc::new(response.with_body(body.into()))) {
             lead.end();
         }

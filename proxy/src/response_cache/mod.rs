@@ -21,7 +21,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use tokio::time::Instant;
 
-use crate::response_cache::fetch::FetchUnderWay;
+use crate::response_cache::fetch::PendingFetch;
 use crate::response_cache::purge::SeenPurges;
 pub(crate) use crate::response_cache::stored_response::StoredResponse;
 
@@ -47,24 +47,24 @@ pub struct ResponseCache(Arc<CacheState>);
 struct CacheState {
     limits: CacheLimits,
     responses: Cache<CacheKey, Arc<CacheEntry>, EntryWeight, RandomState>,
-    /// The most memory of an entry. The store has no room for larger ones.
+    /// The most memory of an entry. The store cannot hold larger ones.
     entry_bytes: u64,
-    changes: Mutex<Changes>,
-    /// Held by the search for purged responses.
-    searching: tokio::sync::Mutex<()>,
+    invalidations: Mutex<Invalidations>,
+    /// Held during a sweep for purged responses.
+    sweep_lock: tokio::sync::Mutex<()>,
     /// The bytes of responses that are not complete yet.
     recorded_bytes: AtomicU64,
     /// The beginning of the steady clock.
     began: Instant,
 }
 
-/// What makes responses invalid. Its lock is held while a response is stored or removed. So a
-/// change or a purge either comes before a response, which is then not stored, or finds it in the
-/// cache.
+/// The state that decides whether a response may still be stored. Its lock is held while a response
+/// is stored or removed. So a change or a purge either comes before a response, which is then not
+/// stored, or finds it in the cache.
 #[derive(Default)]
-struct Changes {
+struct Invalidations {
     /// The fetches under way. A change of the target ends them.
-    fetches: HashMap<CacheKey, FetchUnderWay>,
+    fetches: HashMap<CacheKey, PendingFetch>,
     purges: SeenPurges,
 }
 
@@ -91,7 +91,7 @@ const VARIANTS_MAX: usize = 32;
 const OVERHEAD_BYTES: u64 = 512;
 /// The memory of an entry beside its longest response.
 const ENTRY_SPARE_BYTES: u64 = 64 << 10;
-/// The most parts of the store. Each has its own lock.
+/// The most shards of the store. Each has its own lock.
 const SHARDS_MAX: u64 = 64;
 /// How long requests for a target do not wait for each other after a response that cannot be
 /// shared.
@@ -109,7 +109,7 @@ impl Weighter<CacheKey, Arc<CacheEntry>> for EntryWeight {
 impl ResponseCache {
     /// Creates an empty cache.
     pub fn new(limits: CacheLimits) -> Self {
-        // Each shard has a part of the memory, and room for a few of the longest responses. A body
+        // Each shard has a part of the memory, enough for a few of the longest responses. A body
         // counts twice.
         let longest = 2 * limits.response_bytes as u64 + ENTRY_SPARE_BYTES;
         let shards = (limits.bytes / (4 * longest)).clamp(1, SHARDS_MAX);
@@ -128,8 +128,8 @@ impl ResponseCache {
             limits,
             responses: Cache::with_options(options, EntryWeight, hasher, lifecycle),
             entry_bytes: limits.bytes / shards / 2,
-            changes: Mutex::default(),
-            searching: tokio::sync::Mutex::default(),
+            invalidations: Mutex::default(),
+            sweep_lock: tokio::sync::Mutex::default(),
             recorded_bytes: AtomicU64::new(0),
             began: Instant::now(),
         }))
@@ -173,19 +173,19 @@ impl ResponseCache {
         request: &HeaderMap,
     ) -> (Option<Arc<StoredResponse>>, bool) {
         let Some(entry) = self.0.responses.get(key) else { return (None, true) };
-        let found = entry.variants.iter().find(|stored| stored.answers(source, request));
+        let found = entry.variants.iter().find(|stored| stored.matches(source, request));
         (found.cloned(), entry.pass_until <= self.now())
     }
 
     /// Notes that the newest response to a request cannot be shared.
     pub(crate) fn pass(&self, key: &[u8], source: ResponseSource<'_>, request: &HeaderMap) {
-        self.replace(&self.changes(), key, source, request, None);
+        self.replace(&self.invalidations(), key, source, request, None);
     }
 
-    /// Replaces the response to a request, as far as the new one has room.
+    /// Replaces the response to a request, if the new one fits.
     fn replace(
         &self,
-        changes: &Changes,
+        invalidations: &Invalidations,
         key: &[u8],
         source: ResponseSource<'_>,
         request: &HeaderMap,
@@ -194,7 +194,7 @@ impl ResponseCache {
         let pass_until = if newest.is_some() { Duration::ZERO } else { self.now() + PASS_FOR };
         let known = self.0.responses.get(key);
         let others = known.iter().flat_map(|entry| &entry.variants).filter(|stored| {
-            !stored.answers(source, request) && !changes.purges.is_purging(key, &stored.head)
+            !stored.matches(source, request) && !invalidations.purges.is_purging(key, &stored.head)
         });
         let mut weight = 0;
         let mut variants = Vec::new();
@@ -210,14 +210,14 @@ impl ResponseCache {
 
     /// Forgets all responses for a target.
     pub(crate) fn remove(&self, key: &[u8]) {
-        let mut changes = self.changes();
+        let mut invalidations = self.invalidations();
         // A response that is on its way may be older than the change.
-        changes.fetches.remove(key);
+        invalidations.fetches.remove(key);
         self.0.responses.remove(key);
     }
 
-    fn changes(&self) -> MutexGuard<'_, Changes> {
-        lock(&self.0.changes)
+    fn invalidations(&self) -> MutexGuard<'_, Invalidations> {
+        lock(&self.0.invalidations)
     }
 }
 

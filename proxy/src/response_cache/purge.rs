@@ -1,4 +1,7 @@
 //! Purges: responses that the cache forgets before they are stale.
+//!
+//! A purge is first recorded. Then a *sweep* goes through the cache and removes the matching
+//! responses.
 
 use std::collections::VecDeque;
 
@@ -19,8 +22,8 @@ pub(super) struct SeenPurges {
     number: u64,
     /// The newest of them.
     recent: VecDeque<Purge>,
-    /// The number of those that the cache was searched for.
-    searched: u64,
+    /// The number of purges that finished sweeps have applied.
+    swept: u64,
     /// Takes the purges that tasks ask for, so that other proxies learn of them.
     own: Option<mpsc::Sender<Purge>>,
 }
@@ -61,25 +64,25 @@ impl SeenPurges {
         number != self.number && self.since(number).is_none_or(|new| is_purged(new, key, head))
     }
 
-    /// Returns true if the cache is being searched for a response, to forget it.
+    /// Returns true if a response is purged, but the sweep for that purge has not finished.
     pub(super) fn is_purging(&self, key: &[u8], head: &StoredHead) -> bool {
-        self.has_purged_since(self.searched, key, head)
+        self.has_purged_since(self.swept, key, head)
     }
 }
 
 impl ResponseCache {
-    /// Forgets what was purged since the last call. If some purges are missing, forgets all
-    /// responses.
+    /// Removes the responses that were purged since the last call. If some purges are missing,
+    /// forgets all responses.
     pub async fn follow_purges(&self, documents: &Documents) {
         if let Some(document) = documents.by_name.get(PURGES_DOCUMENT) {
-            self.note_purges(document);
-            self.search().await;
+            self.record_purges(document);
+            self.sweep().await;
         }
     }
 
     /// Notes the new purges of a document.
-    fn note_purges(&self, Document { version, revision, text }: &Document) {
-        let seen = &mut self.changes().purges;
+    fn record_purges(&self, Document { version, revision, text }: &Document) {
+        let seen = &mut self.invalidations().purges;
         let cluster = revision.incarnation;
         let known = seen.document.replace((cluster, *version));
         if known == seen.document {
@@ -90,7 +93,7 @@ impl ResponseCache {
         match log.and_then(|log| log.since(known, *version)) {
             Some(new) => new.into_iter().for_each(|purge| seen.add(purge)),
             None => {
-                // One that nobody knows may be for any response.
+                // A missed purge could match any response.
                 seen.number += 1;
                 seen.recent.clear();
             }
@@ -102,43 +105,43 @@ impl ResponseCache {
         let purge = |group: String| Purge::new(Some(host), PurgedResponses::Group(group.into()));
         let groups = groups.into_iter().filter(|group| group.len() <= GROUP_MAX_BYTES);
         for purge in groups.take(GROUPS_MAX).filter_map(|group| purge(group).ok()) {
-            let seen = &mut self.changes().purges;
-            // Without room, the other proxies keep the responses until they are stale.
+            let seen = &mut self.invalidations().purges;
+            // If the queue is full, the other proxies keep the responses until they are stale.
             if let Some(own) = &seen.own {
                 drop(own.try_send(purge.clone()));
             }
             seen.add(purge);
         }
-        self.search().await;
+        self.sweep().await;
     }
 
     /// Returns the purges that tasks ask for, from now on. An earlier receiver gets no more.
     pub(crate) fn own_purges(&self) -> mpsc::Receiver<Purge> {
         let (sender, receiver) = mpsc::channel(OWN_MAX);
-        self.changes().purges.own = Some(sender);
+        self.invalidations().purges.own = Some(sender);
         receiver
     }
 
     /// Forgets the responses of all new purges, even if the caller does not wait for it: a client
     /// may leave.
-    async fn search(&self) {
+    async fn sweep(&self) {
         let cache = self.clone();
-        drop(tokio::spawn(async move { cache.search_once().await }).await);
+        drop(tokio::spawn(async move { cache.sweep_once().await }).await);
     }
 
-    /// Takes what has come since the last search. There is one at a time.
-    async fn search_once(&self) {
-        let _turn = self.0.searching.lock().await;
+    /// Applies the purges since the last sweep. Only one sweep runs at a time.
+    async fn sweep_once(&self) {
+        let _guard = self.0.sweep_lock.lock().await;
         let (purges, number) = {
-            let seen = &self.changes().purges;
-            if seen.searched == seen.number {
+            let seen = &self.invalidations().purges;
+            if seen.swept == seen.number {
                 return;
             }
-            (seen.since(seen.searched).map(|new| new.cloned().collect::<Vec<_>>()), seen.number)
+            (seen.since(seen.swept).map(|new| new.cloned().collect::<Vec<_>>()), seen.number)
         };
         let cache = self.clone();
         // A large cache takes some milliseconds.
-        let search = move || {
+        let sweep = move || {
             let is_purged = |key: &[u8], stored: &StoredResponse| {
                 purges.as_ref().is_none_or(|purges| is_purged(purges, key, &stored.head))
             };
@@ -147,8 +150,8 @@ impl ResponseCache {
                 .responses
                 .retain(|key, entry| !entry.variants.iter().any(|stored| is_purged(key, stored)));
         };
-        drop(spawn_blocking(search).await);
-        self.changes().purges.searched = number;
+        drop(spawn_blocking(sweep).await);
+        self.invalidations().purges.swept = number;
     }
 }
 

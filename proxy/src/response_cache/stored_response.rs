@@ -12,7 +12,7 @@ use crate::response_cache::{OVERHEAD_BYTES, ResponseSource};
 /// A stored response.
 pub(crate) struct StoredResponse {
     pub(crate) head: StoredHead,
-    /// Where it comes from. Others may treat the same target in another way.
+    /// The `ResponseSource`. Other routes and jobs may treat the same target differently.
     source: [Box<str>; 3],
     body: Bytes,
     /// The body in the codings that clients have asked for. `None`: it is being encoded.
@@ -42,7 +42,7 @@ impl StoredResponse {
         Self { head, source, body, encoded: Mutex::new(encoded) }
     }
 
-    pub(super) fn answers(&self, source: ResponseSource<'_>, request: &HeaderMap) -> bool {
+    pub(super) fn matches(&self, source: ResponseSource<'_>, request: &HeaderMap) -> bool {
         self.source() == source && self.head.answers(request)
     }
 
@@ -54,7 +54,7 @@ impl StoredResponse {
         self.body.clone()
     }
 
-    /// Returns the body in a coding. A long body is encoded beside the requests. Until that is
+    /// Returns the body in a coding. A long body is encoded on a blocking thread. Until that is
     /// done, this returns `None`.
     pub(crate) fn encoded_body(
         self: &Arc<Self>,
@@ -76,8 +76,8 @@ impl StoredResponse {
         drop(tokio::task::spawn_blocking(move || {
             let body = encode(&stored.body);
             let mut encoded = stored.encoded();
-            if let Some((_, place)) = encoded.iter_mut().find(|(known, _)| *known == coding) {
-                *place = Some(body);
+            if let Some((_, slot)) = encoded.iter_mut().find(|(known, _)| *known == coding) {
+                *slot = Some(body);
             }
         }));
         None

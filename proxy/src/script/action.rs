@@ -19,9 +19,9 @@ use crate::script::objects::{final_status, header_value};
 pub(crate) enum Action {
     /// Ends the script, and answers the request.
     Answer(Box<ReadyAnswer>),
-    /// Reads the request's body, and returns all of it or the part that a recipe finds.
+    /// Reads the request's body, and returns all of it or the part that a key expression finds.
     Body(Option<KeyFrom>),
-    /// Adds to a number that all workers share, and returns it.
+    /// Adds to a counter that all workers share, and returns it.
     Count { name: Vec<u8>, by: u64, window: Duration },
     /// Asks a lookup of the configuration.
     Lookup { name: String, key: Vec<u8> },
@@ -34,7 +34,7 @@ pub(crate) enum Action {
 /// The longest pause by a script. Clients and other proxies rarely wait longer.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// How long a number lasts by default, and at most.
+/// How long a counter lasts by default, and at most.
 const WINDOW: Duration = Duration::from_secs(60);
 const WINDOW_MAX: Duration = Duration::from_secs(86_400);
 
@@ -96,11 +96,12 @@ impl Action {
 
 /// Escapes control characters, and marks for the direction of writing.
 fn printable(tag: &str) -> String {
-    let acts = |c: &char| {
+    let needs_escape = |c: &char| {
         c.is_control()
             || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
-    let shown = |c: char| if acts(&c) { c.escape_unicode().to_string() } else { c.to_string() };
+    let shown =
+        |c: char| if needs_escape(&c) { c.escape_unicode().to_string() } else { c.to_string() };
     tag.chars().map(shown).collect()
 }
 
@@ -108,8 +109,8 @@ fn unpack<T: FromLuaMulti>(lua: &Lua, arguments: MultiValue, usage: &str) -> Res
     lua.unpack_multi(arguments).map_err(|error| format!("wrong arguments: use {usage} ({error})"))
 }
 
-fn seconds(length: f64, most: Duration) -> Option<Duration> {
-    Duration::try_from_secs_f64(length).ok().filter(|length| *length <= most)
+fn seconds(length: f64, max: Duration) -> Option<Duration> {
+    Duration::try_from_secs_f64(length).ok().filter(|length| *length <= max)
 }
 
 fn answer(

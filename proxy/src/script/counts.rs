@@ -1,4 +1,4 @@
-//! The numbers that scripts of all workers count together.
+//! The counters that the scripts of all workers share.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -8,15 +8,15 @@ use std::time::Duration;
 use mandoline_distributor::lock::lock;
 use tokio::time::Instant;
 
-/// Numbers by name. Each lasts for a while from its first count.
+/// Counters by name. Each expires one window after its first increment.
 #[derive(Debug, Default)]
 pub(crate) struct SharedCounts {
     /// The names are spread over several locks, so that workers rarely wait.
-    parts: [Mutex<Part>; PARTS],
+    shards: [Mutex<Shard>; SHARDS],
     hasher: RandomState,
 }
 
-const PARTS: usize = 16;
+const SHARDS: usize = 16;
 
 /// The most names at a time. Each takes some 100 bytes and its own length.
 pub(crate) const NAMES_MAX: usize = 100_000;
@@ -24,11 +24,11 @@ pub(crate) const NAMES_MAX: usize = 100_000;
 /// The longest name in bytes.
 pub(crate) const NAME_MAX_BYTES: usize = 256;
 
-/// A full part looks for ended numbers at most this often.
+/// A full shard removes expired counters at most this often.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-struct Part {
+struct Shard {
     numbers: HashMap<Box<[u8]>, Count>,
     swept: Option<Instant>,
 }
@@ -36,52 +36,56 @@ struct Part {
 #[derive(Clone, Copy, Debug)]
 struct Count {
     number: u64,
-    ends: Instant,
+    expires_at: Instant,
 }
 
 impl SharedCounts {
-    /// Adds to a number and returns it. If it has ended, it begins again at 0 and lasts for
-    /// `window`. Once there are too many names, a new one is not kept: those that count already go
-    /// on.
+    /// Adds to a counter and returns its value. An expired counter restarts at 0 and lasts for
+    /// `window`. If there are too many names, a new counter is not stored, but existing ones keep
+    /// counting.
     pub(crate) fn add(&self, name: &[u8], by: u64, window: Duration, now: Instant) -> u64 {
-        let mut part = self.part(name);
-        if let Some(count) = part.numbers.get_mut(name) {
-            if count.ends <= now {
-                *count = Count { number: 0, ends: now + window };
+        let mut shard = self.shard(name);
+        if let Some(count) = shard.numbers.get_mut(name) {
+            if count.expires_at <= now {
+                *count = Count { number: 0, expires_at: now + window };
             }
             count.number = count.number.saturating_add(by);
             return count.number;
         }
-        if by > 0 && part.has_room(now) {
-            part.numbers.insert(name.into(), Count { number: by, ends: now + window });
+        if by > 0 && shard.has_capacity(now) {
+            shard.numbers.insert(name.into(), Count { number: by, expires_at: now + window });
         }
         by
     }
 
-    /// Returns the part that has a name.
-    fn part(&self, name: &[u8]) -> MutexGuard<'_, Part> {
-        let place = usize::try_from(self.hasher.hash_one(name) % PARTS as u64).unwrap_or_default();
-        lock(&self.parts[place])
+    /// Returns the shard that has a name.
+    fn shard(&self, name: &[u8]) -> MutexGuard<'_, Shard> {
+        let index = usize::try_from(self.hasher.hash_one(name) % SHARDS as u64).unwrap_or_default();
+        lock(&self.shards[index])
     }
 
     /// Returns a number without changing it.
     pub(crate) fn peek(&self, name: &[u8], now: Instant) -> u64 {
-        let part = self.part(name);
-        part.numbers.get(name).filter(|count| count.ends > now).map_or(0, |count| count.number)
+        let shard = self.shard(name);
+        shard
+            .numbers
+            .get(name)
+            .filter(|count| count.expires_at > now)
+            .map_or(0, |count| count.number)
     }
 }
 
-impl Part {
-    fn has_room(&mut self, now: Instant) -> bool {
-        let most = NAMES_MAX / PARTS;
-        if self.numbers.len() < most {
+impl Shard {
+    fn has_capacity(&mut self, now: Instant) -> bool {
+        let capacity = NAMES_MAX / SHARDS;
+        if self.numbers.len() < capacity {
             return true;
         }
         if self.swept.is_none_or(|swept| now.duration_since(swept) >= SWEEP_INTERVAL) {
             self.swept = Some(now);
-            self.numbers.retain(|_, count| count.ends > now);
+            self.numbers.retain(|_, count| count.expires_at > now);
         }
-        self.numbers.len() < most
+        self.numbers.len() < capacity
     }
 }
 
@@ -116,7 +120,7 @@ mod tests {
             counts.add(&n.to_le_bytes(), 1, MINUTE, start);
         }
         let names =
-            || counts.parts.iter().map(|part| part.lock().unwrap().numbers.len()).sum::<usize>();
+            || counts.shards.iter().map(|shard| shard.lock().unwrap().numbers.len()).sum::<usize>();
         assert!(names() <= NAMES_MAX);
         assert_eq!(counts.add(b"known", 1, MINUTE, start), 8);
         assert_eq!(
@@ -125,9 +129,9 @@ mod tests {
         );
         // Room comes back when the numbers have ended.
         let later = start + MINUTE;
-        for n in 0..PARTS * 8 {
+        for n in 0..SHARDS * 8 {
             counts.add(format!("later {n}").as_bytes(), 1, MINUTE, later);
         }
-        assert!(names() < PARTS * 16, "{}", names());
+        assert!(names() < SHARDS * 16, "{}", names());
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct ScriptRun {
     objects: Rc<Objects>,
 }
 
-/// How far a function has come.
+/// The state of a function when it stops running.
 #[derive(Debug)]
 pub(crate) enum ScriptStep {
     /// It has returned.

@@ -27,7 +27,7 @@ pub(crate) struct ScriptRequest {
     pub(crate) client: IpAddr,
     /// The name of the route.
     pub(crate) route: Arc<str>,
-    /// The job that gets the request. A pool is none.
+    /// The job that gets the request. `None` for a pool.
     pub(crate) job: Option<Rc<JobName>>,
     /// The job that the script has chosen.
     pub(crate) chosen: Option<String>,
@@ -49,7 +49,7 @@ pub(crate) fn empty_head() -> Parts {
     Request::new(()).into_parts().0
 }
 
-/// What the objects of one call show. It is empty between calls.
+/// The messages behind the Lua objects of one call. Both are empty between calls.
 #[derive(Debug, Default)]
 pub(crate) struct LentMessages {
     pub(crate) request: RefCell<Option<ScriptRequest>>,
@@ -153,9 +153,9 @@ fn request_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result<
         })
     };
     setters.set("cache_key", lua.create_function(set_cache_key)?)?;
-    let recipes = Recipes { lent: Rc::clone(lent), parsed: RefCell::default() };
-    let find = move |lua: &Lua, (_, recipe): (Value, LuaString)| {
-        Ok(match recipes.find(&recipe)? {
+    let expressions = KeyExpressions { lent: Rc::clone(lent), parsed: RefCell::default() };
+    let find = move |lua: &Lua, (_, expression): (Value, LuaString)| {
+        Ok(match expressions.find(&expression)? {
             Ok(found) => (Some(text(lua, found)?), None),
             Err(miss) => (None, Some(miss)),
         })
@@ -202,41 +202,42 @@ fn headers(lua: &Lua, lent: &Rc<LentMessages>, side: Side, map: &Function) -> Re
     map.call((get, set, lines))
 }
 
-/// Finds parts of the request by the recipes for keys, such as `cookie:shop`.
-struct Recipes {
+/// Finds parts of the request by key expressions, such as `cookie:shop`.
+struct KeyExpressions {
     lent: Rc<LentMessages>,
     parsed: RefCell<HashMap<Box<[u8]>, KeyFrom>>,
 }
 
-/// The most recipes to remember. A script has few, unless it builds them from the request.
-const RECIPES_MAX: usize = 64;
+/// The most parsed expressions to remember. A script has few, unless it builds them from the
+/// request.
+const EXPRESSIONS_MAX: usize = 64;
 
-impl Recipes {
-    fn find(&self, recipe: &LuaString) -> Result<std::result::Result<Vec<u8>, String>> {
-        let mut recipes = self.parsed.borrow_mut();
-        let text = recipe.as_bytes();
-        if !recipes.contains_key(&*text) {
-            let parsed: KeyFrom = recipe.to_str()?.parse().map_err(Error::runtime)?;
+impl KeyExpressions {
+    fn find(&self, expression: &LuaString) -> Result<std::result::Result<Vec<u8>, String>> {
+        let mut expressions = self.parsed.borrow_mut();
+        let text = expression.as_bytes();
+        if !expressions.contains_key(&*text) {
+            let parsed: KeyFrom = expression.to_str()?.parse().map_err(Error::runtime)?;
             if !parsed.is_whole() {
                 return Err(Error::runtime("find a group and a key one after the other"));
             }
-            if recipes.len() == RECIPES_MAX {
-                recipes.clear();
+            if expressions.len() == EXPRESSIONS_MAX {
+                expressions.clear();
             }
-            recipes.insert(text.as_ref().into(), parsed);
+            expressions.insert(text.as_ref().into(), parsed);
         }
-        let from = &recipes[&*text];
+        let from = &expressions[&*text];
         self.lent.request(|request| {
             if from.reads_body() && request.body.is_none() {
                 return Err(Error::runtime(format!("{from} is in the body: call body() first")));
             }
-            let asked = KeyInput {
+            let input = KeyInput {
                 head: &request.head,
                 host: request.host.as_str(),
                 client: Some(request.client),
                 body: request.body.as_deref(),
             };
-            Ok(from.bytes_in(&asked).map_err(|miss| miss.to_string()))
+            Ok(from.bytes_in(&input).map_err(|miss| miss.to_string()))
         })
     }
 }

@@ -1,5 +1,5 @@
-//! What a proxy follows of the assigners: the assignments of its jobs, the flags and the documents.
-//! It reports its pauses to them.
+//! The proxy's clients of the assigners. They follow the assignments of its jobs, the flags and the
+//! documents. They also report the proxy's pauses.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -77,33 +77,33 @@ pub struct FlagsConfig {
     pub cache: Option<PathBuf>,
     /// Whether the proxy uses documents.
     pub follows_documents: bool,
-    /// Who asks, for the logs of those who serve.
+    /// The proxy's name in the logs of its sources.
     pub name: String,
 }
 
-/// A follower of the flags, and what tells it how the proxy stands.
+/// A follower of the flags, and the task that feeds it with pause reports.
 pub struct FlagsClient {
     pub(super) follower: Follower,
-    // Ends with what it tells.
+    // Dropping the set aborts the reporting task.
     reports: Mutex<JoinSet<()>>,
 }
 
 impl FlagsClient {
     /// Begins to follow. The assigners send the changes since the `known` documents.
     pub fn start(
-        order: &FlagsConfig,
+        config: &FlagsConfig,
         known: Arc<Documents>,
         connector: &Connector,
         hub: Option<&Hub>,
     ) -> Result<Self, UserError> {
         let mut builder = Follower::builder()
-            .sources(&order.assigners)
+            .sources(&config.assigners)
             .connector(connector.clone())
-            .named(order.name.as_str());
-        if let Some(path) = &order.cache {
+            .named(config.name.as_str());
+        if let Some(path) = &config.cache {
             builder = builder.cache(path);
         }
-        if order.follows_documents {
+        if config.follows_documents {
             builder = builder.documents(known);
         }
         if let Some(hub) = hub {
@@ -115,31 +115,32 @@ impl FlagsClient {
         Ok(Self { follower, reports: Mutex::default() })
     }
 
-    /// Waits until the flags are known, or nobody has told them for a while: a proxy that knew of
-    /// no pause would let pass what others hold.
+    /// Waits until the flags are known, or until a timeout. Without the flags, this proxy would
+    /// forward requests that other proxies hold.
     pub async fn wait_until_known(&self) {
         let mut flags = self.follower.flags();
         if flags.borrow().version == Generation::ZERO {
-            // With nobody to ask it begins without, as it would go on without.
-            let _: Result<_, Elapsed> = timeout(KNOWN_WITHIN, flags.changed()).await;
+            // If no source responds, the proxy starts without flags. A running proxy also keeps
+            // serving without a source.
+            let _: Result<_, Elapsed> = timeout(FIRST_FLAGS_TIMEOUT, flags.changed()).await;
         }
     }
 
-    /// Says back how a proxy stands, from now on.
+    /// Starts to report the proxy's pauses to the assigners.
     pub fn report_pauses(&self, pauses: PauseReporter) {
         lock(&self.reports).spawn(pauses.report_to(self.follower.standing()));
     }
 
-    /// Says that the proxy has stopped, so that nobody waits for it.
+    /// Tells the leader that the proxy has stopped, so that nobody waits for it.
     pub async fn stop(self) {
         let Self { follower, reports } = self;
         drop(reports);
-        // It blocks for half a second at most. If it cannot be said the leader finds out by the
-        // silence.
+        // `leave` blocks for half a second at most. If the message is lost, the leader notices the
+        // missing reports.
         drop(tokio::task::spawn_blocking(|| follower.leave()).await);
     }
 }
 
-/// How long a proxy that starts waits to hear the flags. They come with the first answer of whoever
-/// is asked, in milliseconds.
-const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+/// How long a starting proxy waits for the flags. They come with a source's first response, within
+/// milliseconds.
+const FIRST_FLAGS_TIMEOUT: Duration = Duration::from_secs(1);

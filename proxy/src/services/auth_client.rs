@@ -20,7 +20,7 @@ use mandoline_upstream::tls::UpstreamTls;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::identity::auth_method::{
-    AcceptedHead, AuthQuestion, AuthService, AuthServiceError, AuthVerdict, RequestHead,
+    AcceptedHead, AuthQuery, AuthService, AuthServiceError, AuthVerdict, RequestHead,
 };
 use crate::services::auth_client::ext_authz::ExtAuthzClient;
 use crate::services::auth_client::plain_http::PlainClient;
@@ -32,9 +32,9 @@ pub struct AuthServiceConfig {
     pub url: AuthServiceUrl,
     /// TLS to it, for `https`.
     pub tls: Option<Arc<UpstreamTls>>,
-    /// The header of its answer that names the caller.
+    /// The header of its response that names the caller.
     pub subject: Option<HeaderName>,
-    /// The time for an answer.
+    /// The timeout of a query.
     pub within: Duration,
 }
 
@@ -77,7 +77,7 @@ enum AuthClient {
     ExtAuthz(ExtAuthzClient),
 }
 
-/// Starts to ask a service. This ends when nobody has the service any more.
+/// Starts the client of a service. It ends when the last `AuthService` is dropped.
 pub(crate) fn start(config: &AuthServiceConfig) -> Result<AuthService, UserError> {
     let client = match &config.url {
         AuthServiceUrl::Http(url) => {
@@ -85,18 +85,18 @@ pub(crate) fn start(config: &AuthServiceConfig) -> Result<AuthService, UserError
         }
         AuthServiceUrl::Grpc(address) => AuthClient::ExtAuthz(ExtAuthzClient::new(address)?),
     };
-    let (service, asked) =
+    let (service, queries) =
         AuthService::with_queue(config.url.to_string(), config.subject.clone(), config.within);
-    tokio::spawn(run(Arc::new(client), asked));
+    tokio::spawn(run(Arc::new(client), queries));
     Ok(service)
 }
 
-async fn run(client: Arc<AuthClient>, mut asked: mpsc::Receiver<AuthQuestion>) {
-    let places = Arc::new(Semaphore::new(QUESTIONS_MAX));
+async fn run(client: Arc<AuthClient>, mut queries: mpsc::Receiver<AuthQuery>) {
+    let permits = Arc::new(Semaphore::new(CONCURRENT_QUERIES_MAX));
     loop {
-        let place =
-            Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-        let Some(AuthQuestion { head, mut reply }) = asked.recv().await else { return };
+        let permit =
+            Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        let Some(AuthQuery { head, mut reply }) = queries.recv().await else { return };
         if reply.is_closed() {
             continue;
         }
@@ -108,14 +108,13 @@ async fn run(client: Arc<AuthClient>, mut asked: mpsc::Receiver<AuthQuestion>) {
                 // The request has stopped waiting.
                 () = reply.closed() => {}
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-/// The most questions at a time, so that a service that hangs does not use up the sockets of
-/// others.
-const QUESTIONS_MAX: usize = 256;
+/// The most queries at a time, so that a service that hangs does not use up the sockets of others.
+const CONCURRENT_QUERIES_MAX: usize = 256;
 
 impl AuthClient {
     async fn decide(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
@@ -126,23 +125,23 @@ impl AuthClient {
     }
 }
 
-/// Returns what the service says of a request that may pass. Of the headers for the client, only
-/// cookies count.
-fn accepted(headers: HeaderMap, for_client: &HeaderMap) -> AcceptedHead {
+/// Returns the service's instructions for a request that may pass. Of the headers for the client,
+/// only cookies count.
+fn accepted_head(headers: HeaderMap, for_client: &HeaderMap) -> AcceptedHead {
     let cookies = for_client.get_all(header::SET_COOKIE).iter().cloned().collect();
     AcceptedHead { headers, cookies, removed: Vec::new() }
 }
 
 /// Removes the headers that describe the client's body and connection, which the service does not
 /// get.
-fn without_body(headers: &mut HeaderMap) {
+fn strip_body_headers(headers: &mut HeaderMap) {
     strip_hop_by_hop(headers);
-    for name in OF_BODY {
+    for name in BODY_HEADERS {
         headers.remove(name);
     }
 }
 
-const OF_BODY: [HeaderName; 4] =
+const BODY_HEADERS: [HeaderName; 4] =
     [header::CONTENT_LENGTH, header::EXPECT, header::TRAILER, header::TRANSFER_ENCODING];
 
 /// The longest text of a denial: a login page or an error.

@@ -1,4 +1,4 @@
-//! Fetches the keys of an issuer from its address, again and again.
+//! Fetches the keys of an issuer from its address, periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use mandoline_upstream::tls::UpstreamTls;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::identity::auth_method::{FETCH_PAUSE, KeyFetcher, TokenKeys};
+use crate::identity::auth_method::{FETCH_INTERVAL_MIN, KeyFetcher, TokenKeys};
 
 /// The longest time for a fetch.
-const FETCH_WITHIN: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest key set to read. Those of large issuers have some KiB.
 const KEY_SET_MAX_BYTES: usize = 1 << 20;
 
-/// Begins to fetch keys. It ends when nobody has them any more.
+/// Begins to fetch keys. The task ends when the last `TokenKeys` is dropped.
 pub(crate) fn start(url: ServiceUrl, tls: Option<Arc<UpstreamTls>>) -> TokenKeys {
-    let (keys, fetcher) = TokenKeys::fetched(FETCH_PAUSE);
+    let (keys, fetcher) = TokenKeys::fetched(FETCH_INTERVAL_MIN);
     tokio::spawn(run(url, tls, fetcher));
     keys
 }
@@ -27,9 +27,9 @@ async fn run(url: ServiceUrl, tls: Option<Arc<UpstreamTls>>, fetcher: KeyFetcher
     let mut has_failed = false;
     let mut unusable: Vec<UnusableKey> = Vec::new();
     loop {
-        let fetched = timeout(FETCH_WITHIN, fetch(&url, tls.as_deref())).await;
+        let fetched = timeout(FETCH_TIMEOUT, fetch(&url, tls.as_deref())).await;
         let keys =
-            fetched.unwrap_or_else(|_| Err(format!("it did not answer within {FETCH_WITHIN:?}")));
+            fetched.unwrap_or_else(|_| Err(format!("it did not answer within {FETCH_TIMEOUT:?}")));
         match &keys {
             Err(error) if !has_failed => {
                 // The message may include bytes of the other side.

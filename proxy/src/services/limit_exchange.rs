@@ -52,7 +52,7 @@ pub struct LimitSharing {
 /// share meanwhile.
 const GRACE: Duration = Duration::from_secs(2);
 /// The time between two attempts to find out the proxy's own address.
-const ADDRESS_PAUSE: Duration = Duration::from_secs(5);
+const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl LimitSharing {
     /// Registers the proxy, and lets it borrow from others until it stops. They reach it at
@@ -108,7 +108,7 @@ impl LimitSharing {
                     return SocketAddr::new(ip, port).to_string();
                 }
             }
-            sleep(ADDRESS_PAUSE).await;
+            sleep(ADDRESS_RETRY_INTERVAL).await;
         }
     }
 }
@@ -122,7 +122,7 @@ pub(crate) fn share(
     let (peers, questions) = LimitPeers::with_queue(slicelet);
     let peers = Arc::new(peers);
     tables.set_peers(Arc::clone(&peers));
-    // They end by themselves, after the last request.
+    // Both tasks end by themselves, after the last request.
     drop(tokio::spawn(distribute(questions, connector, Arc::downgrade(tables))));
     drop(tokio::spawn(renew_slots(Arc::downgrade(tables))));
     peers
@@ -139,24 +139,25 @@ fn route_to(to: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The time between two looks at the slots in use.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
-/// New owners know nothing, and should hear of these slots soon.
-const OWNERS_PAUSE: Duration = Duration::from_millis(50);
+/// The time between two renewals of the slots in use.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two checks for a new assignment. It is short because a new owner does not know
+/// which slots are in use.
+const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tells the owners of clients which slots are in use.
 async fn renew_slots(tables: Weak<LimitTables>) {
     let mut known = None;
     let mut next = Instant::now();
     loop {
-        sleep(OWNERS_PAUSE).await;
+        sleep(OWNER_POLL_INTERVAL).await;
         let Some(tables) = tables.upgrade() else { return };
         let Some(peers) = tables.peers() else { return };
         let generation = Some(peers.slicelet.generation());
         let is_changed = std::mem::replace(&mut known, generation) != generation;
         if is_changed || Instant::now() >= next {
             tables.renew_slots(peers, is_changed).await;
-            next = Instant::now() + RENEWAL_PAUSE;
+            next = Instant::now() + RENEWAL_INTERVAL;
         }
     }
 }
@@ -171,10 +172,11 @@ async fn distribute(
     while let Some(question) = questions.recv().await {
         links.retain(|_, link| !link.is_closed());
         let link = links.entry(question.to.clone()).or_insert_with(|| {
-            let (link, asked) = mpsc::channel(BATCH_MAX * 4);
-            // It ends when it has nothing to do for a while.
-            let asking = ask(question.to.clone(), asked, connector.clone(), tables.clone());
-            drop(tokio::spawn(asking));
+            let (link, receiver) = mpsc::channel(BATCH_MAX * 4);
+            // The task ends after `IDLE_TIMEOUT` without questions.
+            let link_task =
+                run_link(question.to.clone(), receiver, connector.clone(), tables.clone());
+            drop(tokio::spawn(link_task));
             link
         });
         // With too many questions for one proxy, the others go on with the fair share.
@@ -185,15 +187,15 @@ async fn distribute(
 /// The most questions in a call.
 const BATCH_MAX: usize = 256;
 /// The longest call. The questions in it wait less.
-const CALL_WITHIN: Duration = Duration::from_millis(200);
+const CALL_TIMEOUT: Duration = Duration::from_millis(200);
 /// After a failed call, questions have no answer for this long, and twice as long after each
 /// further one. So requests do not wait for a proxy that is gone.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// A connection without questions closes.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks one proxy, with one call at a time. Questions that come meanwhile go into the next call.
-async fn ask(
+async fn run_link(
     to: Address,
     mut questions: mpsc::Receiver<PeerQuestion>,
     connector: Connector,
@@ -203,7 +205,7 @@ async fn ask(
     let mut client = None;
     let mut down_until = None;
     let mut backoff = BACKOFF;
-    while let Ok(1..) = timeout(IDLE, questions.recv_many(&mut batch, BATCH_MAX)).await {
+    while let Ok(1..) = timeout(IDLE_TIMEOUT, questions.recv_many(&mut batch, BATCH_MAX)).await {
         if down_until.is_some_and(|until| Instant::now() < until) {
             batch.clear();
             continue;
@@ -226,7 +228,7 @@ async fn ask(
             }
             Some(client.lend(request).await.ok()?.into_inner())
         };
-        match timeout(CALL_WITHIN, call).await.ok().flatten() {
+        match timeout(CALL_TIMEOUT, call).await.ok().flatten() {
             Some(reply) => {
                 backoff.reset();
                 let mut answers = reply.answers.iter();
@@ -243,8 +245,8 @@ async fn ask(
                             });
                         }
                         Asked::Slots(asked, reply) => {
-                            // An owner of an earlier version says nothing. Then each proxy counts
-                            // for itself, and has what it wants.
+                            // An owner of an earlier version returns no slots. Then each proxy
+                            // counts for itself, and gets all slots that it wants.
                             let lent = slots.next().copied().unwrap_or(asked.question.wanted);
                             tables.upgrade().inspect(|tables| tables.note_slots(asked, lent));
                             reply.map(|reply| reply.send(()));
@@ -294,8 +296,8 @@ impl LimitLender {
         let limit = RateLimit::of_interval(question.interval_ns, question.burst)
             .ok_or_else(|| Status::invalid_argument("interval_ns is 1000 to a day"))?;
         let pb::LimitQuestion { wanted, returned, full_in_ns: full_in, .. } = *question;
-        let asked = LoanQuestion { wanted: wanted.max(1), returned, full_in };
-        let LoanAnswer { lent, retry_in, full_in } = self.0.lend(&digest, &limit, asked);
+        let loan = LoanQuestion { wanted: wanted.max(1), returned, full_in };
+        let LoanAnswer { lent, retry_in, full_in } = self.0.lend(&digest, &limit, loan);
         Ok(pb::LimitAnswer { lent, retry_in_ns: retry_in, full_in_ns: full_in })
     }
 
@@ -309,7 +311,7 @@ impl LimitLender {
         let digest = ClientDigest::try_from(client);
         let digest = digest.map_err(|_| Status::invalid_argument("client has 16 bytes"))?;
         if let Some(peers) = self.0.peers() {
-            // For the load.
+            // This call counts the question as load.
             peers.owner_of(&digest);
         }
         Ok(digest)

@@ -1,6 +1,5 @@
-//! What runs beside a proxy: the clerks of its jobs, its pools and lookups, its source of flags,
-//! the writers of its log and traces. A part stays the same over reloads while its configuration
-//! does.
+//! The services of a proxy: the clerks of its jobs, its pools and lookups, its source of flags, the
+//! writers of its log and traces. A part stays the same over reloads while its configuration does.
 
 pub mod server_pools;
 pub mod assigners;
@@ -48,7 +47,7 @@ use crate::services::trace_export::CollectorUrl;
 use crate::tables::LookupTable;
 use crate::trace::{SpanQueue, TraceConfig};
 
-/// What runs beside a proxy.
+/// The services of a proxy.
 pub struct ProxyServices {
     /// How it connects to assigners. The clerks share its connections.
     connector: Connector,
@@ -62,61 +61,61 @@ pub struct ProxyServices {
     /// The documents in force.
     documents: Arc<Documents>,
     /// The cache that follows purges, with the documents that it follows.
-    purged: Option<PurgedCache>,
-    /// What clients have used of limits. It lasts as long as the process.
+    purge_follower: Option<PurgeFollower>,
+    /// Each client's usage of the limits. It lasts as long as the process.
     limits: Arc<LimitTables>,
-    /// What is known of model servers. It lasts as long as the process, too.
+    /// The state of model servers. It lasts as long as the process, too.
     llm: Arc<LlmJobs>,
     /// The address at which other proxies reach this one, if they can.
-    peers_at: Option<SocketAddr>,
-    /// Ends by itself, once other proxies have what this one owned.
+    peer_address: Option<SocketAddr>,
+    /// The task that shares limits. It ends once other proxies own this one's slices.
     sharing: Option<JoinHandle<()>>,
     /// Cancelled when the proxy stops.
     stop: CancellationToken,
 }
 
 /// A cache that follows purges, and reports those of its tasks.
-struct PurgedCache {
+struct PurgeFollower {
     cache: ResponseCache,
     documents: watch::Receiver<Arc<Documents>>,
-    /// Ends with this.
+    /// The task that applies purges. Dropping the set aborts it.
     _following: JoinSet<()>,
-    /// Ends by itself, once it has sent what is left.
+    /// The task that reports purges. It ends once it has sent the remaining ones.
     reports: JoinHandle<()>,
 }
 
 /// How long a proxy that stops waits until assigners have the purges of its tasks.
-const LAST_PURGES_WITHIN: Duration = Duration::from_secs(1);
+const PURGE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a proxy that stops waits until the others know that its requests have ended.
-const LAST_SLOTS_WITHIN: Duration = Duration::from_millis(200);
+const SLOT_RETURN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Services by name, each with the configuration that it was started from.
-type Started<N, C, S> = BTreeMap<N, (C, S)>;
+type ServiceMap<N, C, S> = BTreeMap<N, (C, S)>;
 
-/// What was started for a configuration. What is dropped ends.
+/// The services of one configuration. A service ends when its last handle is dropped.
 #[derive(Clone, Default)]
 pub struct StartedServices {
-    clerks: Started<JobName, ClerkConfig, Clerk>,
-    pools: Started<JobName, PoolConfig, Arc<ServerPool>>,
-    gateways: Started<(), (Region, Vec<Gateway>), Gateways>,
-    flags: Started<(), FlagsConfig, Arc<FlagsClient>>,
-    log: Started<(), LogOutput, LogWriter>,
-    spans: Started<(), CollectorUrl, SpanQueue>,
-    lookups: Started<Box<str>, (LookupTable, LookupLimits), Lookup>,
-    cache: Started<(), CacheLimits, ResponseCache>,
+    clerks: ServiceMap<JobName, ClerkConfig, Clerk>,
+    pools: ServiceMap<JobName, PoolConfig, Arc<ServerPool>>,
+    gateways: ServiceMap<(), (Region, Vec<Gateway>), Gateways>,
+    flags: ServiceMap<(), FlagsConfig, Arc<FlagsClient>>,
+    log: ServiceMap<(), LogOutput, LogWriter>,
+    spans: ServiceMap<(), CollectorUrl, SpanQueue>,
+    lookups: ServiceMap<Box<str>, (LookupTable, LookupLimits), Lookup>,
+    cache: ServiceMap<(), CacheLimits, ResponseCache>,
     /// By address and TLS, since several methods may trust one issuer.
-    token_keys: Started<String, KeysAddress, TokenKeys>,
-    auth_services: Started<Arc<str>, AuthServiceConfig, AuthService>,
+    token_keys: ServiceMap<String, KeysAddress, TokenKeys>,
+    auth_services: ServiceMap<Arc<str>, AuthServiceConfig, AuthService>,
     sharing: Option<LimitSharing>,
 }
 
 /// Returns a service for each configuration: the one that runs already, or a new one.
 fn start<N: Ord, C: Clone + PartialEq, S: Clone>(
     wanted: impl IntoIterator<Item = (N, C)>,
-    running: &Started<N, C, S>,
+    running: &ServiceMap<N, C, S>,
     start: impl Fn(&N, &C) -> Result<S, UserError>,
-) -> Result<Started<N, C, S>, UserError> {
+) -> Result<ServiceMap<N, C, S>, UserError> {
     let all = wanted.into_iter().map(|(name, config)| {
         let known = running.get(&name).filter(|(known, _)| *known == config);
         let service = match known {
@@ -134,7 +133,7 @@ fn single<C: Clone>(config: Option<&C>) -> Option<((), C)> {
 }
 
 /// Returns a service that exists at most once.
-fn only<C, S: Clone>(started: &Started<(), C, S>) -> Option<S> {
+fn only<C, S: Clone>(started: &ServiceMap<(), C, S>) -> Option<S> {
     started.get(&()).map(|(_, service)| service.clone())
 }
 
@@ -148,10 +147,10 @@ impl ProxyServices {
             pauses: None,
             started: Default::default(),
             documents: Default::default(),
-            purged: None,
+            purge_follower: None,
             limits: Default::default(),
             llm: Default::default(),
-            peers_at: None,
+            peer_address: None,
             sharing: None,
             stop: Default::default(),
         }
@@ -160,10 +159,10 @@ impl ProxyServices {
     /// Lets other proxies reach this one, until `stop`.
     #[must_use]
     pub fn with_peers(self, listen: Option<SocketAddr>, stop: &CancellationToken) -> Self {
-        Self { peers_at: listen, stop: stop.clone(), ..self }
+        Self { peer_address: listen, stop: stop.clone(), ..self }
     }
 
-    /// Starts what a configuration needs and what does not run yet. All others go on until `adopt`.
+    /// Starts the services of a plan that do not run yet. All others keep running until `adopt`.
     pub fn start(
         &self,
         plan: &ServicePlan,
@@ -220,7 +219,7 @@ impl ProxyServices {
         Ok((next, services))
     }
 
-    /// Returns what the workers use.
+    /// Returns the handles for the workers.
     fn services(&self, plan: &ServicePlan, started: &StartedServices) -> RunningServices {
         let clerks = started.clerks.values().map(|(_, clerk)| clerk.clone());
         let mut services = RunningServices::new(clerks);
@@ -249,12 +248,12 @@ impl ProxyServices {
         services
     }
 
-    /// Lets go of what ran before, and uses this from now on.
+    /// Switches to these services, and drops the previous ones.
     pub fn adopt(&mut self, started: StartedServices) {
         self.started = started;
         self.follow_purges();
         if let (Some(listen), Some(sharing), None) =
-            (self.peers_at, &self.started.sharing, &self.sharing)
+            (self.peer_address, &self.started.sharing, &self.sharing)
         {
             let connector = self.connector.clone();
             let limits = Arc::clone(&self.limits);
@@ -272,7 +271,7 @@ impl ProxyServices {
     fn follow(
         &self,
         config: &FlagsConfig,
-    ) -> Result<Started<(), FlagsConfig, Arc<FlagsClient>>, UserError> {
+    ) -> Result<ServiceMap<(), FlagsConfig, Arc<FlagsClient>>, UserError> {
         start(single(Some(config)), &self.started.flags, |_, config| {
             let known = Arc::clone(&self.documents);
             let following = FlagsClient::start(config, known, &self.connector, self.hub.as_ref())?;
@@ -293,18 +292,18 @@ impl ProxyServices {
         only(&self.started.flags).map(|following| following.follower.documents())
     }
 
-    /// Lets the cache in force forget what is purged, from now on.
+    /// Starts to apply purges to the cache in force.
     fn follow_purges(&mut self) {
         let StartedServices { cache, flags, .. } = &self.started;
         let (Some(cache), Some((config, following))) = (only(cache), flags.get(&())) else {
-            self.purged = None;
+            self.purge_follower = None;
             return;
         };
         let documents = following.follower.documents();
-        let is_followed = |known: &PurgedCache| {
+        let is_followed = |known: &PurgeFollower| {
             known.cache.is(&cache) && known.documents.same_channel(&documents)
         };
-        if self.purged.as_ref().is_some_and(is_followed) {
+        if self.purge_follower.as_ref().is_some_and(is_followed) {
             return;
         }
         let followed = cache.clone();
@@ -322,7 +321,8 @@ impl ProxyServices {
                 }
             }
         });
-        self.purged = Some(PurgedCache { cache, documents, _following: following, reports });
+        self.purge_follower =
+            Some(PurgeFollower { cache, documents, _following: following, reports });
     }
 
     /// Waits for a moment until the flags are known.
@@ -347,16 +347,17 @@ impl ProxyServices {
         self.pauses = Some(pauses);
     }
 
-    /// Ends everything, and tells those who would wait for it.
+    /// Stops all services, and notifies the assigners and proxies that would otherwise wait for
+    /// this one.
     pub async fn stop(mut self) {
-        if let Some(PurgedCache { cache, reports, .. }) = self.purged {
+        if let Some(PurgeFollower { cache, reports, .. }) = self.purge_follower {
             drop(cache.own_purges());
-            drop(timeout(LAST_PURGES_WITHIN, reports).await);
+            drop(timeout(PURGE_FLUSH_TIMEOUT, reports).await);
         }
         if let Some(sharing) = self.sharing {
             drop(sharing.await);
             // Otherwise clients that go on with other proxies have fewer slots for a while.
-            drop(timeout(LAST_SLOTS_WITHIN, self.limits.slots_given_back()).await);
+            drop(timeout(SLOT_RETURN_TIMEOUT, self.limits.slots_given_back()).await);
         }
         let following = self.started.flags.remove(&());
         if let Some(following) = following.and_then(|(_, following)| Arc::into_inner(following)) {
@@ -368,15 +369,15 @@ impl ProxyServices {
     pub async fn wait_for_replacements(
         &self,
         next: &StartedServices,
-        within: Duration,
+        max_wait: Duration,
     ) -> Result<(), UserError> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + max_wait;
         for (job, (config, clerk)) in &next.clerks {
             let known = self.started.clerks.get(job).filter(|(known, _)| known != config);
             let Some((_, known)) = known else { continue };
-            if known.assignment().is_some() && timeout_at(until, clerk.ready()).await.is_err() {
+            if known.assignment().is_some() && timeout_at(deadline, clerk.ready()).await.is_err() {
                 return Err(UserError::new(format!(
-                    "no assigner of the new configuration has sent the assignment of job {job} within {within:?}"
+                    "no assigner of the new configuration has sent the assignment of job {job} within {max_wait:?}"
                 ))
                 .try_this("check that these assigners answer, then reload again"));
             }
@@ -390,11 +391,11 @@ impl ProxyServices {
     }
 
     /// Waits until each job has an assignment.
-    pub async fn wait_until_ready(&self, within: Duration) -> Result<(), UserError> {
+    pub async fn wait_until_ready(&self, max_wait: Duration) -> Result<(), UserError> {
         for (job, (_, clerk)) in &self.started.clerks {
-            if timeout(within, clerk.ready()).await.is_err() {
+            if timeout(max_wait, clerk.ready()).await.is_err() {
                 return Err(UserError::new(format!(
-                    "no assigner has sent the assignment of job {job} within {within:?}"
+                    "no assigner has sent the assignment of job {job} within {max_wait:?}"
                 ))
                 .because("the process that serves now goes on")
                 .try_this("check that an assigner answers, or give --cache"));

@@ -1,4 +1,4 @@
-//! What has to run beside a proxy, as its configuration asks. A plan starts nothing.
+//! The plan of the services that a configuration needs. A plan starts nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use mandoline_upstream::tls::UpstreamTls;
 use crate::access_log::writer::LogOutput;
 use crate::active_config::RunningServices;
 use crate::config::auth::CredentialSource;
-use crate::identity::auth_method::{AuthMethod, AuthService, FETCH_PAUSE, Proof, TokenKeys};
+use crate::identity::auth_method::{AuthMethod, AuthService, FETCH_INTERVAL_MIN, Proof, TokenKeys};
 use crate::lookup::{Lookup, LookupLimits};
 use crate::response_cache::{CacheLimits, ResponseCache};
 use crate::services::assigners::{ClerkConfig, FlagsConfig};
@@ -27,7 +27,7 @@ use crate::services::server_pools::{PoolConfig, ServerPool};
 use crate::services::trace_export::CollectorUrl;
 use crate::tables::LookupTable;
 
-/// What has to run beside a proxy.
+/// The settings of all services of a proxy.
 #[derive(Clone, Debug)]
 pub struct ServicePlan {
     /// The clerks of the jobs.
@@ -55,7 +55,7 @@ pub struct ServicePlan {
 /// A way for callers to prove who they are.
 #[derive(Clone, Debug)]
 pub struct AuthPlan {
-    /// The place of the proof in a request.
+    /// The location of the proof in a request.
     pub from: CredentialSource,
     /// The proof.
     pub proof: ProofPlan,
@@ -70,7 +70,7 @@ pub enum ProofPlan {
     TokenOf(TokenRules, KeysAddress),
     /// An API key.
     ApiKey(Arc<ApiKeys>),
-    /// Whatever this service accepts.
+    /// Any request that this service accepts.
     Service(AuthServiceConfig),
 }
 
@@ -78,7 +78,7 @@ pub enum ProofPlan {
 pub type KeysAddress = (ServiceUrl, Option<Arc<UpstreamTls>>);
 
 impl ServicePlan {
-    /// Returns services that ask nobody, for a look at a configuration.
+    /// Returns services that make no calls, to inspect a configuration.
     pub fn idle(&self) -> Result<RunningServices, UserError> {
         let idle = |job: &JobName| Clerk::follow_hub(&Hub::new(), job.clone());
         let clerks = self.clerks.keys().map(idle).collect::<Result<Vec<_>, StartError>>();
@@ -93,7 +93,7 @@ impl ServicePlan {
         services.lookups = lookups
             .map(|(name, (_, limits))| (name.clone(), Lookup::idle(name, *limits)))
             .collect();
-        let keys = |_: &KeysAddress| TokenKeys::fetched(FETCH_PAUSE).0;
+        let keys = |_: &KeysAddress| TokenKeys::fetched(FETCH_INTERVAL_MIN).0;
         let service = |AuthServiceConfig { url, subject, within, .. }: &AuthServiceConfig| {
             AuthService::with_queue(url.to_string(), subject.clone(), *within).0
         };
@@ -124,7 +124,7 @@ impl AuthPlan {
     }
 }
 
-/// Returns what is known of regions.
+/// Builds the gateways from the proxy's own region to others.
 pub fn gateways((home, others): &(Region, Vec<Gateway>)) -> Result<Gateways, UserError> {
     Gateways::new(home.clone(), others.clone())
         .map_err(|error| UserError::new("these gateways cannot be used").because(error))

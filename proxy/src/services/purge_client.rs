@@ -14,13 +14,13 @@ use tracing::warn;
 /// The most purges in a call.
 const BATCH_MAX: usize = 64;
 /// The time between two calls. Each brings a document to all proxies.
-const CALL_PAUSE: Duration = Duration::from_millis(50);
+const CALL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for one assigner node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often each assigner node is asked.
 const ROUNDS: usize = 3;
 /// The time between two rounds. An election of a leader takes about as long.
-const ROUND_PAUSE: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends purges to the first assigner node that takes them, until the cache is gone.
 pub(super) async fn run(
@@ -43,7 +43,7 @@ pub(super) async fn run(
                 "No assigner took a purge; other proxies keep the responses until they are stale"
             );
         }
-        sleep(CALL_PAUSE).await;
+        sleep(CALL_INTERVAL).await;
     }
 }
 
@@ -55,15 +55,15 @@ async fn send(
     let mut why = "no assigner is known".to_owned();
     for round in 0..ROUNDS {
         if round > 0 {
-            sleep(ROUND_PAUSE).await;
+            sleep(ROUND_INTERVAL).await;
         }
         for assigner in assigners {
             let call = async {
                 let channel =
                     connector.connect(assigner).await.map_err(|error| error.to_string())?;
                 let mut admin = AdminClient::with_interceptor(channel, connector.authorize());
-                let answer = admin.purge(request.clone()).await;
-                answer.map(drop).map_err(|status| status.message().to_owned())
+                let response = admin.purge(request.clone()).await;
+                response.map(drop).map_err(|status| status.message().to_owned())
             };
             match timeout(CALL_TIMEOUT, call).await {
                 Ok(Ok(())) => return Ok(()),

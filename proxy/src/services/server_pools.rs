@@ -1,7 +1,7 @@
 //! Fixed pools: servers that the configuration names and that nobody shards. Each is a job of this
 //! proxy's own, whose assignment is made here: every healthy server serves every key. So the choice
-//! among servers, outliers, second tries, connections and metrics are those of jobs, and there is
-//! one way to forward.
+//! among servers, outliers, retries, connections and metrics are those of jobs, and there is one
+//! way to forward.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -27,14 +27,14 @@ use tracing::{info, warn};
 use crate::active_config::RunningServices;
 use crate::metrics::stats::{PoolServer, PoolServers};
 
-/// With less than one of so many healthy, all are asked: then it is most likely the checks that are
-/// wrong, and some answer is better than none (Envoy's panic threshold, a half).
+/// If under half of the servers are healthy, all get requests. Then the checks are most likely
+/// wrong, and some response is better than none. This is Envoy's panic threshold.
 const PANIC_DIVISOR: usize = 2;
 
 /// The servers of a pool, and their health checks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolConfig {
-    /// Where the servers are.
+    /// The addresses of the servers.
     pub servers: Vec<Address>,
     /// The transport to them.
     pub transport: UpstreamTransport,
@@ -42,21 +42,31 @@ pub struct PoolConfig {
     pub health: Option<HealthCheckSchedule>,
 }
 
-/// A pool that runs: its servers are watched for as long as this lives.
+/// A running pool. Its health checks run until it is dropped.
 pub struct ServerPool {
     clerk: Clerk,
     servers: watch::Receiver<Arc<PoolServers>>,
-    // Ends with it.
+    // Dropping the set aborts the checks.
     _checks: JoinSet<()>,
 }
 
-/// A pool's servers, and who is told how they are.
+/// The health of a pool's servers, and the channels that publish it.
 struct PoolHealth {
     pool: JobName,
     servers: PoolServers,
     number: u64,
     hub: Hub,
     publish_servers: watch::Sender<Arc<PoolServers>>,
+}
+
+/// The result of one health check.
+struct ProbeResult {
+    /// The server's index in the pool.
+    index: usize,
+    /// Whether the server counts as healthy after this check.
+    is_healthy: bool,
+    /// The reason why this check failed, if it did.
+    error: Option<String>,
 }
 
 impl PoolConfig {
@@ -84,20 +94,22 @@ impl ServerPool {
         let addresses = config.servers.iter().cloned();
         let servers = addresses.map(|address| PoolServer { address, fault: None });
         let servers = PoolServers { servers: servers.collect(), is_panic: false };
-        let (tell, told) = watch::channel(Arc::default());
-        let mut desk =
-            PoolHealth { pool: pool.clone(), servers, number: 0, hub, publish_servers: tell };
-        desk.publish();
+        let (sender, receiver) = watch::channel(Arc::default());
+        let mut health =
+            PoolHealth { pool: pool.clone(), servers, number: 0, hub, publish_servers: sender };
+        health.publish();
         let mut checks = JoinSet::new();
         match config.health.clone() {
-            Some(rounds) => checks.spawn(watch_health(desk, rounds, config.transport.tls.clone())),
-            // Nothing will change, but those who follow would take a hub that is gone for the end.
+            Some(schedule) => {
+                checks.spawn(watch_health(health, schedule, config.transport.tls.clone()))
+            }
+            // Nothing will change, but the hub has to stay alive, or its followers would stop.
             None => checks.spawn(async move {
-                let _desk = desk;
+                let _health = health;
                 pending::<()>().await;
             }),
         };
-        Ok(Self { clerk, servers: told, _checks: checks })
+        Ok(Self { clerk, servers: receiver, _checks: checks })
     }
 
     /// Lets the workers use the pool.
@@ -107,53 +119,50 @@ impl ServerPool {
     }
 }
 
-/// Asks every server again and again, each in its own time.
+/// Probes every server periodically, each in a task of its own.
 async fn watch_health(
-    mut desk: PoolHealth,
-    rounds: HealthCheckSchedule,
+    mut health: PoolHealth,
+    schedule: HealthCheckSchedule,
     tls: Option<Arc<UpstreamTls>>,
 ) {
-    let servers = desk.servers.servers.iter().map(|server| server.address.clone());
-    let (tell, mut told) = mpsc::channel(desk.servers.servers.len());
+    let servers = health.servers.servers.iter().map(|server| server.address.clone());
+    let (sender, mut receiver) = mpsc::channel(health.servers.servers.len());
     let mut checks = JoinSet::new();
-    for (place, server) in servers.enumerate() {
-        let rounds = rounds.clone();
+    for (index, server) in servers.enumerate() {
+        let schedule = schedule.clone();
         let tls = tls.clone();
-        let tell = tell.clone();
+        let sender = sender.clone();
         checks.spawn(async move {
-            let mut tick = interval(rounds.every);
+            let mut tick = interval(schedule.every);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let mut judge = HealthTracker::assume_healthy(rounds.thresholds);
+            let mut tracker = HealthTracker::assume_healthy(schedule.thresholds);
             loop {
                 tick.tick().await;
-                let asked =
-                    rounds.check.probe_with_tls(&server, tls.as_ref(), rounds.timeout).await;
-                let is_healthy = judge.record(asked.is_ok());
-                if tell
-                    .send((place, is_healthy, asked.err().map(|why| why.to_string())))
-                    .await
-                    .is_err()
-                {
+                let probe =
+                    schedule.check.probe_with_tls(&server, tls.as_ref(), schedule.timeout).await;
+                let is_healthy = tracker.record(probe.is_ok());
+                let error = probe.err().map(|why| why.to_string());
+                if sender.send(ProbeResult { index, is_healthy, error }).await.is_err() {
                     return;
                 }
             }
         });
     }
-    drop(tell);
-    while let Some((place, is_healthy, why)) = told.recv().await {
-        desk.record(place, is_healthy, why);
+    drop(sender);
+    while let Some(result) = receiver.recv().await {
+        health.record(result);
     }
 }
 
 impl PoolHealth {
-    /// Takes in what a server counts as, and what its last check had to say.
-    fn record(&mut self, place: usize, is_healthy: bool, why: Option<String>) {
-        let server = &mut self.servers.servers[place];
-        let fault = match (is_healthy, why) {
+    /// Records the result of a probe, and publishes a change of the server's health.
+    fn record(&mut self, ProbeResult { index, is_healthy, error }: ProbeResult) {
+        let server = &mut self.servers.servers[index];
+        let fault = match (is_healthy, error) {
             (true, _) => None,
             // The check was good, but not often enough in a row.
             (false, None) => server.fault.clone(),
-            (false, why) => why,
+            (false, error) => error,
         };
         if server.fault.is_none() == fault.is_none() {
             return;
@@ -168,7 +177,7 @@ impl PoolHealth {
         self.publish();
     }
 
-    /// Has requests go to the servers that are healthy; to all where hardly any is.
+    /// Publishes an assignment to the healthy servers, or in a panic to all servers.
     fn publish(&mut self) {
         let PoolServers { servers, is_panic } = &mut self.servers;
         let healthy = servers.iter().filter(|server| server.fault.is_none()).count();
@@ -202,17 +211,18 @@ impl PoolHealth {
     }
 }
 
-/// A number for a server that no session of a cluster has: those are counted from one.
+/// Returns a session ID for a server. The top bit sets it apart from a cluster's sessions, which
+/// count from one.
 fn session(pool: &JobName, address: &Address) -> SessionId {
     let mut hasher = DefaultHasher::new();
     (pool.as_str(), address.as_str()).hash(&mut hasher);
     SessionId(hasher.finish() | 1 << 63)
 }
 
-/// A name that tasks may have, of an address that may have other letters.
+/// Turns an address into a valid task name.
 fn name(address: &Address) -> TaskName {
-    let fits = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
-    let name: String = address.as_str().chars().map(fits).take(NAME_MAX_BYTES).collect();
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
+    let name: String = address.as_str().chars().map(sanitize).take(NAME_MAX_BYTES).collect();
     format!("s{name}").parse().expect("letters, digits, dots and dashes are a name")
 }
 

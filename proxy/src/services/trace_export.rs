@@ -1,7 +1,7 @@
 //! Exports a proxy's spans by OTLP over gRPC, in batches, to a collector.
 //!
-//! A collector that is not there costs a counter, and what was to be exported: no request waits,
-//! and nothing is sent twice.
+//! If the collector is unavailable, spans are dropped and counted. No request waits, and nothing is
+//! sent twice.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use crate::trace::{ExportMessage, SpanQueue, TraceSpan};
 
 /// Spans in one message: far below the 4 MiB that collectors take.
 const BATCH_MAX: usize = 512;
-/// How long spans wait for others to go with.
+/// How long spans wait for a batch to fill.
 const BATCH_WAIT: Duration = Duration::from_secs(1);
-/// How long a collector is given to take them.
-const EXPORT_WAIT: Duration = Duration::from_secs(10);
+/// The timeout of an export.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The address of a collector, which takes OTLP over gRPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,38 +55,38 @@ impl FromStr for CollectorUrl {
 
 const NO_COLLECTOR: &str = "is no collector of traces: give http://HOST:PORT, where it takes OTLP over gRPC, such as http://127.0.0.1:4317";
 
-/// Starts to export to a collector, and returns the queue of its spans. Ends when nobody has the
-/// queue any more.
+/// Starts to export to a collector, and returns the queue of its spans. Ends when the last
+/// `SpanQueue` is dropped.
 pub(super) fn start(CollectorUrl(url): &CollectorUrl, instance: String) -> SpanQueue {
     let endpoint = Endpoint::from_shared(url.clone()).expect("it was checked");
-    let channel = endpoint.connect_timeout(EXPORT_WAIT).timeout(EXPORT_WAIT).connect_lazy();
-    let (sink, handed) = SpanQueue::new();
-    // It must not keep its own queue open.
+    let channel = endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
+    let (sink, messages) = SpanQueue::new();
+    // The exporter gets only the counters, because a clone of `sink` would keep the queue open.
     let counts = Arc::clone(&sink.counts);
-    tokio::spawn(run(channel, handed, counts, instance));
+    tokio::spawn(run(channel, messages, counts, instance));
     sink
 }
 
 async fn run(
     channel: Channel,
-    mut handed: mpsc::Receiver<ExportMessage>,
+    mut messages: mpsc::Receiver<ExportMessage>,
     counts: Arc<OutputCounts>,
     instance: String,
 ) {
     let mut collector = TraceServiceClient::new(channel);
-    let mut was_told = false;
-    while let Some(first) = handed.recv().await {
-        let (batch, flush) = gather(first, &mut handed).await;
+    let mut is_error_logged = false;
+    while let Some(first) = messages.recv().await {
+        let (batch, flush) = gather(first, &mut messages).await;
         let count = batch.len() as u64;
         if count > 0 {
             match export(&mut collector, batch, &instance).await {
                 Ok(()) => {
                     counts.written.fetch_add(count, Relaxed);
-                    was_told = false;
+                    is_error_logged = false;
                 }
                 Err(status) => {
                     counts.failed.fetch_add(count, Relaxed);
-                    if !std::mem::replace(&mut was_told, true) {
+                    if !std::mem::replace(&mut is_error_logged, true) {
                         warn!(error = chain(&status), "Spans could not be exported");
                     }
                 }
@@ -96,10 +96,10 @@ async fn run(
     }
 }
 
-/// Takes what comes within a while, up to a batch.
+/// Collects spans until the batch is full, `BATCH_WAIT` has passed or a flush is requested.
 async fn gather(
     first: ExportMessage,
-    handed: &mut mpsc::Receiver<ExportMessage>,
+    messages: &mut mpsc::Receiver<ExportMessage>,
 ) -> (Vec<TraceSpan>, Option<oneshot::Sender<()>>) {
     let deadline = Instant::now() + BATCH_WAIT;
     let mut batch = Vec::new();
@@ -112,7 +112,7 @@ async fn gather(
         if batch.len() >= BATCH_MAX {
             break;
         }
-        next = timeout_at(deadline, handed.recv()).await.ok().flatten();
+        next = timeout_at(deadline, messages.recv()).await.ok().flatten();
     }
     (batch, None)
 }
@@ -206,9 +206,9 @@ mod tests {
     async fn spans_of_a_request_reach_a_collector() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (tell, mut exports) = mpsc::unbounded_channel();
+        let (export_sender, mut exports) = mpsc::unbounded_channel();
         let server = tonic::transport::Server::builder()
-            .add_service(TraceServiceServer::new(Collector(tell)));
+            .add_service(TraceServiceServer::new(Collector(export_sender)));
         let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
         let sink = start(&format!("http://{address}").parse().unwrap(), "p1".to_owned());
@@ -233,9 +233,9 @@ mod tests {
             .header("traceparent", format!("00-{trace}-{parent}-01"))
             .body(http_body_util::Empty::<Bytes>::new())
             .unwrap();
-        let answer = within("an answer", sender.send_request(request)).await.unwrap();
-        assert_eq!(answer.status(), 503);
-        drop(answer.into_body().collect().await);
+        let response = within("an answer", sender.send_request(request)).await.unwrap();
+        assert_eq!(response.status(), 503);
+        drop(response.into_body().collect().await);
 
         let export = within("an export", exports.recv()).await.unwrap();
         let [group] = &export.resource_spans[..] else { panic!("{export:?}") };
@@ -256,9 +256,9 @@ mod tests {
             ("GET kv", 2, Some(pb::Status { code: 2 }))
         );
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
-        let said = |name| named(&span.attributes, name);
-        assert_eq!(said("http.response.status_code").as_deref(), Some("503"));
-        assert_eq!(said("url.path").as_deref(), Some("/kv/a"));
+        let attribute = |name| named(&span.attributes, name);
+        assert_eq!(attribute("http.response.status_code").as_deref(), Some("503"));
+        assert_eq!(attribute("url.path").as_deref(), Some("/kv/a"));
 
         // A collector that has gone costs a counter, and no more.
         serving.abort();

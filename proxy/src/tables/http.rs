@@ -24,19 +24,19 @@ use mandoline_upstream::tls::UpstreamTls;
 use serde_json::Value;
 
 use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
-use crate::tables::remote::{self, RemoteTable, down};
+use crate::tables::remote::{self, RemoteTable, unavailable};
 
 /// The most concurrent queries to a service. One that hangs must not block the others, and the
 /// service may have other clients.
 const CONNECTIONS: usize = 16;
 /// The longest response to read. JSON responses may have more than the translation.
-const ANSWER_MAX_BYTES: usize = 64 << 10;
+const RESPONSE_MAX_BYTES: usize = 64 << 10;
 
 /// A table behind an HTTP service.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpTable {
     url: LookupUrl,
-    field: Option<AnswerField>,
+    field: Option<ResponseField>,
     tls: Option<Arc<UpstreamTls>>,
 }
 
@@ -56,7 +56,7 @@ impl HttpTable {
     /// the whole response), and the TLS settings.
     pub fn new(
         url: LookupUrl,
-        field: Option<AnswerField>,
+        field: Option<ResponseField>,
         tls: Option<Arc<UpstreamTls>>,
     ) -> Result<Self, HttpTableError> {
         match (url.service.is_secure, &tls) {
@@ -72,7 +72,7 @@ impl HttpTable {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LookupUrl {
     service: ServiceUrl,
-    /// The text around the places of the key. `is_in_path` is true if the first place is in the
+    /// The text around the `{key}` placeholders. `is_in_path` is true if the first one is in the
     /// path.
     pieces: Vec<Box<str>>,
     is_in_path: bool,
@@ -92,8 +92,8 @@ impl FromStr for LookupUrl {
         let service: ServiceUrl = text.parse().map_err(|_| bad())?;
         let target = service.target.to_string();
         let pieces: Vec<Box<str>> = target.split("{key}").map(Into::into).collect();
-        let may_be = |b: u8| b.is_ascii_graphic() && !matches!(b, b'{' | b'}');
-        if pieces.len() < 2 || !pieces.iter().all(|piece| piece.bytes().all(may_be)) {
+        let is_allowed = |b: u8| b.is_ascii_graphic() && !matches!(b, b'{' | b'}');
+        if pieces.len() < 2 || !pieces.iter().all(|piece| piece.bytes().all(is_allowed)) {
             return Err(bad());
         }
         let is_in_path = !pieces[0].contains('?');
@@ -105,13 +105,14 @@ impl LookupUrl {
     /// Returns the request target. Returns `None` if the service could read the key as several
     /// parts of its path.
     fn target(&self, key: &[u8]) -> Option<String> {
-        let climbs = matches!(key, b"." | b"..") || key.iter().any(|b| matches!(b, b'/' | b'\\'));
-        if self.is_in_path && climbs {
+        let may_traverse =
+            matches!(key, b"." | b"..") || key.iter().any(|b| matches!(b, b'/' | b'\\'));
+        if self.is_in_path && may_traverse {
             return None;
         }
         let mut target = String::new();
-        for (place, piece) in self.pieces.iter().enumerate() {
-            if place > 0 {
+        for (index, piece) in self.pieces.iter().enumerate() {
+            if index > 0 {
                 // RFC 3986, 2.3.
                 let is_plain = |b: &u8| b.is_ascii_alphanumeric() || b"-._~".contains(b);
                 percent_encode(key, is_plain, &mut target);
@@ -128,20 +129,20 @@ impl fmt::Display for LookupUrl {
     }
 }
 
-/// The place of the answer in a JSON response: a pointer such as `/shard` (RFC 6901).
+/// The location of the answer in a JSON response: a pointer such as `/shard` (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AnswerField {
+pub struct ResponseField {
     text: Box<str>,
     from: KeyFrom,
 }
 
 const NOT_A_POINTER: &str = "is not a JSON pointer: use one such as /shard or /shop/shard";
 
-impl TextForm for AnswerField {
+impl TextForm for ResponseField {
     const PATTERN: Option<&str> = Some(r"^/[^(),]*$");
 }
 
-impl FromStr for AnswerField {
+impl FromStr for ResponseField {
     type Err = InvalidText;
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
@@ -155,11 +156,11 @@ impl FromStr for AnswerField {
     }
 }
 
-impl AnswerField {
+impl ResponseField {
     fn find(&self, body: &[u8]) -> TableAnswer {
         let (head, ()) = Request::new(()).into_parts();
-        let asked = KeyInput { head: &head, host: None, client: None, body: Some(body) };
-        match self.from.bytes_in(&asked) {
+        let input = KeyInput { head: &head, host: None, client: None, body: Some(body) };
+        match self.from.bytes_in(&input) {
             Ok(answer) => Ok(Some(answer)),
             Err(KeyError::NoKey) if self.is_null(body) => Ok(None),
             Err(KeyError::NoKey) => Err(LookupError::Unavailable(format!(
@@ -180,8 +181,8 @@ impl AnswerField {
     fn is_null(&self, body: &[u8]) -> bool {
         let Ok(answer) = serde_json::from_slice::<Value>(body) else { return false };
         let ends = self.text.match_indices('/').skip(1).map(|(at, _)| at);
-        let mut ways = ends.chain([self.text.len()]).map(|end| &self.text[..end]);
-        ways.any(|way| answer.pointer(way).is_some_and(Value::is_null))
+        let mut pointers = ends.chain([self.text.len()]).map(|end| &self.text[..end]);
+        pointers.any(|pointer| answer.pointer(pointer).is_some_and(Value::is_null))
     }
 }
 
@@ -202,7 +203,7 @@ fn line(body: &[u8]) -> TableAnswer {
 
 /// Returns true if a response is compressed, by its `content-encoding` or by the first bytes of
 /// gzip.
-fn is_packed(coding: Option<&HeaderValue>, body: &[u8]) -> bool {
+fn is_compressed(coding: Option<&HeaderValue>, body: &[u8]) -> bool {
     let is_plain = |coding: &HeaderValue| {
         let coding = coding.as_bytes().trim_ascii();
         coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")
@@ -221,10 +222,10 @@ impl RemoteTable for HttpTable {
 
     async fn connect(&self) -> Result<Self::Connection, LookupError> {
         let connected = connect(&self.url.service.endpoint, self.tls.as_deref()).await;
-        connected.map_err(|error| down(&error))
+        connected.map_err(|error| unavailable(&error))
     }
 
-    async fn ask(&self, connection: &mut Self::Connection, key: &[u8]) -> TableAnswer {
+    async fn query(&self, connection: &mut Self::Connection, key: &[u8]) -> TableAnswer {
         let Self { url, field, .. } = self;
         let Some(target) = url.target(key) else { return Ok(None) };
         let request = Request::get(target)
@@ -233,11 +234,12 @@ impl RemoteTable for HttpTable {
             .header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"))
             .body(Empty::new())
             .expect("all parts of the request are valid");
-        connection.ready().await.map_err(|error| down(&error))?;
-        let response = connection.send_request(request).await.map_err(|error| down(&error))?;
+        connection.ready().await.map_err(|error| unavailable(&error))?;
+        let response =
+            connection.send_request(request).await.map_err(|error| unavailable(&error))?;
         let status = response.status();
         let coding = response.headers().get(header::CONTENT_ENCODING).cloned();
-        let reading = Limited::new(response.into_body(), ANSWER_MAX_BYTES).collect().await;
+        let reading = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
         let body = reading
             .map_err(|error| {
                 LookupError::Unavailable(format!("its answer cannot be read: {error}"))
@@ -245,7 +247,7 @@ impl RemoteTable for HttpTable {
             .to_bytes();
         match (status, field) {
             (StatusCode::NOT_FOUND, _) => Ok(None),
-            (StatusCode::OK, _) if is_packed(coding.as_ref(), &body) => {
+            (StatusCode::OK, _) if is_compressed(coding.as_ref(), &body) => {
                 Err(LookupError::Unavailable(
                     "its answer is compressed, although the request asked for none".to_owned(),
                 ))
@@ -309,9 +311,11 @@ mod tests {
         assert_eq!(line(b"1\n2\n"), Err(LookupError::TwoAnswers));
         assert!(matches!(line(b"\n<!doctype html>\n<p>Log in"), Err(LookupError::Unavailable(_))));
         let coding = |text: &'static str| Some(HeaderValue::from_static(text));
-        assert!(is_packed(coding("gzip").as_ref(), b"x") && is_packed(None, &[0x1f, 0x8b, 8]));
-        assert!(!is_packed(coding("identity").as_ref(), b"x") && !is_packed(None, b"x"));
-        let field: AnswerField = "/shop/shard".parse().unwrap();
+        assert!(
+            is_compressed(coding("gzip").as_ref(), b"x") && is_compressed(None, &[0x1f, 0x8b, 8])
+        );
+        assert!(!is_compressed(coding("identity").as_ref(), b"x") && !is_compressed(None, b"x"));
+        let field: ResponseField = "/shop/shard".parse().unwrap();
         for (body, wanted) in [
             (&br#"{"shop": {"shard": 7}}"#[..], Ok(Some(b"7".to_vec()))),
             (br#"{"shop": {"shard": "eu-1", "x": []}}"#, Ok(Some(b"eu-1".to_vec()))),
@@ -332,7 +336,7 @@ mod tests {
             assert!(matches!(field.find(bad), Err(LookupError::Unavailable(_))), "{bad:?}");
         }
         for bad in ["shard", "", "/a)", "/a, host", "(/a"] {
-            assert!(bad.parse::<AnswerField>().is_err(), "{bad}");
+            assert!(bad.parse::<ResponseField>().is_err(), "{bad}");
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) trait RemoteTable: 'static {
     fn connect(&self) -> impl Future<Output = Result<Self::Connection, LookupError>>;
 
     /// Queries the table for a key.
-    fn ask(
+    fn query(
         &self,
         connection: &mut Self::Connection,
         key: &[u8],
@@ -39,69 +39,69 @@ pub(super) trait RemoteTable: 'static {
     }
 }
 
-/// Answers the queued keys until no request can ask any more, over at most `most` connections.
-pub(super) async fn serve<R: RemoteTable>(remote: R, most: usize, queue: LookupQueue) {
-    let LookupQueue { mut asked, cache, within } = queue;
+/// Answers the queued keys until the queue closes, over at most `max_connections` connections.
+pub(super) async fn serve<R: RemoteTable>(remote: R, max_connections: usize, queue: LookupQueue) {
+    let LookupQueue { mut keys, cache, within } = queue;
     let remote = Rc::new(remote);
-    let kept: Rc<RefCell<Vec<R::Connection>>> = Rc::default();
-    let places = Arc::new(Semaphore::new(most));
+    let idle: Rc<RefCell<Vec<R::Connection>>> = Rc::default();
+    let permits = Arc::new(Semaphore::new(max_connections));
     // Dropping this set ends all tasks.
     let mut tasks = JoinSet::new();
-    let watching = Rc::clone(&remote);
-    let answers = Arc::clone(&cache);
-    tasks.spawn_local(async move { watching.watch(&answers).await });
+    let watcher = Rc::clone(&remote);
+    let watched_cache = Arc::clone(&cache);
+    tasks.spawn_local(async move { watcher.watch(&watched_cache).await });
     loop {
-        let place =
-            Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-        let Some(key) = asked.recv().await else { return };
+        let permit =
+            Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        let Some(key) = keys.recv().await else { return };
         while tasks.try_join_next().is_some() {}
         let remote = Rc::clone(&remote);
-        let kept = Rc::clone(&kept);
+        let idle = Rc::clone(&idle);
         let cache = Arc::clone(&cache);
         tasks.spawn_local(async move {
-            lock(&cache).mark_asked(&key, Instant::now());
+            lock(&cache).begin_query(&key, Instant::now());
             loop {
-                let asking = timeout(within, ask(&*remote, &kept, &key));
-                let found = asking.await.unwrap_or(Err(LookupError::TimedOut));
+                let attempt = timeout(within, query(&*remote, &idle, &key));
+                let found = attempt.await.unwrap_or(Err(LookupError::TimedOut));
                 let is_complete = lock(&cache).answer(&key, found, Instant::now());
                 if is_complete {
                     break;
                 }
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
 /// Runs one query. If a reused connection turns out to be closed, it repeats the query on a new
 /// one.
-async fn ask<R: RemoteTable>(
+async fn query<R: RemoteTable>(
     remote: &R,
-    kept: &RefCell<Vec<R::Connection>>,
+    idle: &RefCell<Vec<R::Connection>>,
     key: &[u8],
 ) -> TableAnswer {
-    let known = kept.borrow_mut().pop();
+    let known = idle.borrow_mut().pop();
     if let Some(mut connection) = known {
-        let found = remote.ask(&mut connection, key).await;
+        let found = remote.query(&mut connection, key).await;
         if R::is_usable(&connection) {
-            kept.borrow_mut().push(connection);
+            idle.borrow_mut().push(connection);
             return found;
         }
         if !matches!(found, Err(LookupError::Unavailable(_))) {
             return found;
         }
         // The other idle connections are as old.
-        kept.borrow_mut().clear();
+        idle.borrow_mut().clear();
     }
     let mut connection = remote.connect().await?;
-    let found = remote.ask(&mut connection, key).await;
+    let found = remote.query(&mut connection, key).await;
     if R::is_usable(&connection) {
-        kept.borrow_mut().push(connection);
+        idle.borrow_mut().push(connection);
     }
     found
 }
 
 /// Returns an error with all its causes.
-pub(super) fn down(error: &dyn std::error::Error) -> LookupError {
+pub(super) fn unavailable(error: &dyn std::error::Error) -> LookupError {
     LookupError::Unavailable(chain(error))
 }

@@ -23,11 +23,11 @@ pub struct ShieldLimit {
     pub(crate) name: Arc<str>,
     /// The requests that it is for.
     pub(crate) conditions: RequestConditions,
-    /// What makes two requests count together. Limits with the same parts share them.
+    /// Requests count together if they agree in these parts. Limits with the same parts share them.
     pub(crate) by: Arc<[LimitBy]>,
     /// The limit itself.
     pub(crate) amount: LimitAmount,
-    /// True if it only says what it would do.
+    /// True if the decision is only reported, and not enforced.
     pub is_dry_run: bool,
     /// True if clients with a pass may go on beyond it, and others get the challenge.
     pub is_challenge: bool,
@@ -52,7 +52,7 @@ pub enum LimitAmount {
     Concurrent(u32),
 }
 
-/// A part of what makes two requests count together.
+/// A part of a request by which a limit tells clients apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LimitBy {
     /// The client's network: this many bits of an IPv4 and of an IPv6 address.
@@ -87,8 +87,8 @@ impl LimitAmount {
     pub fn rate(name: &str, rate: RequestRate, burst: Option<u32>) -> Self {
         let burst = burst.unwrap_or_else(|| rate.requests());
         let limit = RateLimit::new(rate, burst);
-        // A client compares the quota with what is left, so it is never less than what may come at
-        // once.
+        // A client compares the quota with its remaining requests, so the quota is at least the
+        // burst.
         let (quota, window) = match burst > rate.requests() {
             true => (burst, Duration::from_nanos(limit.interval()) * burst),
             false => (rate.requests(), rate.period()),
@@ -142,10 +142,10 @@ impl fmt::Display for ShieldLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.amount {
             LimitAmount::Rate { rate, .. } => write!(f, "{rate}")?,
-            LimitAmount::Concurrent(most) => write!(f, "{most} at a time")?,
+            LimitAmount::Concurrent(max) => write!(f, "{max} at a time")?,
         }
-        for (place, by) in self.by.iter().enumerate() {
-            write!(f, "{}{by}", if place == 0 { " for each " } else { " and " })?;
+        for (index, by) in self.by.iter().enumerate() {
+            write!(f, "{}{by}", if index == 0 { " for each " } else { " and " })?;
         }
         Ok(())
     }
@@ -174,9 +174,8 @@ impl FromStr for LimitBy {
         }
         if let Some(bits) = text.strip_prefix("network:") {
             let (v4, v6) = bits.split_once('/').ok_or_else(refuse)?;
-            let bits = |bits: &str, most| {
-                bits.trim().parse().ok().filter(|bits| (1..=most).contains(bits))
-            };
+            let bits =
+                |bits: &str, max| bits.trim().parse().ok().filter(|bits| (1..=max).contains(bits));
             let (v4, v6) = bits(v4, 32).zip(bits(v6, 128)).ok_or_else(refuse)?;
             return Ok(Self::Network { v4, v6 });
         }

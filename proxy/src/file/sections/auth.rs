@@ -89,14 +89,14 @@ struct ServiceSection {
     /// The header of the service's response that names the caller.
     subject: Option<FieldName>,
     /// How long the service may take, 1ms to 24h, before the client gets a 503.
-    #[serde(default = "usual_timeout", with = "AsDuration")]
+    #[serde(default = "default_timeout", with = "AsDuration")]
     timeout: Duration,
     /// The TLS settings for an `https` URL. By default the system's CAs apply.
     tls: Option<TaskTlsSection>,
 }
 
-/// The usual time for a service to decide.
-const fn usual_timeout() -> Duration {
+/// The default time for a service to decide.
+const fn default_timeout() -> Duration {
     Duration::from_secs(1)
 }
 
@@ -104,7 +104,7 @@ impl AuthSection {
     /// Returns the method.
     pub(crate) fn method(&self, texts: &NamedTexts) -> Result<AuthPlan, UserError> {
         let given = self.from.clone().map(|Text(from)| CredentialSource::Part(from));
-        let (proof, usual) = match (&self.jwt, &self.api_keys, &self.service) {
+        let (proof, default_source) = match (&self.jwt, &self.api_keys, &self.service) {
             (None, None, Some(service)) if given.is_none() => {
                 (service.proof(&texts.folder)?, CredentialSource::Bearer)
             }
@@ -129,7 +129,7 @@ impl AuthSection {
                 "use a header or a cookie: the proxy checks who calls before it reads a body",
             ));
         }
-        Ok(AuthPlan { from: given.unwrap_or(usual), proof })
+        Ok(AuthPlan { from: given.unwrap_or(default_source), proof })
     }
 
     /// Returns its settings for TLS.
@@ -159,7 +159,7 @@ impl JwtSection {
             audiences: self.audiences.clone(),
             subject: self.subject.clone(),
         };
-        // What has a checksum never changes, so it is fetched once.
+        // A key set with a checksum never changes, so it is fetched once.
         if self.keys.contains("://") && RemoteText::parse(&self.keys).is_none() {
             let url: ServiceUrl = self.keys.parse().map_err(UserError::new)?;
             let tls = tls_to(&url, url.is_secure, self.tls.as_ref(), &texts.folder)?;
@@ -178,7 +178,7 @@ impl JwtSection {
 }
 
 impl ServiceSection {
-    fn proof(&self, beside: &Path) -> Result<ProofPlan, UserError> {
+    fn proof(&self, base_dir: &Path) -> Result<ProofPlan, UserError> {
         let Text(url) = self.url.clone();
         let is_secure = matches!(&url, AuthServiceUrl::Http(url) if url.is_secure);
         let within = self.timeout;
@@ -186,7 +186,7 @@ impl ServiceSection {
             return Err(UserError::new(format!("timeout is {within:?}: give 1ms to 24h")));
         }
         let config = AuthServiceConfig {
-            tls: tls_to(&url, is_secure, self.tls.as_ref(), beside)?,
+            tls: tls_to(&url, is_secure, self.tls.as_ref(), base_dir)?,
             url,
             subject: self.subject.clone().map(|FieldName(HeaderKey(name))| name),
             within,
@@ -252,10 +252,10 @@ pub(crate) struct VerifiedHeadersSection {
 }
 
 impl VerifiedHeadersSection {
-    /// Returns the headers. A relative path starts at the folder `beside`.
-    pub(crate) fn headers(&self, beside: &Path) -> Result<VerifiedHeaders, UserError> {
+    /// Returns the headers. A relative path starts at the folder `base_dir`.
+    pub(crate) fn headers(&self, base_dir: &Path) -> Result<VerifiedHeaders, UserError> {
         let signer = self.signing_key.as_ref().map(|file| {
-            let file = beside.join(file);
+            let file = base_dir.join(file);
             let signer = AssertionSigner::from_pem(yaml_file::read_text(&file)?.as_bytes());
             signer.map(Arc::new).map_err(|error| {
                 UserError::new(format!("{} cannot sign", file.display())).because(error)

@@ -27,14 +27,16 @@ pub(crate) struct CacheMemorySection {
 impl CacheMemorySection {
     /// Returns the limits of the cache.
     pub(crate) fn limits(self) -> Result<CacheLimits, UserError> {
-        let usual = CacheLimits::default();
-        let bytes = self.memory.map_or(usual.bytes, |ByteSize(bytes)| bytes);
-        let longest = bytes / 8;
-        let usual_response = longest.min(usual.response_bytes as u64);
-        let response_bytes = self.response_bytes.map_or(usual_response, |ByteSize(given)| given);
-        if response_bytes > longest {
-            return Err(UserError::new("response_cache: response_bytes is too large")
-                .because(format!("it can be an eighth of memory, which is {longest} bytes")));
+        let defaults = CacheLimits::default();
+        let bytes = self.memory.map_or(defaults.bytes, |ByteSize(bytes)| bytes);
+        let max_response_bytes = bytes / 8;
+        let default_response_bytes = max_response_bytes.min(defaults.response_bytes as u64);
+        let response_bytes =
+            self.response_bytes.map_or(default_response_bytes, |ByteSize(given)| given);
+        if response_bytes > max_response_bytes {
+            return Err(UserError::new("response_cache: response_bytes is too large").because(
+                format!("it can be an eighth of memory, which is {max_response_bytes} bytes"),
+            ));
         }
         if response_bytes == 0 {
             return Err(UserError::new("response_cache: no response has room")
@@ -83,35 +85,37 @@ struct ExemptHeaderSection {
 }
 
 impl PausesSection {
-    /// Overwrites the settings that the file sets. Relative paths start at the folder `beside`.
-    pub(crate) fn apply(&self, to: &mut ProxyConfig, beside: &Path) -> Result<(), UserError> {
+    /// Overwrites the settings that the file sets. Relative paths start at the folder `base_dir`.
+    pub(crate) fn apply(&self, to: &mut ProxyConfig, base_dir: &Path) -> Result<(), UserError> {
         to.timeouts.pause = self.wait.map_or(to.timeouts.pause, |HumanDuration(wait)| wait);
         to.limits.paused_requests = self.requests.unwrap_or(to.limits.paused_requests);
         if let Some(ByteSize(bytes)) = self.bytes {
             to.limits.paused_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
         let paths = self.exempt_paths.clone();
-        let header = self.exempt_header(beside)?;
+        let header = self.exempt_header(base_dir)?;
         to.exempt = PauseExemptions { paths, header };
         Ok(())
     }
 
     /// Reads the secret of the exempt header, if there is one.
-    fn exempt_header(&self, beside: &Path) -> Result<Option<(HeaderName, HeaderValue)>, UserError> {
+    fn exempt_header(
+        &self,
+        base_dir: &Path,
+    ) -> Result<Option<(HeaderName, HeaderValue)>, UserError> {
         let Some(ExemptHeaderSection { name, secret_file }) = &self.exempt_header else {
             return Ok(None);
         };
         let failure = |what: String| UserError::new(format!("pauses.exempt_header: {what}"));
         let header = HeaderName::try_from(name.as_str())
             .map_err(|_| failure(format!("{name:?} is not a valid header name")))?;
-        let secret_file = beside.join(secret_file);
-        let place = secret_file.display();
-        let secret = std::fs::read_to_string(&secret_file).map_err(|error| {
-            failure(format!("cannot read the secret in {place}")).because(error)
-        })?;
+        let secret_file = base_dir.join(secret_file);
+        let path = secret_file.display();
+        let secret = std::fs::read_to_string(&secret_file)
+            .map_err(|error| failure(format!("cannot read the secret in {path}")).because(error))?;
         let secret = HeaderValue::try_from(secret.trim()).ok().filter(|secret| !secret.is_empty());
         let mut secret = secret
-            .ok_or_else(|| failure(format!("the secret in {place} must be one line of text")))?;
+            .ok_or_else(|| failure(format!("the secret in {path} must be one line of text")))?;
         secret.set_sensitive(true);
         Ok(Some((header, secret)))
     }

@@ -110,16 +110,17 @@ impl ListenerSection {
         }
         let failure =
             UserError::new(format!("mode: with {mode:o}, the socket's owner cannot use it"));
-        let tens = format!("{mode:o}").parse().unwrap_or_default();
-        let meant = Some(tens).filter(|tens: &u32| tens & 0o600 == 0o600 && *tens <= 0o777);
+        let as_decimal = format!("{mode:o}").parse().unwrap_or_default();
+        let meant = Some(as_decimal)
+            .filter(|as_decimal: &u32| as_decimal & 0o600 == 0o600 && *as_decimal <= 0o777);
         Some(match meant {
             Some(meant) => failure.try_this(format!("did you mean '{meant:04o}'?")),
             None => failure.try_this("set a mode such as '0660'"),
         })
     }
 
-    /// Returns the listener. Relative paths start at the folder `beside`.
-    pub(crate) fn listener(&self, beside: &Path) -> ListenerConfig {
+    /// Returns the listener. Relative paths start at the folder `base_dir`.
+    pub(crate) fn listener(&self, base_dir: &Path) -> ListenerConfig {
         let mut listener = ListenerConfig::new(self.address.clone());
         if let (ListenAddress::Unix { mode, .. }, Some(FileMode(given))) =
             (&mut listener.address, self.mode)
@@ -130,20 +131,20 @@ impl ListenerSection {
             http2.streams = streams;
         }
         listener.http2 = listener.http2.filter(|_| self.http2.unwrap_or(true));
-        listener.tls = self.tls.as_ref().map(|tls| tls.tls(beside));
+        listener.tls = self.tls.as_ref().map(|tls| tls.tls(base_dir));
         listener.proxy_protocol.clone_from(&self.proxy_protocol);
         listener
     }
 }
 
 impl ListenerTlsSection {
-    fn tls(&self, beside: &Path) -> ListenerTls {
+    fn tls(&self, base_dir: &Path) -> ListenerTls {
         let files = self.certificates.iter().map(|certificate| CertificateFiles {
-            chain: beside.join(&certificate.chain),
-            key: beside.join(&certificate.key),
+            chain: base_dir.join(&certificate.chain),
+            key: base_dir.join(&certificate.key),
         });
         let clients = self.clients.as_ref().map_or(ClientCertificates::Off, |clients| {
-            let authorities = beside.join(&clients.authorities);
+            let authorities = base_dir.join(&clients.authorities);
             match clients.required {
                 Some(false) => ClientCertificates::Optional(authorities),
                 _ => ClientCertificates::Required(authorities),

@@ -13,7 +13,7 @@ use crate::config::timeouts::TIMEOUT_MAX;
 use crate::file::transport::TaskTlsSection;
 use crate::lookup::LookupLimits;
 use crate::tables::LookupTable;
-use crate::tables::http::{AnswerField, HttpTable, LookupUrl};
+use crate::tables::http::{HttpTable, LookupUrl, ResponseField};
 use crate::tables::postgres::PostgresTable;
 use crate::tables::secret::Secret;
 use crate::tables::sqlite::SqliteTable;
@@ -91,7 +91,7 @@ struct HttpTableSection {
     url: Text<LookupUrl>,
     /// The JSON pointer of the result, in a body of up to 64 KiB. By default the body's single line
     /// is the result.
-    field: Option<Text<AnswerField>>,
+    field: Option<Text<ResponseField>>,
     /// The TLS settings, which an `https` URL needs.
     tls: Option<TaskTlsSection>,
 }
@@ -103,20 +103,21 @@ impl LookupSection {
         self.postgres.iter().flat_map(|table| &table.tls).chain(http)
     }
 
-    /// Returns the table, and the limits of its cache. Relative paths start at the folder `beside`.
-    pub(crate) fn plan(&self, beside: &Path) -> Result<(LookupTable, LookupLimits), UserError> {
+    /// Returns the table, and the limits of its cache. Relative paths start at the folder
+    /// `base_dir`.
+    pub(crate) fn plan(&self, base_dir: &Path) -> Result<(LookupTable, LookupLimits), UserError> {
         self.check_limits()?;
         let table = match (&self.sqlite, &self.postgres, &self.http) {
             (Some(SqliteSection { file, query }), None, None) => {
-                let file = beside.join(file);
+                let file = base_dir.join(file);
                 let query = query.clone();
                 LookupTable::Sqlite(SqliteTable { file, query })
             }
             (None, Some(postgres), None) => {
-                LookupTable::Postgres(Box::new(postgres.table(beside)?))
+                LookupTable::Postgres(Box::new(postgres.table(base_dir)?))
             }
             (None, None, Some(HttpTableSection { url: Text(url), field, tls })) => {
-                let tls = tls.as_ref().map(|tls| tls.load(beside)).transpose()?;
+                let tls = tls.as_ref().map(|tls| tls.load(base_dir)).transpose()?;
                 let field = field.clone().map(|Text(field)| field);
                 let http = HttpTable::new(url.clone(), field, tls).map_err(UserError::new)?;
                 LookupTable::Http(Box::new(http))
@@ -133,14 +134,14 @@ impl LookupSection {
 
     fn check_limits(&self) -> Result<(), UserError> {
         let limits = &self.limits;
-        for (name, length, least) in [
+        for (name, length, min) in [
             ("ttl", limits.ttl, Duration::ZERO),
             ("negative_ttl", limits.negative_ttl, Duration::ZERO),
             ("stale", limits.stale, Duration::ZERO),
             ("timeout", limits.within, Duration::from_millis(1)),
         ] {
-            if !(least..=TIMEOUT_MAX).contains(&length) {
-                return Err(UserError::new(format!("{name} is {length:?}: give {least:?} to 24h")));
+            if !(min..=TIMEOUT_MAX).contains(&length) {
+                return Err(UserError::new(format!("{name} is {length:?}: give {min:?} to 24h")));
             }
         }
         if limits.cache_bytes < CACHE_MIN_BYTES {
@@ -152,17 +153,18 @@ impl LookupSection {
     }
 }
 
-/// Room for a few of the longest keys and answers.
+/// Enough for a few of the longest keys and answers.
 const CACHE_MIN_BYTES: usize = 64 << 10;
 
 impl PostgresSection {
-    fn table(&self, beside: &Path) -> Result<PostgresTable, UserError> {
+    fn table(&self, base_dir: &Path) -> Result<PostgresTable, UserError> {
         let password = self.password_file.as_ref();
-        let password = password.map(|path| yaml_file::read_text(&beside.join(path))).transpose()?;
+        let password =
+            password.map(|path| yaml_file::read_text(&base_dir.join(path))).transpose()?;
         let Text(endpoint) = self.address.clone();
         let table = PostgresTable {
             endpoint,
-            tls: self.tls.as_ref().map(|tls| tls.load(beside)).transpose()?,
+            tls: self.tls.as_ref().map(|tls| tls.load(base_dir)).transpose()?,
             user: self.user.clone(),
             // Editors end a file with a line break, and no password ends with one.
             password: password.map(|text| Secret(text.trim_end().to_owned())),

@@ -56,7 +56,7 @@ impl AccessLogSection {
                     .try_this("put the fields into the template, or remove format"));
             }
         };
-        let share = at_most_all("the access log's share", self.share, Ratio::percent(100))?;
+        let share = checked_share("the access log's share", self.share, Ratio::percent(100))?;
         let slow = self.slow.map(|HumanDuration(slow)| slow);
         Ok(AccessLog { share, slow, ..AccessLog::new(format) })
     }
@@ -90,13 +90,17 @@ impl TracesSection {
     pub(crate) fn plan(&self) -> Result<(CollectorUrl, Ratio), UserError> {
         let Text(collector) = self.otlp.clone();
         // The default is small. The file can set the share to 100 %.
-        Ok((collector, at_most_all("the share of traces", self.share, Ratio::percent(1))?))
+        Ok((collector, checked_share("the share of traces", self.share, Ratio::percent(1))?))
     }
 }
 
 /// Returns the given share, or the default. Fails above 100 %.
-fn at_most_all(what: &str, given: Option<Percentage>, usual: Ratio) -> Result<Ratio, UserError> {
-    let share = given.map_or(usual, |Percentage(share)| share);
+fn checked_share(
+    what: &str,
+    given: Option<Percentage>,
+    default: Ratio,
+) -> Result<Ratio, UserError> {
+    let share = given.map_or(default, |Percentage(share)| share);
     if share > Ratio::percent(100) {
         return Err(UserError::new(format!("{what} is {share}: give at most 100%")));
     }

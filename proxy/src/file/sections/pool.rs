@@ -55,10 +55,10 @@ struct HealthSection {
     /// The header `Host` of a check with a path. The default is the server's address.
     host: Option<String>,
     /// The time between two checks.
-    #[serde(default = "usual_interval", with = "AsDuration")]
+    #[serde(default = "default_interval", with = "AsDuration")]
     every: Duration,
     /// The timeout of a check.
-    #[serde(default = "usual_timeout", with = "AsDuration")]
+    #[serde(default = "default_timeout", with = "AsDuration")]
     within: Duration,
     /// How many successes in a row make a server healthy.
     #[cfg_attr(test, schemars(range(min = 1), extend("default" = 1)))]
@@ -70,12 +70,12 @@ struct HealthSection {
 
 /// Default time between two health checks: within a factor of two of HAProxy and of Envoy's
 /// examples.
-const fn usual_interval() -> Duration {
+const fn default_interval() -> Duration {
     Duration::from_secs(5)
 }
 
 /// Default timeout of a health check.
-const fn usual_timeout() -> Duration {
+const fn default_timeout() -> Duration {
     Duration::from_secs(2)
 }
 
@@ -85,9 +85,9 @@ const HEALTHY_AFTER: u32 = 1;
 const UNHEALTHY_AFTER: u32 = 3;
 
 impl PoolSection {
-    /// Returns the servers and their health checks. Relative paths start at the folder `beside`.
-    pub(crate) fn config(&self, pool: &JobName, beside: &Path) -> Result<PoolConfig, UserError> {
-        self.with_transport(pool, self.transport.load(beside)?)
+    /// Returns the servers and their health checks. Relative paths start at the folder `base_dir`.
+    pub(crate) fn config(&self, pool: &JobName, base_dir: &Path) -> Result<PoolConfig, UserError> {
+        self.with_transport(pool, self.transport.load(base_dir)?)
     }
 
     /// Checks all but the files, which lie on the machines of proxies.

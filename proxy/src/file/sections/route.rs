@@ -85,8 +85,8 @@ impl RouteSection {
         match (self.job.clone(), self.pool.clone(), self.key.clone()) {
             (Some(Text(job)), None, key) => {
                 let session = self.options.session_cookie.as_ref().map(SessionCookie::key);
-                let usual = || session.cloned().unwrap_or_else(|| KeyFrom::path(1));
-                let key = key.map_or_else(usual, |Text(key)| key);
+                let default_key = || session.cloned().unwrap_or_else(|| KeyFrom::path(1));
+                let key = key.map_or_else(default_key, |Text(key)| key);
                 Ok(RouteDestination::Job { job, key })
             }
             (None, Some(Text(pool)), None) => Ok(RouteDestination::Pool(pool)),
@@ -167,7 +167,7 @@ impl RouteSection {
     }
 }
 
-/// Returns the error for two routes that match the same request, with the places of both.
+/// Returns the error for two routes that match the same request, with the positions of both.
 pub(crate) fn ambiguity_error(
     error: &AmbiguousRoutes,
     routes: &[Spanned<RouteSection>],

@@ -128,13 +128,13 @@ impl FromStr for ShieldAction {
     }
 }
 
-/// The lists of networks that were read, by what names them. Several rules may use one.
+/// The lists of networks that were read, by their names in the file. Several rules may use one.
 type NetworkLists = BTreeMap<String, Arc<NetworkSet>>;
 
 /// The rules and limits that were read.
 #[derive(Default)]
 struct ShieldDraft {
-    /// True if the whole shield only says what it would do.
+    /// True if the whole shield only reports what it would do.
     is_dry_run: bool,
     rules: Vec<ShieldRule>,
     limits: Vec<ShieldLimit>,
@@ -168,18 +168,18 @@ impl ShieldSection {
     fn default_rules(&self) -> Result<Vec<Spanned<ShieldRuleSection>>, UserError> {
         let all: Vec<Spanned<ShieldRuleSection>> = yaml_file::parse(DEFAULT_RULES, "default rules")
             .expect("the default rules are valid, as a test shows");
-        let Some(kept) = &self.default_rules else { return Ok(all) };
+        let Some(enabled) = &self.default_rules else { return Ok(all) };
         let is_known = |name: &str| all.iter().any(|rule| rule.value.name() == name);
-        if let Some(name) = kept.iter().find(|name| !is_known(&name.value)) {
+        if let Some(name) = enabled.iter().find(|name| !is_known(&name.value)) {
             let failure = UserError::new(format!("there is no default rule {:?}", name.value));
             let known = all.iter().map(|rule| rule.value.name());
             let hint = "`mandoline shield rules` prints them";
             return Err(suggest(failure, &name.value, known, Some(hint)).at(name.place()));
         }
-        let is_kept = |rule: &Spanned<ShieldRuleSection>| {
-            kept.iter().any(|name| name.value == rule.value.name())
+        let is_enabled = |rule: &Spanned<ShieldRuleSection>| {
+            enabled.iter().any(|name| name.value == rule.value.name())
         };
-        Ok(all.into_iter().filter(is_kept).collect())
+        Ok(all.into_iter().filter(is_enabled).collect())
     }
 
     /// Returns the names of the lists of networks, and of the keys.
@@ -215,7 +215,7 @@ impl ShieldRuleSection {
             (None, Some(Text(rate)), None) => {
                 LimitAmount::rate(&name, *rate, self.burst.map(NonZeroU32::get))
             }
-            (None, None, Some(most)) if self.burst.is_none() => LimitAmount::Concurrent(most),
+            (None, None, Some(max)) if self.burst.is_none() => LimitAmount::Concurrent(max),
             (None, None, Some(_)) => {
                 return Err(UserError::new("burst is for a rate").try_this("remove it"));
             }
@@ -244,8 +244,8 @@ impl ShieldRuleSection {
         texts: &NamedTexts,
         lists: &mut NetworkLists,
     ) -> Result<RequestConditions, UserError> {
-        // What lets requests pass has to be exact, and what stops them must not miss another
-        // spelling.
+        // A rule that allows requests has to match exactly. A rule that stops them must also match
+        // other spellings.
         let is_exact = action == Some(RuleAction::Allow);
         let case = if is_exact { LetterCase::Matters } else { LetterCase::Ignored };
         let patterns = |all: &[String]| TextPatterns::new(all.iter().map(String::as_str), case);

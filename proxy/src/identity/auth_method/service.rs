@@ -17,12 +17,12 @@ use crate::own_responses::refusals::ReadyAnswer;
 /// A service that decides who may send a request. All clones share its queue.
 #[derive(Clone, Debug)]
 pub struct AuthService {
-    ask: mpsc::Sender<AuthQuestion>,
-    within: Duration,
+    queue: mpsc::Sender<AuthQuery>,
+    query_timeout: Duration,
     /// Its address, for the log.
     url: Arc<str>,
     log_throttle: Arc<LogThrottle>,
-    /// The header of its answer that names the caller.
+    /// The header of its response that names the caller.
     pub(crate) subject: Option<HeaderName>,
 }
 
@@ -38,27 +38,27 @@ pub(crate) struct RequestHead {
     pub(crate) client: IpAddr,
 }
 
-/// A question of a worker.
-pub(crate) struct AuthQuestion {
+/// A worker's query, with the channel for the verdict.
+pub(crate) struct AuthQuery {
     pub(crate) head: RequestHead,
     pub(crate) reply: oneshot::Sender<Result<AuthVerdict, AuthServiceError>>,
 }
 
-/// What the service has decided.
+/// The decision of the service.
 #[derive(Debug)]
 pub(crate) enum AuthVerdict {
     /// The request may pass.
     Allowed(AcceptedHead),
-    /// The client gets this answer, such as a redirect to a login.
+    /// The client gets this response, such as a redirect to a login.
     Denied(Box<ReadyAnswer>),
 }
 
-/// What the service says of a request that may pass.
+/// The service's instructions for a request that may pass.
 #[derive(Debug, Default)]
 pub(crate) struct AcceptedHead {
-    /// Who sends it, in headers.
+    /// The headers that identify the caller.
     pub(crate) headers: HeaderMap,
-    /// Cookies for the client, such as a session that goes on.
+    /// Cookies for the client, such as a renewed session.
     pub(crate) cookies: Vec<HeaderValue>,
     /// The headers that the task must not get, such as a password.
     pub(crate) removed: Vec<HeaderName>,
@@ -76,24 +76,24 @@ pub(crate) enum AuthServiceError {
 }
 
 /// The most requests that wait for a service, as for a lookup's table.
-const WAITING_MAX: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 
 impl AuthService {
     /// Creates the two ends of the queue.
     pub(crate) fn with_queue(
         url: String,
         subject: Option<HeaderName>,
-        within: Duration,
-    ) -> (Self, mpsc::Receiver<AuthQuestion>) {
-        let (ask, asked) = mpsc::channel(WAITING_MAX);
+        query_timeout: Duration,
+    ) -> (Self, mpsc::Receiver<AuthQuery>) {
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let url = url.into();
         let log_throttle = Arc::default();
-        (Self { ask, within, url, log_throttle, subject }, asked)
+        (Self { queue, query_timeout, url, log_throttle, subject }, receiver)
     }
 
-    /// Asks about a request, and logs why there is no answer.
+    /// Queries the service about a request, and logs failures.
     pub(crate) async fn decide(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
-        let verdict = self.ask(head).await;
+        let verdict = self.query(head).await;
         if let Err(error) = &verdict
             && self.log_throttle.is_due(Instant::now())
         {
@@ -104,14 +104,14 @@ impl AuthService {
         verdict
     }
 
-    async fn ask(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
-        let (reply, replied) = oneshot::channel();
-        let question = AuthQuestion { head, reply };
-        self.ask.try_send(question).map_err(|_| AuthServiceError::QueueFull)?;
-        match timeout(self.within, replied).await {
+    async fn query(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
+        let (reply, verdict_receiver) = oneshot::channel();
+        let query = AuthQuery { head, reply };
+        self.queue.try_send(query).map_err(|_| AuthServiceError::QueueFull)?;
+        match timeout(self.query_timeout, verdict_receiver).await {
             Ok(Ok(verdict)) => verdict,
             Ok(Err(_)) => Err(AuthServiceError::Unavailable("its client has stopped".to_owned())),
-            Err(_) => Err(AuthServiceError::TimedOut(self.within)),
+            Err(_) => Err(AuthServiceError::TimedOut(self.query_timeout)),
         }
     }
 }

@@ -21,14 +21,14 @@ struct FetchedKeys {
     /// None before the first success. A later failure leaves the keys in force.
     keys: Option<Arc<KeySet>>,
     /// The end of the latest attempt.
-    tried: Option<Instant>,
+    last_attempt: Option<Instant>,
     failures: u64,
 }
 
 #[derive(Debug)]
 struct FetchRequests {
-    pause: Duration,
-    ask: Notify,
+    min_interval: Duration,
+    requested: Notify,
 }
 
 /// The side that fetches the keys.
@@ -39,11 +39,11 @@ pub struct KeyFetcher {
 
 /// The shortest time between two fetches. Anyone can send tokens that name unknown keys, and the
 /// issuer must not suffer from it.
-pub const FETCH_PAUSE: Duration = Duration::from_secs(10);
+pub const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// The longest time between two fetches, so that a withdrawn key does not count for longer.
-const FETCH_EVERY: Duration = Duration::from_secs(300);
+const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The longest time that a request waits for keys.
-const WAIT: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl TokenKeys {
     /// Creates keys that do not change.
@@ -53,10 +53,10 @@ impl TokenKeys {
         fixed
     }
 
-    /// Creates keys that `KeyFetcher` fetches, with this pause between two fetches at least.
-    pub fn fetched(pause: Duration) -> (Self, KeyFetcher) {
+    /// Creates keys that `KeyFetcher` fetches, at least `min_interval` apart.
+    pub fn fetched(min_interval: Duration) -> (Self, KeyFetcher) {
         let (sender, latest) = watch::channel(FetchedKeys::default());
-        let shared = Arc::new(FetchRequests { pause, ask: Notify::new() });
+        let shared = Arc::new(FetchRequests { min_interval, requested: Notify::new() });
         (Self { latest, shared: Arc::clone(&shared) }, KeyFetcher { latest: sender, shared })
     }
 
@@ -73,15 +73,17 @@ impl TokenKeys {
     /// Waits for keys that are newer than the marked ones. Returns false if there will be none for
     /// now.
     pub async fn wait_for_newer(&mut self) -> bool {
-        let tried = self.latest.borrow().tried;
+        let last_attempt = self.latest.borrow().last_attempt;
         if self.latest.has_changed().unwrap_or(false) {
             return true;
         }
-        if tried.is_some_and(|tried| tried.elapsed() < self.shared.pause) {
+        if last_attempt
+            .is_some_and(|last_attempt| last_attempt.elapsed() < self.shared.min_interval)
+        {
             return false;
         }
-        self.shared.ask.notify_one();
-        matches!(timeout(WAIT, self.latest.changed()).await, Ok(Ok(())))
+        self.shared.requested.notify_one();
+        matches!(timeout(WAIT_TIMEOUT, self.latest.changed()).await, Ok(Ok(())))
     }
 
     /// Returns the number of failed fetches.
@@ -94,7 +96,7 @@ impl KeyFetcher {
     /// Publishes the result of a fetch. After a failure the old keys stay in force.
     pub fn publish(&self, keys: Option<KeySet>) {
         self.latest.send_modify(|known| {
-            known.tried = Some(Instant::now());
+            known.last_attempt = Some(Instant::now());
             match keys {
                 Some(keys) => known.keys = Some(Arc::new(keys)),
                 None => known.failures += 1,
@@ -102,18 +104,19 @@ impl KeyFetcher {
         });
     }
 
-    /// Waits until the next fetch is due. Returns false once nobody has the keys any more.
+    /// Waits until the next fetch is due. Returns false once all `TokenKeys` are dropped.
     pub async fn wait_until_due(&self) -> bool {
-        let pause = self.shared.pause;
-        let every = if self.latest.borrow().keys.is_some() { FETCH_EVERY } else { pause };
-        let asked = async {
-            tokio::time::sleep(pause).await;
-            self.shared.ask.notified().await;
+        let min_interval = self.shared.min_interval;
+        let interval =
+            if self.latest.borrow().keys.is_some() { FETCH_INTERVAL_MAX } else { min_interval };
+        let on_request = async {
+            tokio::time::sleep(min_interval).await;
+            self.shared.requested.notified().await;
         };
         tokio::select! {
             () = self.latest.closed() => false,
-            () = tokio::time::sleep(every) => true,
-            () = asked => true,
+            () = tokio::time::sleep(interval) => true,
+            () = on_request => true,
         }
     }
 }

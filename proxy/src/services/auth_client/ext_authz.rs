@@ -24,14 +24,14 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::headers::FieldName;
 use crate::identity::auth_method::{AcceptedHead, AuthServiceError, AuthVerdict, RequestHead};
 use crate::own_responses::refusals::ReadyAnswer;
-use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted, without_body};
+use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted_head, strip_body_headers};
 
 /// A client of one service. Its channel connects again by itself.
 pub(super) struct ExtAuthzClient(AuthorizationClient<Channel>);
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const PING_EVERY: Duration = Duration::from_secs(10);
-const PING_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ExtAuthzClient {
     pub(super) fn new(address: &Address) -> Result<Self, UserError> {
@@ -40,24 +40,24 @@ impl ExtAuthzClient {
         })?;
         // Without these, a host that has vanished would be waited for until TCP gives up.
         let endpoint = endpoint
-            .connect_timeout(CONNECT_WITHIN)
-            .http2_keep_alive_interval(PING_EVERY)
-            .keep_alive_timeout(PING_WITHIN);
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT);
         let client = AuthorizationClient::new(endpoint.connect_lazy());
         Ok(Self(client.max_decoding_message_size(2 * DENIAL_MAX_BYTES)))
     }
 
     pub(super) async fn decide(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
         let request = CheckRequest { attributes: Some(attributes(head)) };
-        let answer = self.0.clone().check(request).await;
-        let answer = answer.map_err(|status| AuthServiceError::Unavailable(chain(&status)))?;
-        Ok(verdict(answer.into_inner()))
+        let response = self.0.clone().check(request).await;
+        let response = response.map_err(|status| AuthServiceError::Unavailable(chain(&status)))?;
+        Ok(verdict(response.into_inner()))
     }
 }
 
 fn attributes(head: RequestHead) -> AttributeContext {
     let RequestHead { method, target, version, mut headers, host, is_https, client } = head;
-    without_body(&mut headers);
+    strip_body_headers(&mut headers);
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     let mut lines = BTreeMap::<String, String>::new();
     for (name, value) in &headers {
@@ -101,24 +101,24 @@ fn now() -> Timestamp {
 }
 
 /// Only a status of zero lets a request pass. A missing one is zero, as in Envoy.
-fn verdict(answer: CheckResponse) -> AuthVerdict {
-    if answer.status.is_none_or(|status| status.code == 0) {
-        let ok = answer.ok_response.unwrap_or_default();
-        // What frames the message, and what the proxy sets itself, stays.
+fn verdict(response: CheckResponse) -> AuthVerdict {
+    if response.status.is_none_or(|status| status.code == 0) {
+        let ok = response.ok_response.unwrap_or_default();
+        // Framing headers and the proxy's own headers cannot be removed.
         let removed = ok.headers_to_remove.iter();
         let removed = removed.filter_map(|name| Some(name.parse::<FieldName>().ok()?.0.0));
         return AuthVerdict::Allowed(AcceptedHead {
             removed: removed.collect(),
-            ..accepted(header_map(ok.headers), &header_map(ok.response_headers_to_add))
+            ..accepted_head(header_map(ok.headers), &header_map(ok.response_headers_to_add))
         });
     }
-    let DeniedHttpResponse { status, headers, body } = answer.denied_response.unwrap_or_default();
+    let DeniedHttpResponse { status, headers, body } = response.denied_response.unwrap_or_default();
     let code = status.and_then(|status| u16::try_from(status.code).ok());
     let status = code.and_then(|code| StatusCode::from_u16(code).ok());
-    // The answer to a client is a final one.
+    // The client needs a final response, so 1xx is not allowed.
     let status = status.filter(|status| !status.is_informational());
     let mut headers = header_map(headers);
-    without_body(&mut headers);
+    strip_body_headers(&mut headers);
     AuthVerdict::Denied(Box::new(ReadyAnswer {
         status: status.unwrap_or(StatusCode::FORBIDDEN),
         headers,

@@ -18,7 +18,7 @@ use crate::config::trusted_proxies::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWAR
 use crate::identity::auth_method::{AuthServiceError, AuthVerdict, RequestHead};
 use crate::messages::verified_headers::dashed;
 use crate::own_responses::refusals::ReadyAnswer;
-use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted, without_body};
+use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted_head, strip_body_headers};
 
 /// A client of one service.
 pub(super) struct PlainClient {
@@ -56,17 +56,18 @@ impl PlainClient {
         }
         // An idle connection may have been closed, and a GET can be repeated.
         let connected = connect(&self.url.endpoint, self.tls.as_deref()).await;
-        let mut connection = connected.map_err(|error| down(&error))?;
-        let response = connection.send_request(request).await.map_err(|error| down(&error))?;
+        let mut connection = connected.map_err(|error| unavailable(&error))?;
+        let response =
+            connection.send_request(request).await.map_err(|error| unavailable(&error))?;
         self.verdict(response, connection).await
     }
 
     fn request(&self, head: RequestHead) -> Request<Empty<Bytes>> {
         let RequestHead { method, target, mut headers, host, is_https, client, .. } = head;
-        without_body(&mut headers);
+        strip_body_headers(&mut headers);
         let text =
             |text: &str| HeaderValue::from_str(text).expect("a part of a request is visible");
-        // Some services believe these more than the others.
+        // Some services prefer `x-original-*` headers, so the client must not set them.
         let original = headers.keys().filter(|name| is_original(name.as_str()));
         for name in original.cloned().collect::<Vec<HeaderName>>() {
             headers.remove(name);
@@ -101,10 +102,10 @@ impl PlainClient {
         if body.is_ok() && !connection.is_closed() && lock(&self.idle).len() < IDLE_MAX {
             lock(&self.idle).push(connection);
         }
-        without_body(&mut head.headers);
+        strip_body_headers(&mut head.headers);
         match (head.status, body) {
             (status, _) if status.is_success() => {
-                Ok(AuthVerdict::Allowed(accepted(head.headers.clone(), &head.headers)))
+                Ok(AuthVerdict::Allowed(accepted_head(head.headers.clone(), &head.headers)))
             }
             (status, _) if status.is_server_error() || status.is_informational() => {
                 Err(AuthServiceError::Unavailable(format!("it answers {status}")))
@@ -121,6 +122,6 @@ impl PlainClient {
     }
 }
 
-fn down(error: &dyn std::error::Error) -> AuthServiceError {
+fn unavailable(error: &dyn std::error::Error) -> AuthServiceError {
     AuthServiceError::Unavailable(chain(error))
 }

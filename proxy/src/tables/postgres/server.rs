@@ -19,9 +19,9 @@ use crate::tables::remote::{self, RemoteTable};
 const CONNECTIONS: usize = 4;
 /// The interval between checks of the listening connection, and the timeout of a check. A
 /// connection that was lost silently would report no changes.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time to wait before listening again after an error.
-const LISTEN_AGAIN: Duration = Duration::from_secs(1);
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Queries a PostgreSQL server.
 pub(crate) struct PostgresSource {
@@ -37,12 +37,13 @@ impl PostgresSource {
     /// Listens for changes until the connection fails.
     async fn listen(&self, channel: &str, cache: &SharedCache) -> Result<Infallible, ListenError> {
         let changes = Arc::clone(cache);
-        let hear = move |key: &str| match key {
+        let on_notification = move |key: &str| match key {
             "" => lock(&changes).flush(),
             key => lock(&changes).forget(key.as_bytes()),
         };
-        let mut session = timeout(CHECK_EVERY, async {
-            let session = PostgresSession::connect(&self.table, self.within, hear).await?;
+        let mut session = timeout(CHECK_INTERVAL, async {
+            let session =
+                PostgresSession::connect(&self.table, self.within, on_notification).await?;
             session.listen(channel).await?;
             Ok::<_, SessionError>(session)
         })
@@ -53,9 +54,9 @@ impl PostgresSource {
         loop {
             tokio::select! {
                 error = session.closed() => return Err(error.into()),
-                () = sleep(CHECK_EVERY) => {}
+                () = sleep(CHECK_INTERVAL) => {}
             }
-            timeout(CHECK_EVERY, session.check()).await??;
+            timeout(CHECK_INTERVAL, session.check()).await??;
         }
     }
 }
@@ -83,8 +84,8 @@ impl RemoteTable for PostgresSource {
         PostgresSession::connect(&self.table, self.within, |_| {}).await.map_err(fault)
     }
 
-    async fn ask(&self, connection: &mut PostgresSession, key: &[u8]) -> TableAnswer {
-        match connection.ask(&self.table.query, key).await {
+    async fn query(&self, connection: &mut PostgresSession, key: &[u8]) -> TableAnswer {
+        match connection.query(&self.table.query, key).await {
             Ok(Rows::None | Rows::One(None)) => Ok(None),
             Ok(Rows::One(answer)) => Ok(answer),
             Ok(Rows::Two) => Err(LookupError::TwoAnswers),
@@ -103,7 +104,7 @@ impl RemoteTable for PostgresSource {
         loop {
             let Err(error) = self.listen(channel, cache).await;
             warn!(channel, %error, "Cannot listen for changes of a lookup's table: cached answers may be stale");
-            sleep(LISTEN_AGAIN).await;
+            sleep(LISTEN_RETRY_DELAY).await;
         }
     }
 }
@@ -117,7 +118,7 @@ const CANCELED: &str = "57014";
 fn fault(error: SessionError) -> LookupError {
     match error {
         SessionError::Server { code, .. } if code == CANCELED => LookupError::TimedOut,
-        SessionError::Connect(error) => remote::down(&error),
+        SessionError::Connect(error) => remote::unavailable(&error),
         error => LookupError::Unavailable(error.to_string()),
     }
 }

@@ -57,35 +57,38 @@ struct ColumnText(Vec<u8>);
 impl ColumnText {
     /// Returns true if the proxy can read values of this type. For other types [`as_text`] lets the
     /// server convert them.
-    fn is_readable(of: &Type) -> bool {
-        is_text(of) || is_integer(of)
+    fn is_readable(sql_type: &Type) -> bool {
+        is_text(sql_type) || is_integer(sql_type)
     }
 }
 
-fn is_text(of: &Type) -> bool {
-    let is_known = [Type::TEXT, Type::VARCHAR, Type::BPCHAR, Type::NAME].contains(of);
-    is_known || matches!(of.kind(), Kind::Enum(_))
+fn is_text(sql_type: &Type) -> bool {
+    let is_known = [Type::TEXT, Type::VARCHAR, Type::BPCHAR, Type::NAME].contains(sql_type);
+    is_known || matches!(sql_type.kind(), Kind::Enum(_))
 }
 
-fn is_integer(of: &Type) -> bool {
-    [Type::INT2, Type::INT4, Type::INT8].contains(of)
+fn is_integer(sql_type: &Type) -> bool {
+    [Type::INT2, Type::INT4, Type::INT8].contains(sql_type)
 }
 
 impl<'a> FromSql<'a> for ColumnText {
-    fn from_sql(of: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn error::Error + Sync + Send>> {
-        if !is_integer(of) {
+    fn from_sql(
+        sql_type: &Type,
+        raw: &'a [u8],
+    ) -> Result<Self, Box<dyn error::Error + Sync + Send>> {
+        if !is_integer(sql_type) {
             return Ok(Self(raw.to_vec()));
         }
         let number = match raw.len() {
-            2 => i64::from(i16::from_sql(of, raw)?),
-            4 => i64::from(i32::from_sql(of, raw)?),
-            _ => i64::from_sql(of, raw)?,
+            2 => i64::from(i16::from_sql(sql_type, raw)?),
+            4 => i64::from(i32::from_sql(sql_type, raw)?),
+            _ => i64::from_sql(sql_type, raw)?,
         };
         Ok(Self(number.to_string().into_bytes()))
     }
 
-    fn accepts(of: &Type) -> bool {
-        Self::is_readable(of)
+    fn accepts(sql_type: &Type) -> bool {
+        Self::is_readable(sql_type)
     }
 }
 
@@ -105,7 +108,7 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("the server reports: {message} ({code})")]
-    Server { code: String, message: String, is_last: bool },
+    Server { code: String, message: String, is_fatal: bool },
     #[error("the server requires a password: set password_file")]
     Password,
     #[error("{0}")]
@@ -114,11 +117,14 @@ pub(super) enum SessionError {
 
 impl From<Error> for SessionError {
     fn from(error: Error) -> Self {
-        if let Some(said) = error.as_db_error() {
+        if let Some(db_error) = error.as_db_error() {
             return Self::Server {
-                code: said.code().code().to_owned(),
-                message: said.message().to_owned(),
-                is_last: matches!(said.parsed_severity(), Some(Severity::Fatal | Severity::Panic)),
+                code: db_error.code().code().to_owned(),
+                message: db_error.message().to_owned(),
+                is_fatal: matches!(
+                    db_error.parsed_severity(),
+                    Some(Severity::Fatal | Severity::Panic)
+                ),
             };
         }
         // The library has no other way to recognise this error.
@@ -144,46 +150,46 @@ pub(crate) struct PostgresSession {
     /// True if the server must convert the answer to text, because the proxy cannot read the binary
     /// form of its type.
     as_text: bool,
-    is_over: bool,
+    is_broken: bool,
 }
 
 impl PostgresSession {
-    /// Connects and logs in. `hear` is called with the text of each notification on the channels of
-    /// this connection.
+    /// Connects and logs in. `on_notification` is called with the text of each notification on the
+    /// channels of this connection.
     pub(super) async fn connect(
-        to: &PostgresTable,
-        within: Duration,
-        hear: impl FnMut(&str) + 'static,
+        table: &PostgresTable,
+        query_timeout: Duration,
+        on_notification: impl FnMut(&str) + 'static,
     ) -> Result<Self, SessionError> {
-        let (io, _) = dial(&to.endpoint, None, HttpVersion::Http1).await?;
+        let (io, _) = dial(&table.endpoint, None, HttpVersion::Http1).await?;
         let mut config = Config::new();
         // The server must cancel queries that nobody waits for any more.
-        let limit = within.as_millis().max(1);
+        let limit = query_timeout.as_millis().max(1);
         config
-            .user(&to.user)
-            .dbname(&to.database)
+            .user(&table.user)
+            .dbname(&table.database)
             .application_name("mandoline-proxy")
             .options(format!("-c default_transaction_read_only=on -c statement_timeout={limit}"));
-        if let Some(Secret(password)) = &to.password {
+        if let Some(Secret(password)) = &table.password {
             config.password(password);
         }
-        let (client, connection) = match &to.tls {
+        let (client, connection) = match &table.tls {
             None => {
                 let (client, connection) =
                     config.ssl_mode(SslMode::Disable).connect_raw(io, NoTls).await?;
-                (client, spawn_local(drive(connection, hear)))
+                (client, spawn_local(drive(connection, on_notification)))
             }
             Some(tls) => {
-                let name = name(to, tls)?;
+                let name = name(table, tls)?;
                 let mut connector = connector(tls);
                 let Ok(connector) = MakeTlsConnect::<Io>::make_tls_connect(&mut connector, &name);
                 let (client, connection) =
                     config.ssl_mode(SslMode::Require).connect_raw(io, connector).await?;
-                (client, spawn_local(drive(connection, hear)))
+                (client, spawn_local(drive(connection, on_notification)))
             }
         };
         let connection = AbortOnDropHandle::new(connection);
-        Ok(Self { client, connection, as_text: false, is_over: false })
+        Ok(Self { client, connection, as_text: false, is_broken: false })
     }
 
     /// Runs a query with the key as its only parameter.
@@ -191,12 +197,12 @@ impl PostgresSession {
     /// The query is sent each time instead of being prepared. A prepared query would fail
     /// permanently after a change of the table's types, and a connection pooler may run the next
     /// query in another process.
-    pub(super) async fn ask(&mut self, query: &str, key: &[u8]) -> Result<Rows, SessionError> {
-        let asked = self.rows(query, key).await;
-        if let Err(SessionError::Server { is_last: true, .. }) = asked {
-            self.is_over = true;
+    pub(super) async fn query(&mut self, query: &str, key: &[u8]) -> Result<Rows, SessionError> {
+        let result = self.rows(query, key).await;
+        if let Err(SessionError::Server { is_fatal: true, .. }) = result {
+            self.is_broken = true;
         }
-        asked
+        result
     }
 
     async fn rows(&mut self, query: &str, key: &[u8]) -> Result<Rows, SessionError> {
@@ -222,7 +228,7 @@ impl PostgresSession {
             }
             // The remaining rows would have to be read before the next answer, and there may be a
             // million of them.
-            self.is_over = rows.try_next().await?.is_some();
+            self.is_broken = rows.try_next().await?.is_some();
             return Ok(Rows::Two);
         }
     }
@@ -248,14 +254,14 @@ impl PostgresSession {
 
     /// Returns true if the connection can run another query.
     pub(super) fn is_usable(&self) -> bool {
-        !self.is_over && !self.client.is_closed()
+        !self.is_broken && !self.client.is_closed()
     }
 }
 
 /// Transfers data for as long as the connection lasts.
 async fn drive<S, T>(
     mut connection: Connection<S, T>,
-    mut hear: impl FnMut(&str),
+    mut on_notification: impl FnMut(&str),
 ) -> Result<(), Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -263,19 +269,18 @@ where
 {
     while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
         if let AsyncMessage::Notification(notice) = message? {
-            hear(notice.payload());
+            on_notification(notice.payload());
         }
     }
     Ok(())
 }
 
 /// Returns the name that the server's certificate must have.
-fn name(to: &PostgresTable, tls: &UpstreamTls) -> Result<String, ConnectError> {
+fn name(table: &PostgresTable, tls: &UpstreamTls) -> Result<String, ConnectError> {
     let name = match &tls.name {
         Some(name) => name.clone(),
-        None => {
-            name_of(&to.endpoint).map_err(|error| ConnectError::Tls(to.endpoint.clone(), error))?
-        }
+        None => name_of(&table.endpoint)
+            .map_err(|error| ConnectError::Tls(table.endpoint.clone(), error))?,
     };
     Ok(name.to_str().into_owned())
 }
@@ -292,13 +297,17 @@ mod tests {
 
     #[test]
     fn integers_are_read_as_their_digits_and_texts_as_they_stand() {
-        for (of, raw, text) in [
+        for (sql_type, raw, text) in [
             (Type::INT2, &[255, 254][..], &b"-2"[..]),
             (Type::INT4, &[0, 0, 1, 0], b"256"),
             (Type::INT8, &[0, 0, 0, 1, 0, 0, 0, 0], b"4294967296"),
             (Type::TEXT, &[0xc3, 0xa9], "\u{e9}".as_bytes()),
         ] {
-            assert_eq!(ColumnText::from_sql(&of, raw).unwrap(), ColumnText(text.to_vec()), "{of}");
+            assert_eq!(
+                ColumnText::from_sql(&sql_type, raw).unwrap(),
+                ColumnText(text.to_vec()),
+                "{sql_type}"
+            );
         }
         assert!(ColumnText::from_sql(&Type::INT8, &[1]).is_err());
         assert!(!ColumnText::is_readable(&Type::NUMERIC));

@@ -56,20 +56,20 @@ fn open(file: &Path, busy: Duration) -> Result<(Connection, Option<FileStamp>), 
     let connection = Connection::open_with_flags(file, flags)?;
     connection.busy_timeout(busy)?;
     // The first query opens the additional files.
-    let looked = connection.query_row("pragma data_version", [], |_| Ok(()));
-    let Err(error) = looked else { return Ok((connection, None)) };
-    let cannot = matches!(
+    let probe = connection.query_row("pragma data_version", [], |_| Ok(()));
+    let Err(error) = probe else { return Ok((connection, None)) };
+    let is_denied = matches!(
         error.sqlite_error_code(),
         Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::PermissionDenied)
     );
-    if !cannot || !is_wal(file).unwrap_or(false) {
+    if !is_denied || !is_wal(file).unwrap_or(false) {
         return Err(error.into());
     }
-    let Some(resting) = unwritten_stamp(file) else {
+    let Some(immutable_stamp) = unwritten_stamp(file) else {
         return Err(SqliteOpenError::Wal { file: file.to_owned(), log: log_of(file) });
     };
     let flags = flags | OpenFlags::SQLITE_OPEN_URI;
-    Ok((Connection::open_with_flags(resting_uri(file), flags)?, Some(resting)))
+    Ok((Connection::open_with_flags(immutable_uri(file), flags)?, Some(immutable_stamp)))
 }
 
 fn log_of(file: &Path) -> PathBuf {
@@ -86,7 +86,7 @@ fn is_wal(file: &Path) -> io::Result<bool> {
 }
 
 /// Returns a URI that declares the file immutable, so that SQLite needs no other files.
-fn resting_uri(file: &Path) -> String {
+fn immutable_uri(file: &Path) -> String {
     let mut uri = "file:".to_owned();
     let is_plain = |b: &u8| b.is_ascii_alphanumeric() || b"/.-_".contains(b);
     percent_encode(file.as_os_str().as_bytes(), is_plain, &mut uri);
@@ -94,12 +94,12 @@ fn resting_uri(file: &Path) -> String {
 }
 
 /// The interval between checks of the file without queries.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time to wait for a lock of a writer.
-const BUSY: Duration = Duration::from_millis(250);
+const BUSY_TIMEOUT: Duration = Duration::from_millis(250);
 /// A query may take a quarter of the time that a request waits. So a slow one leaves time for the
 /// next queries.
-const SHARE: u32 = 4;
+const QUERY_TIMEOUT_DIVISOR: u32 = 4;
 /// The number of SQLite's steps between two checks of the time. They take a few milliseconds at
 /// most.
 const STEPS: i32 = 10_000;
@@ -130,7 +130,7 @@ struct OpenDatabase {
     inode: u64,
     version: i64,
     /// The stamp of the file when it was opened as immutable.
-    resting: Option<FileStamp>,
+    immutable_stamp: Option<FileStamp>,
 }
 
 impl SqliteSource {
@@ -143,16 +143,17 @@ impl SqliteSource {
         fs::metadata(&self.table.file).ok().map(|file| file.ino())
     }
 
-    fn opened(&mut self, within: Duration) -> Result<&mut OpenDatabase, SqliteOpenError> {
+    fn opened(&mut self, timeout: Duration) -> Result<&mut OpenDatabase, SqliteOpenError> {
         if self.open.is_none() {
             let inode = self.inode().unwrap_or(0);
-            let (mut connection, resting) = open(&self.table.file, within.min(BUSY))?;
+            let (mut connection, immutable_stamp) =
+                open(&self.table.file, timeout.min(BUSY_TIMEOUT))?;
             let began = self.began;
             let until = Arc::clone(&self.until);
             let is_late = move || nanos(began.elapsed()) >= until.load(Relaxed);
             connection.progress_handler(STEPS, Some(is_late))?;
             let version = version(&connection)?;
-            self.open = Some(OpenDatabase { connection, inode, version, resting });
+            self.open = Some(OpenDatabase { connection, inode, version, immutable_stamp });
             if self.missed == MissedChanges::WhileClosed {
                 self.missed = MissedChanges::BeforeReopening;
             }
@@ -166,13 +167,13 @@ impl SqliteSource {
         }
     }
 
-    fn find(&mut self, key: &[u8], within: Duration) -> TableAnswer {
-        self.until.store(nanos(self.began.elapsed() + within), Relaxed);
-        let mut found = self.ask(key, within);
-        if self.is_disturbed() {
+    fn find(&mut self, key: &[u8], timeout: Duration) -> TableAnswer {
+        self.until.store(nanos(self.began.elapsed() + timeout), Relaxed);
+        let mut found = self.query(key, timeout);
+        if self.has_new_writer() {
             // The result may mix old and new data.
             self.close();
-            found = self.ask(key, within);
+            found = self.query(key, timeout);
         }
         self.until.store(u64::MAX, Relaxed);
         found.unwrap_or_else(|error| match error.code() {
@@ -186,9 +187,9 @@ impl SqliteSource {
         })
     }
 
-    fn ask(&mut self, key: &[u8], within: Duration) -> Result<TableAnswer, SqliteOpenError> {
+    fn query(&mut self, key: &[u8], timeout: Duration) -> Result<TableAnswer, SqliteOpenError> {
         let query = self.table.query.clone();
-        let connection = &self.opened(within)?.connection;
+        let connection = &self.opened(timeout)?.connection;
         let mut query = connection.prepare(&query)?;
         // Domains are stored as text, and text never equals a blob.
         let mut rows = match str::from_utf8(key) {
@@ -206,22 +207,22 @@ impl SqliteSource {
     }
 
     /// Returns true if a process has begun to write a file that was opened as immutable.
-    fn is_disturbed(&self) -> bool {
-        let resting = self.open.as_ref().and_then(|open| open.resting);
-        resting.is_some() && unwritten_stamp(&self.table.file) != resting
+    fn has_new_writer(&self) -> bool {
+        let immutable_stamp = self.open.as_ref().and_then(|open| open.immutable_stamp);
+        immutable_stamp.is_some() && unwritten_stamp(&self.table.file) != immutable_stamp
     }
 
     /// Returns true if the table may have changed since the last call.
     fn has_changed(&mut self) -> bool {
         // Without the file, the old answers are the best available.
         let Some(inode) = self.inode() else { return false };
-        let is_disturbed = self.is_disturbed();
+        let has_new_writer = self.has_new_writer();
         let Some(open) = &mut self.open else { return false };
         if self.missed == MissedChanges::BeforeReopening {
             self.missed = MissedChanges::None;
             return true;
         }
-        if inode == open.inode && !is_disturbed {
+        if inode == open.inode && !has_new_writer {
             match version(&open.connection) {
                 Ok(version) if version == open.version => return false,
                 Ok(version) => {
@@ -249,22 +250,22 @@ fn nanos(length: Duration) -> u64 {
 
 impl TableSource for SqliteSource {
     async fn serve(mut self, mut queue: LookupQueue) {
-        let within = queue.within / SHARE;
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let within = queue.within / QUERY_TIMEOUT_DIVISOR;
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let key = tokio::select! {
-                key = queue.asked.recv() => match key {
+                key = queue.keys.recv() => match key {
                     Some(key) => Some(key),
                     None => return,
                 },
-                _ = look.tick() => None,
+                _ = ticks.tick() => None,
             };
             if self.has_changed() {
                 lock(&queue.cache).flush();
             }
             let Some(key) = key else { continue };
-            lock(&queue.cache).mark_asked(&key, Instant::now());
+            lock(&queue.cache).begin_query(&key, Instant::now());
             loop {
                 let found = self.find(&key, within);
                 let is_complete = lock(&queue.cache).answer(&key, found, Instant::now());
@@ -427,12 +428,12 @@ mod tests {
             fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
         }
         if rustix::process::geteuid().is_root() {
-            let Err(LookupError::Unavailable(said)) =
+            let Err(LookupError::Unavailable(message)) =
                 as_reader(|| SqliteSource::new(table).find(b"a.org", WITHIN))
             else {
                 panic!("it was read");
             };
-            assert!(said.contains("WAL mode"), "{said}");
+            assert!(message.contains("WAL mode"), "{message}");
         }
         mode(0o755);
     }
